@@ -30,7 +30,7 @@ from rmctl.agent.hardware.device_list import DeviceList
 from rmctl.agent.hardware.gpu_devices import GPU
 from rmctl.agent.hardware.gpus import GpuMonitor
 from rmctl.agent.hardware.inventory import DEVICE_LIMITS
-from rmctl.agent.jobs import log_space
+from rmctl.agent.jobs import log_space, owners, scopes
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.cgroup_source import check_cgroups
 from rmctl.agent.jobs.cleanup import shut_down
@@ -156,7 +156,11 @@ class Agent:
         problem = label_problem(settings.node)
         if problem is not None:
             raise InvalidSettings(f"--node: {problem}")
-        self._settings = settings = replace_settings(settings, data=settings.data.absolute())
+        containers_only = settings.containers_only or bool(settings.run_as_owner)
+        settings = replace_settings(settings, data=settings.data.absolute(), containers_only=containers_only)
+        self._settings = settings
+        if settings.run_as_owner:
+            owners.prepare_node(settings.run_as_owner, settings.data)
         self._metadata = parse_address(settings.metadata) if settings.metadata else None
         relative = next((share for share in settings.shares if not share.startswith("/")), None)
         if relative is not None:
@@ -182,7 +186,9 @@ class Agent:
             resources,
             self._report,
             self._images,
-            Permissions(tuple(settings.allowed), tuple(map(Path, settings.shares)), settings.containers_only),
+            Permissions(
+                tuple(settings.allowed), tuple(map(Path, settings.shares)), containers_only, settings.run_as_owner
+            ),
             self._list_gpus,
             self._outbox.add_slot_message,
             settings.network_range,
@@ -217,7 +223,10 @@ class Agent:
             self._tasks = watching
             self._supervisor.open(watching)
             fork_server = self._supervisor.shims.ensure_server()
-            self._inventory.cgroup_problem = check_cgroups(fork_server.process.pid, fork_server.launcher_error)
+            if self._settings.run_as_owner:
+                self._inventory.cgroup_problem = scopes.find_limits_problem()
+            else:
+                self._inventory.cgroup_problem = check_cgroups(fork_server.process.pid, fork_server.launcher_error)
             await self._supervisor.adopt()
             await self._commands.complete_slot_starts()
             watching.start_soon(supervised, self._watch_devices)
@@ -285,7 +294,7 @@ class Agent:
         return {**dict.fromkeys(gpus), **self._gpu_monitor.cuda_indices}
 
     def _update_gpus(self, gpus: list[wire.Device]) -> None:
-        self._devices.gpus = gpus
+        self._devices.gpus, self._devices.gpu_paths = gpus, self._gpu_monitor.paths
         self._report_devices()
 
     async def _watch_devices(self) -> None:

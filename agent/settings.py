@@ -50,6 +50,10 @@ class AgentSettings:
     """The permissions that containers may use, in their canonical spelling."""
     containers_only: bool = False
     """Whether to reject jobs without an image."""
+    run_as_owner: str = ""
+    """The group whose members' jobs run under their own accounts. Implies `containers_only` for all other jobs."""
+    allowed_devices: tuple[str, ...] = ()
+    """The device nodes that every owner's job may open, in addition to its own."""
     network_range: IPv4Network = DEFAULT_RANGE
     """The addresses from which each private network gets a /24."""
     log_space_mib: int = 2048

@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from rmctl.agent.container_options import ContainerOptions, options_from_document, options_from_wire
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.proxy_programs import command_of
+from rmctl.agent.shim.accounts import Account
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.copies import ref_from_wire
 from rmctl.api.proto.translate import (
@@ -150,6 +151,10 @@ class StartRequest:
     writable_directory: bool = False
     proxy: str = ""
     """For a job of the edge, the name of its proxy."""
+    owner: str = ""
+    account: Account | None = None
+    """The owner's account on this node, as it was when the job was admitted."""
+    submit_dir: str = ""
 
     @property
     def key(self) -> JobKey:
@@ -179,6 +184,9 @@ class StartRequest:
             "interactive": False,
             "writable_directory": False,
             "proxy": "",
+            "owner": "",
+            "account": None,
+            "submit_dir": "",
         }
         return {
             name: _field_to_document(value)
@@ -229,7 +237,9 @@ def from_document(document: Document) -> StartRequest:
     mounts = {name: Mount(CopyRef(**it["copy"]), it["create"]) for name, it in stored.get("mounts", {}).items()}
     container = Container(**(stored | container_lists | {"options": options, "mounts": mounts}))
     network = _stored_network(document.get("private_network"))
-    return StartRequest(**(document | probes | lists | {"container": container, "private_network": network}))
+    account = Account(*document["account"]) if "account" in document else None
+    objects = {"container": container, "private_network": network, "account": account}
+    return StartRequest(**(document | probes | lists | objects))
 
 
 def _stored_network(document: Document | None) -> PrivateNetwork | None:
@@ -254,6 +264,8 @@ def from_wire(start: wire.Start) -> StartRequest:
         attempt=start.attempt,
         command=command_of(proxy) if proxy else tuple(start.command),
         proxy=proxy,
+        owner=start.owner,
+        submit_dir=start.submit_dir if start.owner else "",
         image=start.image,
         working_dir=start.working_dir or ".",
         env=_environment(start),

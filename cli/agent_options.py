@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from rmctl.agent.containers.addresses import DEFAULT_RANGE, SUBNET_PREFIX
+from rmctl.agent.hardware.local_device import BadDevicePath, MissingDevicePath, resolve_node
 from rmctl.cli.errors import UsageError
 from rmctl.resources.counted import check_counted
 from rmctl.resources.labels import SYSTEM, pair_problem
 from rmctl.resources.names import MAX_SUBDOMAIN, capability_problem
-from rmctl.resources.records.permissions import check_permission
+from rmctl.resources.records.permissions import EDGE, check_permission
 
 MAX_VCPU = 100_000
 RANGE_PREFIXES = range(8, SUBNET_PREFIX + 1)
@@ -79,6 +80,22 @@ def parse_permission(text: str) -> str:
         return check_permission(text)
     except ValueError as error:
         raise UsageError(f"--allow: {error}") from None
+
+
+def check_owner_options(group: str | None, devices: Collection[str], allowed: Collection[str]) -> None:
+    if group == "":  # an unset variable in the unit must not start an ordinary agent as root
+        raise UsageError('--run-as-owner "": expected the name of a Unix group')
+    if devices and group is None:
+        raise UsageError("--allow-device needs --run-as-owner: on other nodes, process jobs can open every device")
+    if group and EDGE in allowed:
+        raise UsageError("--run-as-owner and --allow edge cannot be combined: the proxy would run as root")
+    for path in devices:
+        try:
+            resolve_node(path)
+        except MissingDevicePath:
+            continue  # allowed once it appears
+        except BadDevicePath as error:
+            raise UsageError(f"--allow-device: {error}") from None
 
 
 def parse_label(text: str) -> tuple[str, str]:

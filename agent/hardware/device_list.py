@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import structlog
 
 from rmctl.agent.errors import InvalidSettings, JobRejected
 from rmctl.agent.hardware import device_file
+from rmctl.agent.hardware.gpu_devices import GPU
 from rmctl.agent.hardware.local_device import (
     NO_ACCESS,
     PATHS_VARIABLE,
@@ -27,6 +29,11 @@ from rmctl.resources.records.effect import NO_PROGRAM
 
 Holder = tuple[Sequence[str], Mapping[str, str]]
 """The device IDs and the environment of a running instance."""
+SHARED_NODES = (
+    *("nvidiactl", "nvidia-uvm*", "nvidia-modeset", "nvidia-nvlink", "nvidia-nvswitch*"),
+    *("infiniband/uverbs*", "infiniband/rdma_cm", "fuse", "net/tun"),
+)
+"""What every owner's job may open in /dev, in addition to the terminals and pseudo-devices that systemd allows."""
 log = structlog.get_logger()
 
 
@@ -37,9 +44,12 @@ class DeviceList:
         self._file = settings.devices or settings.add_devices
         self._flag = "--devices" if settings.devices else "--add-devices"
         self._root = root
+        self._settings = settings
         self.discovers = settings.gpus and settings.devices is None
         self.gpus: list[wire.Device] = []
         """What the NVIDIA driver last reported."""
+        self.gpu_paths: Mapping[str, Sequence[str]] = {}
+        """The device nodes of those GPUs. A container engine finds them by itself, but a scope must list them."""
         self._file_marker = None if self._file is None else device_file.change_marker(self._file)
         self._listed = [] if self._file is None else device_file.read(self._file, self._flag)
         self._devices: dict[str, LocalDevice] = {}
@@ -78,8 +88,19 @@ class DeviceList:
 
         One of the `others` may hold the same device under an ID that has since been renamed.
         """
-        if not ids:
-            return NO_ACCESS
+        access = self._own_access(ids, others) if ids else NO_ACCESS
+        if not self._settings.run_as_owner:
+            return access
+        paths = [*access.paths, *(path for name in ids for path in self.gpu_paths.get(name, ()))]
+        shared = (str(path) for pattern in SHARED_NODES for path in Path("/dev").glob(pattern))
+        for path in (*shared, *self._settings.allowed_devices):
+            with suppress(BadDevicePath):  # unplugged
+                paths.append(str(resolve_node(path)))
+        gpus = (device.id for device in self.to_wire() if device.id in ids and getattr(device, "class") == GPU)
+        located = {*self.gpu_paths, *(name for name, local in self._devices.items() if local.paths)}
+        return access._replace(scope_paths=tuple(paths), gpus_without_paths=tuple(sorted({*gpus} - located)))
+
+    def _own_access(self, ids: Sequence[str], others: Iterable[Holder]) -> DeviceAccess:
         devices, nodes = self._devices, list[Path]()
         for name in ids:
             if name not in devices and name.startswith((f"{RENDER}-", f"{CAPTURE}-")):

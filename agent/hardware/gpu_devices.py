@@ -31,6 +31,8 @@ class MigInstance(NamedTuple):
     product: str
     memory: int | None = None
     health: GpuHealth = GpuHealth()
+    place: tuple[int, int] | None = None
+    """The IDs of its GPU instance and compute instance."""
 
 
 class Gpu(NamedTuple):
@@ -54,6 +56,22 @@ class Gpu(NamedTuple):
     """The type of link to each of the other GPUs, keyed by GPU ID: NV, PIX, PXB, PHB, NODE or SYS."""
     cuda_index: int | None = None
     """The index that selects the GPU when CUDA enumerates in bus order."""
+    minor: int | None = None
+    """The N in /dev/nvidiaN, which need not follow the bus order."""
+
+
+def paths_of(gpus: Iterable[Gpu], mig_minors: str) -> dict[str, tuple[str, ...]]:
+    """Return each device's nodes, where known. `mig_minors` has the driver's lines, such as `gpu3/gi7/access 67`."""
+    minors = dict(line.partition(" ")[::2] for line in mig_minors.splitlines())
+    paths: dict[str, tuple[str, ...]] = {}
+    for gpu in (gpu for gpu in gpus if gpu.minor is not None):
+        paths[gpu.id] = (f"/dev/nvidia{gpu.minor}",)
+        for instance in gpu.mig_instances or ():
+            gi, ci = instance.place or (None, None)
+            names = (f"gpu{gpu.minor}/gi{gi}/access", f"gpu{gpu.minor}/gi{gi}/ci{ci}/access")
+            if minors.keys() >= {*names}:
+                paths[instance.id] = (*paths[gpu.id], *(f"/dev/nvidia-caps/nvidia-cap{minors[name]}" for name in names))
+    return paths
 
 
 def devices_of(gpus: Iterable[Gpu]) -> list[Device]:

@@ -13,7 +13,7 @@ import anyio.abc
 import anyio.to_thread
 import structlog
 
-from rmctl.agent.hardware.gpu_devices import Gpu, GpuHealth, MigInstance, devices_of
+from rmctl.agent.hardware.gpu_devices import Gpu, GpuHealth, MigInstance, devices_of, paths_of
 from rmctl.agent.hardware.gpu_usage import GpuMeter
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import MAX_DEVICES, device_to_wire
@@ -25,6 +25,7 @@ TIMEOUT_SECONDS = 20.0
 log = structlog.get_logger()
 LIBRARY = "libnvidia-ml.so.1"
 SYSFS = Path("/sys/bus/pci/devices")
+MIG_MINORS = Path("/proc/driver/nvidia-caps/mig-minors")
 MAX_EVENTS = 100
 UNLISTED = "unlisted"
 """Stands for the GPUs of a driver that is still loading, so that they are hidden from the jobs that start meanwhile."""
@@ -60,6 +61,7 @@ class GpuMonitor:
         self._unhealthy: dict[str, str] = {}
         self._unreadable = False
         self.cuda_indices: dict[str, int | None] = {}
+        self.paths: dict[str, tuple[str, ...]] = {}
 
     async def watch(self, *, task_status: anyio.abc.TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Report GPUs until cancelled. The driver may be installed or loaded at any time.
@@ -103,6 +105,7 @@ class GpuMonitor:
         self._unreadable = False
         self._use_meter(library.meter)
         self.cuda_indices = {gpu.id: gpu.cuda_index for gpu in gpus}
+        self.paths = paths_of(gpus, _read_mig_minors() if any(gpu.mig_instances for gpu in gpus) else "")
         self._log_health(gpus)
         self._report([device_to_wire(device) for device in devices_of(gpus)[:MAX_DEVICES]])
 
@@ -115,6 +118,13 @@ class GpuMonitor:
         for name in self._unhealthy.keys() - unhealthy.keys():
             log.info("a GPU is healthy again", gpu=name)
         self._unhealthy = unhealthy
+
+
+def _read_mig_minors() -> str:
+    try:
+        return MIG_MINORS.read_text(encoding="ascii")
+    except OSError:
+        return ""
 
 
 class NvmlUnavailable(Exception):
@@ -216,6 +226,7 @@ class Nvml:
             if mig is not None and mig[0] == library.NVML_DEVICE_MIG_ENABLE
             else None,
             health=health,
+            minor=self._call_or_default(None, library.nvmlDeviceGetMinorNumber, handle),
         )
 
     def _health(self, name: str, handle: Any) -> GpuHealth:
@@ -263,9 +274,9 @@ class Nvml:
                 instance_id = self._call_or_default(WHOLE_GPU, library.nvmlDeviceGetGpuInstanceId, mig_handle)
                 xid = self._xids.get((gpu, instance_id))
                 health = GpuHealth("" if xid is None else f"Xid {xid}")
-                instances.append(
-                    MigInstance(_text(name), _text(product), None if memory is None else memory.total, health)
-                )
+                place = (instance_id, self._call_or_default(-1, library.nvmlDeviceGetComputeInstanceId, mig_handle))
+                total = None if memory is None else memory.total
+                instances.append(MigInstance(_text(name), _text(product), total, health, place))
         return tuple(instances)
 
     def _update_links(self, gpus: dict[str, Gpu], handles: dict[str, Any]) -> None:

@@ -58,6 +58,7 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
                 if EDGE in settings.allowed or not settings.containers_only
                 else []
             ),
+            *([wire.Driver(id="owner", version=VERSION)] if settings.run_as_owner else []),
             wire.Driver(id="batch", version=VERSION),
             wire.Driver(id="container-options", version=VERSION),
             wire.Driver(id="env-references", version=VERSION),

@@ -32,6 +32,10 @@ class DeviceAccess(NamedTuple):
     groups: tuple[int, ...] = ()
     """The IDs of the groups that own the device nodes."""
     cdi: tuple[str, ...] = ()
+    scope_paths: tuple[str, ...] = ()
+    """On an owner node, all device nodes that the instance's scope allows."""
+    gpus_without_paths: tuple[str, ...] = ()
+    """On an owner node, the GPUs that a scope cannot allow."""
 
     @property
     def env(self) -> dict[str, str]:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from rmctl.agent.jobs.directories import InstanceDirectory
-from rmctl.agent.jobs.secret_memory import SecretMemory
+from rmctl.agent.jobs.secret_memory import OWNERS_ROOT, SecretMemory, default_roots
 from rmctl.agent.shim.processes import STOPPED, boottime, start_time
 from rmctl.agent.start_request import from_document
 from rmctl.process_tree import signal_each
@@ -44,7 +44,7 @@ def shut_down(data: Path) -> list[str]:
             with suppress(OSError):  # without a stop request, the shim still treats SIGTERM as a shutdown
                 directory.request_stop("nodeShutdown", NODE_SHUTDOWN, grace)
     remaining = [directory.path.name for directory in _terminate(running, timeout=longest + SHUTDOWN_MARGIN_SECONDS)]
-    SecretMemory(data).sweep(remaining)
+    SecretMemory(data, (*default_roots(), OWNERS_ROOT)).sweep(remaining)
     return remaining
 
 

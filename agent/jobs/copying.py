@@ -14,8 +14,10 @@ from anyio import from_thread
 from rmctl.agent import trees
 from rmctl.agent.containers.engine import Engine, EngineError, EngineNotFound
 from rmctl.agent.containers.volumes import resolve_owner
+from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.streams import Stream
+from rmctl.agent.shim.accounts import acting_as
 from rmctl.agent.shim.files import read_json
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.resources.archives import InvalidArchive
@@ -98,12 +100,17 @@ async def _dispatch(
         hint = "use a path relative to that directory"
         hint += ", or an absolute one while the container is running" if instance.request.image else ""
         raise StreamError(403, "Forbidden", f'"{path}" is outside the job\'s directory', hint=hint)
+    return await wait_in_thread(_copy_as_owner, instance, task, path, in_directory)
+
+
+def _copy_as_owner(instance: JobInstance, task: int | None, path: str, copy: Callable[[Path, Path, str], None]) -> None:
     directory = shared = instance.target.directory
-    if isinstance(instance, SlotInstance) and task is not None:
-        directory = instance.task_directories / str(task)
-        if path == ROOT and not directory.exists():
-            raise StreamError(500, "CopyFailed", "the task has no files in RM_TASK_DIR")
-    return await wait_in_thread(in_directory, directory, shared, path)
+    with acting_as(instance.request.account):
+        if isinstance(instance, SlotInstance) and task is not None:
+            directory = instance.task_directories / str(task)
+            if path == ROOT and not directory.exists():
+                raise StreamError(500, "CopyFailed", "the task has no files in RM_TASK_DIR")
+        copy(directory, shared, path)
 
 
 def _closing(engine: Engine, work: Callable[[Engine], None]) -> None:

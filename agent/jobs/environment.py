@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
 from urllib.parse import quote
 
 from rmctl.agent.errors import InvalidSpec
+from rmctl.agent.jobs.fork_client import ROOT
 from rmctl.agent.start_request import MEMBER, RUN_TIME, JobFile, Probe, StartRequest
 from rmctl.resources.ports import port_numbers
 from rmctl.resources.records.gpu_variables import GPU_UUID, GPU_VARIABLES
@@ -30,9 +34,20 @@ SET_BY_SERVER = (RUN_TIME, MEMBER, "RM_RANK", "RM_GANG_SIZE", "RM_LEADER_ADDRESS
 """The reserved variables that a start request may contain."""
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 CONTAINER_NAME = re.compile(r"[A-Za-z_][-.A-Za-z0-9_]*", re.ASCII)
+RUN_RMCTL = f"import runpy, sys; sys.path.append({ROOT!r}); runpy.run_module('rmctl', run_name='__main__')"
 BUS_ORDER = "PCI_BUS_ID"
 NodeGpus = Mapping[str, int | None]
 """Maps the ID of each GPU that the node reports to its CUDA index in bus order, or to None if that is unknown."""
+
+
+def with_own_rmctl(request: StartRequest, secrets: Mapping[str, str], agent: Mapping[str, str]) -> StartRequest:
+    """Let the program `rmctl` mean the agent's own installation: for an owner's job, or if it would not be found."""
+    if request.image or request.command[0] != "rmctl":
+        return request
+    sets_path = "PATH" in request.env or "PATH" in secrets
+    if not request.owner and (sets_path or shutil.which("rmctl", path=agent.get("PATH", os.defpath))):
+        return request
+    return replace(request, command=(sys.executable, "-I", "-c", RUN_RMCTL, *request.command[1:]))
 
 
 def resolve_references(request: StartRequest, address: str) -> StartRequest:
@@ -140,20 +155,21 @@ def build(
     *,
     address: str,
     socket: str = "",
+    node: str = "",
+    directory: str = "",
     node_gpus: NodeGpus = MappingProxyType({}),
 ) -> dict[str, str]:
     """Build a job's environment. Raises InvalidSpec.
 
     In increasing order of precedence, it consists of variables inherited from the agent's environment (`agent`), the
     CUDA defaults, the job's variables, and those set by rmctl. Without `secrets`, the variables that reference them
-    are omitted.
+    are omitted. `directory` is the job's directory.
     """
     env = with_secrets(request, secrets, address).env if secrets and request.deferred_env else request.env
-    inherited = {
-        name: text
-        for name, text in agent.items()
-        if (name in INHERITED or name.startswith(INHERITED_PREFIX)) and name not in request.task_env
-    }
+    defaults = {name: text for name, text in agent.items() if name in INHERITED or name.startswith(INHERITED_PREFIX)}
+    if (account := request.account) is not None:
+        defaults |= {"HOME": account.home, "USER": request.owner, "LOGNAME": request.owner, "SHELL": account.shell}
+    inherited = {name: text for name, text in defaults.items() if name not in request.task_env}
     for field, variables in (("env", env), ("env", request.task_env), ("secretEnv", secrets)):
         for name, text in variables.items():
             _check_variable(field, name, text, CONTAINER_NAME if request.image else NAME)
@@ -166,6 +182,10 @@ def build(
         "RM_NODE_ADDRESS": address,
         MEMBER: request.env.get(MEMBER, "1"),
     }
+    if node:
+        provided["RM_NODE"] = node
+    if account is not None:
+        provided |= {"RM_JOB_DIR": directory, "RM_CORES": str(request.cores)}
     if request.ports:
         provided["RM_PORT"] = str(port_numbers(request.ports[0])[0])
     if socket:
@@ -195,7 +215,7 @@ def _cuda_defaults(request: StartRequest, node_gpus: NodeGpus, order: str) -> di
     gpus = gpus_of(request.devices)
     if not gpus:
         return {}
-    if request.image:  # the engine hides the other GPUs
+    if request.image or request.account:  # the engine or the scope hides the other GPUs
         indices = [None if gpu.startswith("MIG-") else index for index, gpu in enumerate(gpus)]
     else:
         indices = [node_gpus.get(gpu) if order == BUS_ORDER else None for gpu in gpus]

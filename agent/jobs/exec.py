@@ -87,7 +87,8 @@ async def _run_main(instance: JobInstance, request: Exec, stream: Stream) -> Exi
         raise StreamError(409, "Conflict", "the job has no command that is waiting for a client")
     if instance.request.referenced_secrets:
         command = tuple(fill(text, instance.target.references, "command") for text in command)
-    if not instance.request.image and instance.request.working_dir != ".":  # an exec starts in the job's directory
+    starts_elsewhere = instance.request.image or instance.request.submit_dir
+    if not starts_elsewhere and instance.request.working_dir != ".":  # an exec starts in the job's directory
         command = ("/bin/sh", "-c", 'cd "./$0" && exec "$@"', instance.request.working_dir, *command)
     try:
         try:
@@ -144,7 +145,7 @@ def _spawn(instance: JobInstance, request: Exec, cleanup: ExitStack) -> tuple[Wa
     terminal, group = None, ""
     if not target.wrapper:
         instance.directory.clear_self_contained()  # the shim stops what the command leaves behind when the job ends
-        if (shim := instance.directory.shim()) is not None:
+        if not target.entry and (shim := instance.directory.shim()) is not None:
             group = cgroups.find(shim.pid, instance.facts.id)
     with inherited_affinity(target.cpus), ExitStack() as inherited:
         if request.tty:
@@ -155,9 +156,8 @@ def _spawn(instance: JobInstance, request: Exec, cleanup: ExitStack) -> tuple[Wa
             if target.wrapper:  # the container has its own terminal, which echoes and sends the signals
                 setraw(terminal)
         mark = f"{EXEC_ID}={exec_id}"
-        watched = WatchedCommand(
-            request.command, env, target.directory, target.wrapper, mark, terminal, group, find_address(group)
-        )
+        argv = (*target.entry, *request.command)
+        watched = WatchedCommand(argv, env, target.cwd, target.wrapper, mark, terminal, group, find_address(group))
     process = watched.process
     pipes = [cleanup.enter_context(pipe).fileno() for pipe in (process.stdin, process.stdout, process.stderr) if pipe]
     stdin, *outputs = handles = pipes or [master, master]

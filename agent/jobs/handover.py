@@ -31,7 +31,9 @@ from rmctl.agent.errors import (
     NOT_RUNNING,
 )
 from rmctl.agent.jobs.directories import InstanceDirectory
-from rmctl.agent.shim.files import PRIVATE_DIRECTORY
+from rmctl.agent.jobs.secret_memory import SEARCHABLE_DIRECTORY
+from rmctl.agent.shim.accounts import Account
+from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE
 from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
 from rmctl.api.proto.translate import MAX_HANDOVER_BYTES
 from rmctl.resources.canonical_json import Document
@@ -195,7 +197,7 @@ def ensure_private_directory(directory: Path) -> None:
 class Handover:
     """Serves one instance's socket and forwards the server's handover commands to the job.
 
-    `in_container` is True if a container has mounted the socket's directory.
+    `in_container` is True if a container has mounted the socket's directory. `account` is the job's owner, if any.
     `report` notifies the server that the instance is ready to take over, passing its payload for the source.
     """
 
@@ -207,6 +209,7 @@ class Handover:
         *,
         takes_over: bool = False,
         in_container: bool = False,
+        account: Account | None = None,
         response_timeout_seconds: float = RESPONSE_TIMEOUT_SECONDS,
     ) -> None:
         self._directory = directory
@@ -214,6 +217,7 @@ class Handover:
         self._report = report
         self._takes_over = takes_over
         self._in_container = in_container
+        self._account = account
         self._directories = (path.parent, path.parent.parent) if in_container else (path.parent,)
         """The directory that contains the socket, followed by the shared socket directory if that is different."""
         self._response_timeout_seconds = response_timeout_seconds
@@ -232,12 +236,17 @@ class Handover:
         """Open the socket if necessary. Return False on failure, in which case the job cannot hand over."""
         if self._server is None and not self._ended:
             try:
-                ensure_private_directory(self._directories[-1])
-                self._path.parent.mkdir(exist_ok=True)
+                if self._account is None:
+                    ensure_private_directory(self._directories[-1])
+                self._path.parent.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
                 self._server = await asyncio.start_unix_server(self._serve_connection, self._path)
                 if self._in_container:  # the job may run as another user; the parent directory limits access
                     self._path.parent.chmod(0o755)
                     self._path.chmod(0o666)
+                elif self._account is not None:
+                    self._path.parent.chmod(SEARCHABLE_DIRECTORY)
+                    self._path.chmod(PRIVATE_FILE)
+                    os.chown(self._path, self._account.uid, -1)
             except OSError as error:
                 log.warning("cannot open a job's socket", instance=self._directory.path.name, error=str(error))
         return self._server is not None

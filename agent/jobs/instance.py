@@ -18,7 +18,7 @@ from anyio.abc import TaskGroup
 
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager
-from rmctl.agent.jobs import probes
+from rmctl.agent.jobs import probes, scopes
 from rmctl.agent.jobs.adoption import determine_exit, exited, needs_container_removal, save_readiness
 from rmctl.agent.jobs.directories import ExitFile, InstanceDirectory
 from rmctl.agent.jobs.handover import Handover
@@ -92,7 +92,12 @@ class JobInstance:
         self.mask = mask
         self.pinning = Pinning()
         self.handover = Handover(
-            directory, socket, self._report_handover, takes_over=request.takes_over, in_container=bool(engine)
+            directory,
+            socket,
+            self._report_handover,
+            takes_over=request.takes_over,
+            in_container=bool(engine),
+            account=request.account,
         )
         self.attachment = Attachment(directory) if request.interactive else None
         self._report = report
@@ -173,6 +178,8 @@ class JobInstance:
                 tasks.cancel_scope.cancel()
         finally:
             self._tasks = None  # from here on `stop` must not start `_kill_after`
+        if self.request.account is not None:
+            scopes.kill(self.request.instance)
         self.handover.close()
         await self._remove_container()
         written = self.directory.exit()

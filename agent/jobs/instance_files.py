@@ -15,6 +15,7 @@ from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.environment import resolve_files
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.job_files import UNPACKED_SUFFIX, FileLocations
+from rmctl.agent.jobs.owners import jobs_directory
 from rmctl.agent.jobs.prepared import PreparedFiles
 from rmctl.agent.jobs.program_check import Layout
 from rmctl.agent.jobs.secret_memory import SecretMemory
@@ -26,16 +27,16 @@ MAX_CONCURRENT_UNPACKS = 4
 
 
 class InstanceFiles:
-    """Manages instance files. `data` is the agent's data directory, and `jobs` contains the job directories."""
+    """Manages instance files. `data` is the agent's data directory."""
 
-    def __init__(self, data: Path, jobs: Path, address: str, images: ImageManager) -> None:
-        self._jobs = jobs
+    def __init__(self, data: Path, memory: SecretMemory, address: str, images: ImageManager) -> None:
+        self._data = data
         self._records = data / "files"
         self._address = address
         self._images = images
-        self._memory = SecretMemory(data)
+        self._memory = memory
         self.prepared = PreparedFiles(self._memory)
-        self.shared = SharedFiles(jobs, self._memory)
+        self.shared = SharedFiles(data, self._memory)
         self.blobs = BlobCache(data / "blobs")
         self._unpack_limiter = CapacityLimiter(MAX_CONCURRENT_UNPACKS)
         """Keeps slow unpacks out of the shared thread pool, where they would delay the journal and other starts."""
@@ -51,7 +52,7 @@ class InstanceFiles:
             return await self.shared.acquire(request, partial(self._write, request, files)) if files else {}
         locations = self._locations(request, directory)
         if request.proxy:
-            await to_thread.run_sync(proxies.prepare, self._jobs / request.directory_name)
+            await to_thread.run_sync(proxies.prepare, locations.jobs / locations.name)
         if not files and not locations.record.exists() and not locations.unpacked.exists():
             return {}
         return await self._write(request, files, locations)
@@ -68,18 +69,22 @@ class InstanceFiles:
                 files,
                 locations,
                 self.blobs.path,
-                lambda: self._memory.open(request.files_version or request.instance),
+                partial(self._open_memory, request),
                 user,
             ),
             limiter=self._unpack_limiter if any(file.blob for file in files) else None,
         )
+
+    def _open_memory(self, request: StartRequest) -> Path:
+        return self._memory.open(request.files_version or request.instance, has_owner=request.account is not None)
 
     def predict(self, request: StartRequest, files: Sequence[JobFile]) -> Layout:
         """Return the layout that writing the files would produce. Blocks while it reads the blobs."""
         record = self._record(request.directory_name)
         records = (read_json(path) or {"paths": []} for path in (record, record.with_suffix(UNPACKED_SUFFIX)))
         replaced = [path for written in records for path in written["paths"]]
-        return Layout(self._jobs / request.directory_name, files, replaced, self.blobs.path)
+        directory = jobs_directory(self._data, request.account) / request.directory_name
+        return Layout(directory, files, replaced, self.blobs.path)
 
     async def reload(self, instance: JobInstance, files: Sequence[JobFile], signal: int, revision: str = "") -> None:
         """Rewrite a running instance's files and send it a signal, unless that is 0. Raises as `write` does."""
@@ -88,11 +93,11 @@ class InstanceFiles:
         rewrite = partial(
             job_files.rewrite,
             directories=self._locations(request, instance.directory),
-            open_memory=cache(partial(self._memory.open, request.instance)),
+            open_memory=cache(partial(self._open_memory, request)),
             is_container=bool(request.image),
         )
         if request.proxy:
-            directory, send = self._jobs / request.directory_name, partial(instance.signal, signal)
+            directory, send = instance.target.directory, partial(instance.signal, signal)
             await proxies.reconfigure(request.proxy, directory, resolved, revision, rewrite, send)
             return
         await to_thread.run_sync(rewrite, resolved)
@@ -116,9 +121,8 @@ class InstanceFiles:
         self._record(name).with_suffix(UNPACKED_SUFFIX).unlink(missing_ok=True)
 
     def _locations(self, request: StartRequest, directory: InstanceDirectory) -> FileLocations:
-        return FileLocations(
-            self._jobs, request.directory_name, directory.path / "files", self._record(request.directory_name)
-        )
+        jobs, name = jobs_directory(self._data, request.account), request.directory_name
+        return FileLocations(jobs, name, directory.path / "files", self._record(name), request.account)
 
     def _record(self, name: str) -> Path:
         return self._records / f"{name}.json"

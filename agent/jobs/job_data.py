@@ -18,8 +18,9 @@ from anyio import to_thread
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.purge import purge
-from rmctl.agent.jobs import containers, directories
+from rmctl.agent.jobs import containers, directories, owners
 from rmctl.agent.start_request import StartRequest
+from rmctl.agent.tasks import wait_in_thread
 
 RETRY_SECONDS = 60.0
 DELETED_PREFIX = ".deleted-"
@@ -31,7 +32,9 @@ log = structlog.get_logger()
 class JobData:
     """Removes job data from the agent's data directory, `data`. Jobs are identified by their directory names."""
 
-    def __init__(self, data: Path, images: ImageManager) -> None:
+    def __init__(self, data: Path, images: ImageManager, *, has_owners: bool = False) -> None:
+        self._data = data
+        self._has_owners = has_owners
         self._jobs = data / "jobs"
         self._images = images
         self._unreleased: dict[str, bool] = {}
@@ -104,6 +107,8 @@ class JobData:
             return None
         if self._unreleased[name]:
             await self._images.call(partial(_remove_image_volumes, name=name))
+        if self._has_owners:
+            await wait_in_thread(owners.remove_job_directory, self._data, name)
         renamed = await to_thread.run_sync(self._rename_directory, name)
         del self._unreleased[name]
         return renamed

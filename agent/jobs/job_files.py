@@ -15,6 +15,7 @@ from pathlib import Path
 
 from rmctl.agent.errors import JobRejected
 from rmctl.agent.jobs.directories import open_directory
+from rmctl.agent.shim.accounts import Account, acting_as
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, read_json, replace_json
 from rmctl.agent.start_request import JobFile
 from rmctl.agent.trees import create_file
@@ -39,13 +40,28 @@ class FileLocations:
 
     `jobs` is the parent of all job directories, and `name` is this job's directory name. `mounts` holds the files that
     a container mounts. `record` lists the files written to the job directory, which outlives the instance, so that
-    files dropped from the spec can be removed.
+    files dropped from the spec can be removed. `account` is the owner of the job directory, if the job has one.
     """
 
     jobs: Path
     name: str
     mounts: Path
     record: Path
+    account: Account | None = None
+
+    @property
+    def secret_owner(self) -> int:
+        return -1 if self.account is None else self.account.uid
+
+    @contextmanager
+    def open(self, path: str) -> Iterator[int]:
+        """Open a directory in the job directory, creating it if needed. The block runs as the job's owner."""
+        with acting_as(self.account):
+            handle = open_directory(self.jobs, self.name, path, FIELD)
+            try:
+                yield handle
+            finally:
+                os.close(handle)
 
     @property
     def unpacked(self) -> Path:
@@ -66,7 +82,7 @@ def write(
     with _recorded(files, directories):
         for file in files:
             if file.secret:
-                secret_path = _write_secret(file, open_memory(), user)
+                secret_path = _write_secret(file, open_memory(), user, directories.secret_owner)
                 if user is not None:
                     mounts[_mount_target(file)] = str(secret_path)
                 if not file.path.startswith("/"):
@@ -86,7 +102,7 @@ def rewrite(
         for file in files:
             if file.secret and file.text:
                 path = open_memory() / mount_name(file)
-                _rewrite_secret(file, path, is_mounted=is_container)
+                _rewrite_secret(file, path, directories.secret_owner, is_mounted=is_container)
                 if not is_container:
                     _put(directories, file.path, path)
             elif file.path.startswith("/") and not file.secret:
@@ -95,7 +111,7 @@ def rewrite(
                 _put(directories, file.path, file.text)
 
 
-def _rewrite_secret(file: JobFile, path: Path, *, is_mounted: bool) -> None:
+def _rewrite_secret(file: JobFile, path: Path, owner: int, *, is_mounted: bool) -> None:
     if is_mounted:  # the container would not see a replacement
         mode = path.stat().st_mode
         path.chmod(mode | PRIVATE_FILE)
@@ -103,7 +119,7 @@ def _rewrite_secret(file: JobFile, path: Path, *, is_mounted: bool) -> None:
         path.chmod(mode)
     else:
         (new := path.with_name(TEMP_NAME)).unlink(missing_ok=True)
-        create_file(new, [file.text.encode()], SECRET_MODE)
+        create_file(new, [file.text.encode()], SECRET_MODE, owner=owner)
         new.replace(path)
 
 
@@ -180,11 +196,8 @@ def _remove(directories: FileLocations, path: str) -> None:
 def _parent(directories: FileLocations, path: str) -> Iterator[tuple[int, str]]:
     """Yield a descriptor of the file's parent directory, and the file's name."""
     parent_path, _, name = path.rpartition("/")
-    handle = open_directory(directories.jobs, directories.name, parent_path, FIELD)
-    try:
+    with directories.open(parent_path) as handle:
         yield handle, name
-    finally:
-        os.close(handle)
 
 
 def _write_in_place(file: JobFile, mounts_dir: Path) -> Path:
@@ -203,14 +216,14 @@ def _write_in_place(file: JobFile, mounts_dir: Path) -> Path:
     return path
 
 
-def _write_secret(file: JobFile, memory: Path, user: str | None) -> Path:
+def _write_secret(file: JobFile, memory: Path, user: str | None, owner: int) -> Path:
     path, content = memory / mount_name(file), [file.text.encode()]
     path.unlink(missing_ok=True)
     uid = (user or "0").partition(":")[0]
     if user is not None and file.read_only:  # the image may switch to another user
         create_file(path, content, MOUNTED_SECRET_MODE)
     elif uid == "0":
-        create_file(path, content, SECRET_MODE)
+        create_file(path, content, SECRET_MODE, owner=owner)
     elif uid.isdecimal() and os.getuid() == 0:
         create_file(path, content, SECRET_MODE, owner=int(uid))
     else:

@@ -16,6 +16,7 @@ from rmctl.agent.jobs.cgroup_source import CgroupSource, shim_unit
 from rmctl.agent.jobs.directories import SHIM_ERRORS, InstanceDirectory
 from rmctl.agent.jobs.fork_client import ForkClient, last_line
 from rmctl.agent.shim import cgroups
+from rmctl.agent.shim.accounts import Account
 from rmctl.agent.shim.child import SHIM_FAULT
 from rmctl.agent.shim.files import encode_json, memory_file
 from rmctl.agent.shim.fork_server import CWD_FD, LOCK_FD
@@ -67,6 +68,8 @@ def launch(
     clear: tuple[str, ...] = (),
     time_limit: float = 0,
     slot: bool = False,
+    account: Account | None = None,
+    submit_dir: str = "",
 ) -> Launched | NotLaunched:
     """Start a job, and block until it is running or has failed to start. Raises OSError.
 
@@ -74,7 +77,8 @@ def launch(
     server is unreachable. `output` configures `shim.output.Writer`. `limits` holds the memory in MiB and the CPU list
     of the job's cgroup. `cpus` is the job's CPU affinity. `text` is its standard input, and
     `clear` is a cleanup command that receives the same input after the job exits. `time_limit` is in seconds, or 0 for
-    none. A `slot` runs batches of tasks instead of `command`.
+    none. A `slot` runs batches of tasks instead of `command`. With an `account`, the job runs as that user, in
+    `submit_dir` if it can, and always in the cgroup from `cgroup_source`.
 
     The request is passed as an in-memory file, so secrets outlive this agent without being written to disk.
     """
@@ -102,7 +106,9 @@ def launch(
         if not clear:  # otherwise the job's processes outlive it, because they are the container engine's children
             directory.set_self_contained()
         with shims.fork() as shim:
-            root = cgroup_source(directory.path.name, shim.pid) if any(limits) else ""
+            root = cgroup_source(directory.path.name, shim.pid) if any(limits) or account else ""
+            if account is not None:
+                request |= {"account": account, "submit_dir": submit_dir, "scope": root}
             request["group"] = cgroups.create(root, directory.path.name, *limits)
             _send_request(shim.channel, directory, request, lock, cwd)
             line = _receive_response(shim.channel)

@@ -9,7 +9,9 @@ from pathlib import Path
 
 from anyio import sleep, to_thread
 
+from rmctl.agent.jobs import scopes
 from rmctl.agent.jobs.probes import PROBE_ID
+from rmctl.agent.shim.cgroups import cgroup_of
 from rmctl.agent.shim.processes import MARK, SHIM_TITLE, boottime, marker, read_environment, scan_processes
 from rmctl.agent.start_request import StartRequest
 from rmctl.process_tree import signal_each
@@ -17,14 +19,21 @@ from rmctl.process_tree import signal_each
 SCAN_SECONDS = 0.05
 
 
-def find_instances() -> dict[str, int | None]:
+def find_on_owner_node() -> set[str]:
+    """Return the running instances. Any user can imitate one, so only cgroups that root controls are believed."""
+    return scopes.list_instances() | find_instances(cgroup_of(os.getpid())).keys()
+
+
+def find_instances(cgroup: str = "") -> dict[str, int | None]:
     """Map each running instance to its shim's PID, or to None if it has no shim.
 
-    This covers all of this user's instances on the machine, whichever agent started them.
+    This covers all of this user's instances on the machine, whichever agent started them, or those in `cgroup`.
     A job that clears its environment can only be found through its shim.
     """
     instances: dict[str, int | None] = {}
     for pid in (int(path.name) for path in Path("/proc").iterdir() if path.name.isdigit()):
+        if cgroup and cgroup_of(pid) != cgroup:
+            continue
         command = _read_command(pid)
         if any(SHIM_TITLE in argument for argument in command):
             instances[Path(os.fsdecode(command[-1])).name] = pid

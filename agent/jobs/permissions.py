@@ -17,11 +17,12 @@ from rmctl.resources.records.permissions import EDGE, granted_permissions, requi
 
 @dataclass(frozen=True)
 class Permissions:
-    """The values of `--allow`, `--share` and `--containers-only`."""
+    """The values of `--allow`, `--share`, `--containers-only` and `--run-as-owner`, which implies the former."""
 
     allowed: tuple[str, ...] = ()
     shares: tuple[Path, ...] = ()
     containers_only: bool = False
+    owner_group: str = ""
 
 
 NO_PERMISSIONS = Permissions()
@@ -59,6 +60,12 @@ def resolve_path(
 
 
 def _check_privileges(request: StartRequest, permissions: Permissions) -> None:
+    if request.account is not None:
+        return
+    if permissions.owner_group and not request.image:
+        raise JobRejected(
+            NOT_ALLOWED, "this node runs only containers and members' jobs; set image, or use `rmctl login`"
+        )
     if permissions.containers_only and not (request.image or (request.proxy and EDGE in permissions.allowed)):
         raise JobRejected(NOT_ALLOWED, "this node runs only containers; set image, or remove --containers-only")
     granted = granted_permissions(permissions.allowed, runs_processes=not permissions.containers_only)

@@ -71,6 +71,9 @@ class ProbeTarget:
 
     `private_address` is a container's address on its private network. The probes use it for all ports other than its
     declared `host_ports`. Those in `loopback_ports` are published on 127.0.0.1 instead of `address`.
+
+    `entry` is the command prefix for an owner's job. It starts as root, so `env` is not the job's, and it changes to
+    the job's directory by itself.
     """
 
     directory: Path
@@ -84,6 +87,11 @@ class ProbeTarget:
     private_address: IPv4Address | None = None
     host_ports: tuple[str, ...] = ()
     loopback_ports: tuple[str, ...] = ()
+    entry: tuple[str, ...] = ()
+
+    @property
+    def cwd(self) -> Path:
+        return Path("/") if self.entry else self.directory
 
     @property
     def missing_warning(self) -> str:
@@ -194,9 +202,9 @@ class ProbeCommand:
         try:
             with inherited_affinity(target.cpus):
                 self.process = subprocess.Popen(
-                    (*target.wrapper, *argv),
+                    (*target.entry, *target.wrapper, *argv),
                     env={**target.env, PROBE_ID: self._id},
-                    cwd=target.directory,
+                    cwd=target.cwd,
                     stdin=devnull,
                     stdout=devnull,
                     stderr=devnull,

@@ -13,7 +13,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from rmctl.agent.start_request import JobFile
+from rmctl.agent.shim.accounts import acting_as
+from rmctl.agent.start_request import JobFile, StartRequest
 from rmctl.resources.archives import InvalidArchive, read_entries
 
 SHEBANG_BYTES = 256
@@ -52,6 +53,14 @@ class Layout:
             return self._paths[normalized]
         on_disk = _read_state(path)  # with `..`, this fails if the working directory has not been created yet
         return _read_state(normalized) if on_disk.kind == "missing" and path != normalized else on_disk
+
+
+def check_as_owner(request: StartRequest, program: str, search_path: str, layout: Layout) -> str:
+    """Call `find_problem` with the job's own access to files, for the directory that it would start in."""
+    with acting_as(request.account):
+        can_enter = request.submit_dir and os.access(f"{request.submit_dir}/.", os.X_OK, effective_ids=True)
+        working_dir = request.submit_dir if can_enter else request.working_dir
+        return find_problem(program, search_path, working_dir, layout, name=request.command[0])
 
 
 def find_problem(program: str, search_path: str, working_dir: str, layout: Layout, *, name: str) -> str:
@@ -105,10 +114,10 @@ def _read_state(path: Path) -> PathState:
         return PathState("unknown")
     if stat.S_ISDIR(mode):
         return PathState("directory")
-    if not stat.S_ISREG(mode) or not os.access(path, os.X_OK):
+    if not stat.S_ISREG(mode) or not os.access(path, os.X_OK, effective_ids=True):
         return PathState("file")
     try:
-        with path.open("rb") as file:
-            return PathState("executable", file.read(SHEBANG_BYTES))
+        with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY), "rb") as file:
+            return PathState("executable", file.read(SHEBANG_BYTES) or b"")
     except OSError:  # a binary need not be readable
         return PathState("executable")

@@ -16,6 +16,9 @@ from rmctl.agent.shim.files import PRIVATE_DIRECTORY
 from rmctl.resources.records.effect import NO_PROGRAM
 
 MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")
+OWNERS_ROOT = Path("/run")
+"""Unlike in /dev/shm, no user can take a name here, and logind does not remove a user's files at logout."""
+SEARCHABLE_DIRECTORY = 0o711
 NO_TMPFS = "files: this node has no in-memory file system for secrets; mount a tmpfs at /dev/shm"
 
 
@@ -30,46 +33,50 @@ class SecretMemory:
     def __init__(self, data: Path, roots: Sequence[Path] | None = None) -> None:
         digest = hashlib.sha256(os.fsencode(data.absolute())).hexdigest()[:16]
         self._lock = Lock()
-        self._directories = [root / f"rmctl-{os.getuid()}-{digest}" for root in roots or default_roots()]
+        self.directories = [root / f"rmctl-{os.getuid()}-{digest}" for root in roots or default_roots()]
 
-    def open(self, instance: str) -> Path:
-        """Create an instance's directory. Raises JobRejected if the node has no in-memory file system, or OSError."""
-        directory = next((directory for directory in self._directories if is_in_memory(directory.parent)), None)
+    def open(self, instance: str, *, has_owner: bool = False) -> Path:
+        """Create an instance's directory. Raises JobRejected if the node has no in-memory file system, or OSError.
+
+        An owner must be able to reach its secrets, so only their own modes protect them.
+        """
+        directory = next((directory for directory in self.directories if is_in_memory(directory.parent)), None)
         if directory is None:
             raise JobRejected(NO_PROGRAM, NO_TMPFS)
         with self._lock:
-            for path in (directory, directory / instance):
-                path.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
-        if not _is_private(directory):
-            raise PermissionError(errno.EPERM, f"{directory} is accessible to other users: remove it")
+            directory.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
+            if not _is_private(directory):
+                raise PermissionError(errno.EPERM, f"{directory} is accessible to other users: remove it")
+            (directory / instance).mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
+            for path in (directory, directory / instance) if has_owner else ():
+                path.chmod(SEARCHABLE_DIRECTORY)
         return directory / instance
 
     def list_all(self) -> list[Path]:
         """Return all instance directories, ignoring any that another user could have created."""
         directories: list[Path] = []
-        for directory in self._directories:
+        for directory in self.directories:
             with suppress(OSError):
                 directories += sorted(directory.iterdir()) if _is_private(directory) else ()
         return directories
 
     def remove(self, instance: str) -> None:
         """Remove an instance's directory, and its parent if that is now empty."""
-        for directory in self._directories:
-            shutil.rmtree(directory / instance, ignore_errors=True)
+        for directory in self.directories:
             with self._lock, suppress(OSError):
-                directory.rmdir()
+                if _is_private(directory):
+                    shutil.rmtree(directory / instance, ignore_errors=True)
+                    directory.rmdir()
 
     def sweep(self, alive: Collection[str]) -> None:
         """Remove the directories of all instances that are not in `alive`."""
-        for directory in self._directories:
-            with suppress(OSError):
-                for name in {path.name for path in directory.iterdir()} - set(alive):
-                    self.remove(name)
+        for name in {path.name for path in self.list_all()} - set(alive):
+            self.remove(name)
 
 
 def _is_private(directory: Path) -> bool:
     stat = directory.lstat()
-    return stat.st_uid == os.getuid() and stat.st_mode & 0o777 == PRIVATE_DIRECTORY
+    return stat.st_uid == os.getuid() and stat.st_mode & 0o777 in (PRIVATE_DIRECTORY, SEARCHABLE_DIRECTORY)
 
 
 def is_in_memory(path: Path) -> bool:

@@ -4,6 +4,8 @@ Each version of the files has its own directory inside the job directory, so a n
 
     jobs/NAME/files-DIGEST    the job directory of the slots that have this version
     jobs/NAME/.files-DIGEST   the lists of its files, and the files that containers mount
+
+Root must not trust an owner's job directory, so the first is there, and the second stays in the data directory.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from anyio import Lock
 
 from rmctl.agent.jobs.job_files import FileLocations
 from rmctl.agent.jobs.masking import digest_of
+from rmctl.agent.jobs.owners import jobs_directory
 from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, encode_json, read_json, replace_json
 from rmctl.agent.start_request import JobFile, StartRequest
@@ -39,8 +42,8 @@ class SharedFiles:
     The files are not rewritten while they are in use, because replacing a file unmounts it from running containers.
     """
 
-    def __init__(self, jobs: Path, memory: SecretMemory) -> None:
-        self._jobs = jobs
+    def __init__(self, data: Path, memory: SecretMemory) -> None:
+        self._data = data
         self._memory = memory
         self._slots: dict[str, set[str]] = {}
         self._locks: WeakValueDictionary[str, Lock] = WeakValueDictionary()
@@ -54,13 +57,15 @@ class SharedFiles:
 
     async def acquire(self, request: StartRequest, write: Callable[[FileLocations], Awaitable[Mounts]]) -> Mounts:
         """Call `write` unless another slot is using the files, and return the container mounts."""
-        version, job_directory = request.files_version, self._jobs / request.directory_name
-        state = job_directory / f".{version}"
+        version, name = request.files_version, request.directory_name
+        job_directory = jobs_directory(self._data, request.account) / name
+        state = jobs_directory(self._data, None) / name / f".{version}"
         async with self._locks.setdefault(version, Lock()):
             mounts: Mounts | None = read_json(state / "mounts.json") if version in self._slots else None
             if mounts is None:
                 state.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
-                mounts = await write(FileLocations(job_directory, version, state / "mounts", state / "files.json"))
+                paths = (state / "mounts", state / "files.json")
+                mounts = await write(FileLocations(job_directory, version, *paths, request.account))
                 replace_json(state / "mounts.json", dict(mounts), sync="none")
             self.adopt(request)
         return mounts

@@ -18,13 +18,25 @@ from anyio.abc import TaskGroup
 from rmctl.agent.containers.addresses import DEFAULT_RANGE, Endpoint
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager, ImageRequest
-from rmctl.agent.errors import DIRECTORY_GONE, NOT_PREPARED, PORT_TAKEN, CopyBusy, JobRejected
+from rmctl.agent.errors import DIRECTORY_GONE, NOT_PREPARED, PORT_TAKEN, CopyBusy, InvalidSettings, JobRejected
 from rmctl.agent.hardware.cpus import format_cpu_list, list_allowed_cpus
 from rmctl.agent.hardware.device_list import Holder
 from rmctl.agent.hardware.local_device import NO_ACCESS, DeviceAccess
-from rmctl.agent.jobs import admission, containers, directories, environment, launch_context, logs, masking, pinning
+from rmctl.agent.jobs import (
+    admission,
+    containers,
+    directories,
+    environment,
+    launch_context,
+    logs,
+    masking,
+    owners,
+    pinning,
+    scopes,
+)
 from rmctl.agent.jobs.admission import NodeResources, admit
 from rmctl.agent.jobs.adoption import initial_facts, read_instance
+from rmctl.agent.jobs.cgroup_source import shim_unit
 from rmctl.agent.jobs.copies import Copies
 from rmctl.agent.jobs.core_isolation import CoreIsolation
 from rmctl.agent.jobs.directories import InstanceDirectory
@@ -39,17 +51,18 @@ from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.jobs.launch_context import LaunchContext
 from rmctl.agent.jobs.masking import Mask
 from rmctl.agent.jobs.networks import PrivateNetworks
-from rmctl.agent.jobs.orphans import find_instances, kill_leftover_probes, stop_orphans
+from rmctl.agent.jobs.orphans import find_instances, find_on_owner_node, kill_leftover_probes, stop_orphans
 from rmctl.agent.jobs.permissions import NO_PERMISSIONS, Permissions, authorize, resolve_path
 from rmctl.agent.jobs.pinning import NO_CPUSET, Pinning
 from rmctl.agent.jobs.prepared import Prepared
 from rmctl.agent.jobs.probes import ProbeTarget
-from rmctl.agent.jobs.program_check import find_problem
-from rmctl.agent.jobs.secret_memory import default_roots
+from rmctl.agent.jobs.program_check import check_as_owner
+from rmctl.agent.jobs.secret_memory import OWNERS_ROOT, SecretMemory, default_roots
 from rmctl.agent.jobs.shared_files import version_of
 from rmctl.agent.jobs.slot import Send, SlotInstance
 from rmctl.agent.jobs.usage import UsageSampler
 from rmctl.agent.shim import cgroups
+from rmctl.agent.shim.accounts import acting_as
 from rmctl.agent.shim.processes import STOPPED, boottime
 from rmctl.agent.start_request import (
     Applied,
@@ -61,7 +74,7 @@ from rmctl.agent.start_request import (
     directory_name,
     job_of,
 )
-from rmctl.agent.tasks import TaskFailed, supervised
+from rmctl.agent.tasks import TaskFailed, supervised, wait_in_thread
 from rmctl.resources.ports import port_numbers
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.copies import COPY_UNAVAILABLE
@@ -108,7 +121,7 @@ class Supervisor:
     ) -> None:
         self.data = data
         self._instances = data / "instances"
-        self._jobs = data / "jobs"
+        self._has_owners = bool(permissions.owner_group)
         self.logs = data / "logs"
         self.fence = data / "fence"
         self._key = masking.load_key(data)
@@ -121,14 +134,15 @@ class Supervisor:
         self._report = report
         self._send = send
         self._images = images
-        self._files = InstanceFiles(data, self._jobs, address, images)
+        self._memory = SecretMemory(data, [OWNERS_ROOT] if self._has_owners else None)
+        self._files = InstanceFiles(data, self._memory, address, images)
         self.blobs = self._files.blobs
         self.copies = Copies(data, images, self.instances)
-        self.job_data = JobData(data, images)
+        self.job_data = JobData(data, images, has_owners=self._has_owners)
         self.networks = PrivateNetworks(data, network_range, images, self._list_running)
         self._permissions = permissions
         self._agent_env = dict(os.environ)
-        self.shims = ForkClient(launcher_address=os.environ.get(LAUNCHER_VARIABLE, ""))
+        self.shims = ForkClient(launcher_address="" if self._has_owners else os.environ.get(LAUNCHER_VARIABLE, ""))
         self._table = InstanceTable()
         self.usage = UsageSampler(self.instances, images)
         self._prepared: dict[str, Prepared] = {}
@@ -180,15 +194,16 @@ class Supervisor:
         await to_thread.run_sync(self.copies.load)
         paths = sorted(self._instances.iterdir())
         await to_thread.run_sync(remove_sockets, self.data, [path.name for path in paths])
+        if self._has_owners:
+            await to_thread.run_sync(remove_sockets, owners.work_directory(self.data), ())
         await to_thread.run_sync(kill_leftover_probes, [path.name for path in paths])
         for path in paths:
             await self._adopt(InstanceDirectory(path))
         for request, prepared in await self._files.prepared.load_all():
             if self._table.find(request.instance) is None:
                 await self._mark_prepared(self._add_instance(request, prepared), prepared)
-        self.orphans = frozenset(await to_thread.run_sync(find_instances)) - {
-            instance.facts.id for instance in self.instances()
-        }
+        running = await to_thread.run_sync(find_on_owner_node if self._has_owners else find_instances)
+        self.orphans = frozenset(running) - {instance.facts.id for instance in self.instances()}
         await self._files.sweep_secrets(self.alive() | self.orphans)
         await to_thread.run_sync(cgroups.sweep, cgroups.root_of(os.getpid()), self.alive() | self.orphans)
 
@@ -199,7 +214,7 @@ class Supervisor:
             await to_thread.run_sync(directory.remove)
             return
         if stored.facts.alive:
-            job_directory = self._job_directory(stored.request)
+            job_directory = self._job_directory(replace(stored.request, account=None))  # never an owner's
             public = self._environment(stored.request, {}, node_gpus={})  # older agents did not hide GPUs from jobs
             context = await to_thread.run_sync(launch_context.recover, directory, job_directory, public, self._key)
         else:
@@ -218,6 +233,8 @@ class Supervisor:
             self._files.shared.adopt(stored.request)
             self._watch(instance)
         else:
+            if stored.request.account is not None:
+                scopes.kill(stored.request.instance)
             instance.ended.set()
             if not directory.exit_acknowledged:
                 await self._report(stored.facts)
@@ -244,6 +261,10 @@ class Supervisor:
             return Deferred("this instance's directory is missing; it must stop first", RETRY_SECONDS)
         if not self._instances.is_dir():
             return Rejected(DIRECTORY_GONE, "the agent's data directory is missing")
+        try:
+            request = await self._localize(request, secrets)
+        except JobRejected as rejection:
+            return Rejected(rejection.code, rejection.detail)
         if (download := await self.blobs.ensure(request.project, files)) is not None:
             return download
         if prepare and (problem := await self.check_program(request, secrets, files)):
@@ -274,8 +295,12 @@ class Supervisor:
 
     async def check_program(self, request: StartRequest, secrets: Mapping[str, str], files: Sequence[JobFile]) -> str:
         """Return why the job's program could not be executed here, or an empty string. Containers are not checked."""
-        if request.image or self._permissions.containers_only:
+        if request.image or (self._permissions.containers_only and not request.owner):
             return ""
+        try:
+            request = await self._localize(request, secrets)
+        except JobRejected as rejection:
+            return rejection.detail
         try:
             resolved = environment.resolve_references(request, self._address)
             program = environment.with_secrets(resolved, secrets, self._address).command[0]
@@ -283,9 +308,14 @@ class Supervisor:
         except JobRejected:  # the start reports an invalid spec
             return ""
         layout = await to_thread.run_sync(self._files.predict, request, files)
-        return await to_thread.run_sync(
-            lambda: find_problem(program, search_path, request.working_dir, layout, name=resolved.command[0])
-        )
+        return await wait_in_thread(check_as_owner, resolved, program, search_path, layout)
+
+    async def _localize(self, request: StartRequest, secrets: Mapping[str, str]) -> StartRequest:
+        """Find the job's program and its owner's account on this node. Idempotent. Raises JobRejected."""
+        request = environment.with_own_rmctl(request, secrets, self._agent_env)
+        if not request.owner or request.account is not None:
+            return request
+        return await wait_in_thread(owners.with_account, request, self._permissions.owner_group, self.node)
 
     def _is_address_taken(self, request: StartRequest) -> bool:
         """Return True if another instance of the job has its fixed address on the private network."""
@@ -411,6 +441,8 @@ class Supervisor:
         """Stop instances whose directory was lost, and wait for all of their processes to exit."""
         log.warning("stopping orphaned instances whose directory is missing", instances=sorted(instances))
         await stop_orphans(instances)
+        for instance in instances if self._has_owners else ():
+            scopes.kill(instance)
         self.orphans -= instances
 
     def list_job_directories(self) -> list[tuple[str, str, str]]:
@@ -502,7 +534,8 @@ class Supervisor:
         return authorize(request, self._permissions, self._list_running(), self._private_paths())
 
     def _private_paths(self) -> list[Path]:
-        return [path for path in (self.data, *default_roots(), self._images.find_socket()) if path is not None]
+        owned = (owners.work_directory(self.data), *self._memory.directories) if self._has_owners else ()
+        return [path for path in (self.data, *owned, *default_roots(), self._images.find_socket()) if path is not None]
 
     def _admit(self, request: StartRequest, secrets: Mapping[str, str]) -> dict[str, str]:
         """Check that the job fits on this node, and return its environment. Raises JobRejected."""
@@ -514,10 +547,14 @@ class Supervisor:
 
     async def _launch(self, instance: JobInstance, prepared: Prepared) -> Outcome:
         request, directory, env = instance.request, instance.directory, prepared.env
-        cwd = await to_thread.run_sync(self._create_directories, instance, prepared)
+        in_thread = wait_in_thread if request.account else to_thread.run_sync  # an owner's file system may hang
+        cwd = await in_thread(self._create_directories, instance, prepared)
         try:
             holders = ((each.request.devices, each.target.env) for each in self.instances() if each.facts.alive)
             access = self._device_access(request.devices, holders)
+            if request.account and access.gpus_without_paths:
+                problem = f"{access.gpus_without_paths[0]} has no known device node; add its paths to the devices file"
+                return Rejected(NO_PROGRAM, problem)
             cpus = await self._choose_cpus(instance, access)
             env = env | instance.pinning.env | access.env
             instance.target = replace(instance.target, env={**instance.target.env, **access.env})
@@ -547,7 +584,7 @@ class Supervisor:
             command = as_launched(environment.with_secrets(request, prepared.secrets, self._address)).command
             if instance.superseded:
                 return Rejected(STOPPED_FIRST, SUPERSEDED)
-            result = await to_thread.run_sync(
+            result = await in_thread(
                 lambda: launch(
                     self.shims,
                     directory,
@@ -563,6 +600,9 @@ class Supervisor:
                     clear=(*containers.RUNNER, "clear") if runner_input else (),
                     time_limit=request.time_limit_seconds,
                     slot=request.slot,
+                    cgroup_source=partial(scopes.start, access.scope_paths) if request.account else shim_unit,
+                    account=request.account,
+                    submit_dir=request.submit_dir,
                 )
             )
         finally:
@@ -582,7 +622,10 @@ class Supervisor:
         request = instance.request
         relative_cwd = "." if request.image and request.working_dir.startswith("/") else request.working_dir
         job_directory = self._job_directory(request)
-        cwd = directories.open_directory(job_directory.parent, job_directory.name, relative_cwd)
+        if request.account is not None:
+            owners.create_job_directory(self.data, request.account, request.directory_name)
+        with acting_as(request.account):
+            cwd = directories.open_directory(job_directory.parent, job_directory.name, relative_cwd)
         try:
             if (problem := admission.find_taken_port(request, self._address)) is not None:
                 raise JobRejected(PORT_TAKEN, problem)  # noqa: TRY301 - the handler only closes the descriptor
@@ -650,7 +693,9 @@ class Supervisor:
         if engine is None:
             raise JobRejected(NO_RUNTIME, f"image {request.image}: this node has no container engine")
         socket = f"{SOCKET_DIRECTORY}/{SOCKET}" if has_socket else ""
-        env = environment.build(request, secrets, {}, address=self._address, socket=socket, node_gpus=self._list_gpus())
+        env = environment.build(
+            request, secrets, {}, address=self._address, socket=socket, node=self.node, node_gpus=self._list_gpus()
+        )
         binds = [f"{self._job_directory(request)}:{JOB_DIRECTORY}"]
         binds += [f"{source}:{path}" for path, source in mounts.items()]
         if has_socket:  # read-only: the job can connect to the socket but cannot replace it
@@ -670,17 +715,25 @@ class Supervisor:
         )
 
     def _job_directory(self, request: StartRequest) -> Path:
-        return self._jobs / request.directory_name / request.files_version
+        return owners.jobs_directory(self.data, request.account) / request.directory_name / request.files_version
 
     def _socket(self, request: StartRequest) -> Path:
-        return socket_path(self.data, request.instance, in_container=bool(request.image))
+        parent = self.data if request.account is None else owners.work_directory(self.data)
+        return socket_path(parent, request.instance, in_container=bool(request.image))
 
     def _environment(
         self, request: StartRequest, secrets: Mapping[str, str], node_gpus: environment.NodeGpus
     ) -> dict[str, str]:
         socket = "" if request.slot else str(self._socket(request))
         return environment.build(
-            request, secrets, self._agent_env, address=self._address, socket=socket, node_gpus=node_gpus
+            request,
+            secrets,
+            self._agent_env,
+            address=self._address,
+            socket=socket,
+            node=self.node,
+            directory=str(self._job_directory(request)),
+            node_gpus=node_gpus,
         )
 
     def _new_instance(
@@ -696,6 +749,14 @@ class Supervisor:
                 private_address=self.networks.find_address(request),
                 host_ports=request.ports,
                 loopback_ports=request.container.loopback_ports,
+            )
+        elif request.account is not None:
+            entry = owners.entry_command(directory.path)
+            target = ProbeTarget(job_directory, {"PATH": os.defpath}, self._address, tcp, entry=entry)
+        elif self._has_owners and facts.alive:  # its probes and `exec` commands would run as root
+            raise InvalidSettings(
+                f"--run-as-owner: {request.job} is still running without an owner; drain the node first, "
+                "or stop its jobs with --stop-jobs"
             )
         else:
             target = ProbeTarget(job_directory, context.env, self._address, tcp, missing=context.missing)

@@ -13,14 +13,15 @@ import posixpath
 import time
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
 from typing import IO, TypedDict
 
 from rmctl.agent.errors import InvalidSpec, JobRejected
 from rmctl.agent.jobs import job_files
-from rmctl.agent.jobs.directories import open_directory
 from rmctl.agent.jobs.job_files import FIELD, MODE, FileLocations, mount_name, replace_entry, reporting_full_disk
+from rmctl.agent.shim.accounts import acting_as
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, read_json, replace_json
 from rmctl.agent.shim.processes import boot_id
 from rmctl.agent.start_request import JobFile
@@ -65,7 +66,8 @@ def _unpack(files: Sequence[JobFile], locations: FileLocations, cached: CachedBl
     sources |= {file.path: "" for file in files if not file.blob and not file.path.startswith("/")}
     _check_nesting(sources)
     record = read_json(locations.unpacked) or {"paths": []}
-    done = _find_unpacked(record, sources, locations.jobs / locations.name)
+    with acting_as(locations.account):
+        done = _find_unpacked(record, sources, locations.jobs / locations.name)
     skipped = {path for blob in done.values() for path in blob["paths"]}
     paths, mounts = {path for file in inside for path in listed[file.path]}, {}
     with reporting_full_disk():
@@ -73,10 +75,11 @@ def _unpack(files: Sequence[JobFile], locations: FileLocations, cached: CachedBl
         record = _save_record(locations, record, paths, done)  # before the entries are created
         for file in blobs:
             if file.path.startswith("/"):
-                _extract(file, cached(file.blob), locations.mounts, mount_name(file), MOUNTED)
+                mounted = replace(locations, jobs=locations.mounts, name=mount_name(file), account=None)
+                _extract(file, cached(file.blob), mounted, MOUNTED)
                 mounts[f"{file.path}:ro"] = str(locations.mounts / mount_name(file) / MOUNTED)
             elif not skipped.issuperset(listed[file.path]):
-                _extract(file, cached(file.blob), locations.jobs, locations.name, file.path, skipped)
+                _extract(file, cached(file.blob), locations, file.path, skipped)
         for digest in {file.blob for file in inside}:
             written = sorted(path for path, source in sources.items() if source == digest)
             done = {**done, digest: Unpacked(paths=written, at=done[digest]["at"] if digest in done else time.time())}
@@ -163,7 +166,7 @@ def _remove_entries(locations: FileLocations, paths: set[str]) -> None:
     """
     for path in sorted(paths - {f"{ROOT}/"}, reverse=True):
         parent, name = posixpath.split(path.removesuffix("/"))
-        with suppress(OSError, JobRejected), _opened(locations.jobs, locations.name, parent) as directory:
+        with suppress(OSError, JobRejected), locations.open(f"./{parent}") as directory:
             (os.rmdir if path.endswith("/") else os.unlink)(name, dir_fd=directory)
 
 
@@ -178,21 +181,21 @@ def _save_record(locations: FileLocations, stored: Document, paths: set[str], do
     return record
 
 
-def _extract(file: JobFile, blob_path: Path, base: Path, name: str, target: str, skipped: Container[str] = ()) -> None:
-    """Extract a blob to the path `target` within the directory `base/name`. `skipped` holds paths from `_list`."""
+def _extract(file: JobFile, blob_path: Path, into: FileLocations, target: str, skipped: Container[str] = ()) -> None:
+    """Extract a blob to the path `target` within the job directory. `skipped` holds paths from `_list`."""
     is_directory = True
     with _open_blob(file, blob_path) as blob:
         entries = (item for item in read_entries(blob, file.blob) if _path_of(target, item[0]) not in skipped)
         for parent, siblings in groupby(entries, lambda item: posixpath.dirname(_join(target, item[0].path))):
-            with _opened(base, name, parent) as directory:
+            with into.open(f"./{parent}") as directory:
                 for entry, content in siblings:
                     is_directory = entry.path != ROOT
                     if entry.type == "directory":
-                        _make_directory(base, name, _join(target, entry.path))
+                        _make_directory(into, _join(target, entry.path))
                     else:
                         _write(directory, _join(target, entry.path), entry, content)
     if is_directory:
-        _make_directory(base, name, target)
+        _make_directory(into, target)
 
 
 def _write(directory: int, path: str, entry: Entry, content: Iterable[bytes]) -> None:
@@ -200,16 +203,7 @@ def _write(directory: int, path: str, entry: Entry, content: Iterable[bytes]) ->
     replace_entry(directory, path, entry.target if entry.type == "symlink" else content, mode)
 
 
-def _make_directory(base: Path, name: str, path: str) -> None:
-    """Create a directory that a container's user can read. The agent's private directories keep other users out."""
-    with _opened(base, name, path) as directory, suppress(PermissionError):  # a container may have taken it over
-        os.fchmod(directory, EXECUTABLE_MODE)
-
-
-@contextmanager
-def _opened(base: Path, name: str, path: str) -> Iterator[int]:
-    handle = open_directory(base, name, f"./{path}", FIELD)
-    try:
-        yield handle
-    finally:
-        os.close(handle)
+def _make_directory(into: FileLocations, path: str) -> None:
+    """Create a directory that a container's user can read. Except for an owner's job, its parents keep others out."""
+    with into.open(f"./{path}") as directory, suppress(PermissionError):  # a container may have taken it over
+        os.fchmod(directory, EXECUTABLE_MODE if into.account is None else PRIVATE_DIRECTORY)

@@ -79,10 +79,27 @@ def _path_of(root: str, instance: str) -> str:
 
 def enter(path: str) -> None:
     """Move the calling process into a cgroup. On failure, the process continues without limits."""
-    try:
-        _write(path, "cgroup.procs", "0")
-    except OSError:
-        return
+    with suppress(OSError):
+        move(0, path)
+
+
+def move(pid: int, path: str) -> None:
+    """Move a process into a cgroup. 0 is the calling process. Raises OSError."""
+    _write(path, "cgroup.procs", str(pid))
+
+
+def list_members(root: str) -> list[int]:
+    """Return the processes in a root's children."""
+    members: list[int] = []
+    for name in os.listdir(root):
+        with suppress(OSError), open(os.path.join(root, name, "cgroup.procs"), "rb") as file:
+            members += map(int, file)
+    return members
+
+
+def kill(root: str) -> None:
+    """Kill all processes in and below a cgroup. Raises OSError."""
+    _write(root, "cgroup.kill", "1")
 
 
 def count_oom_kills(path: str) -> int:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from rmctl.agent.shim import cgroups
+from rmctl.agent.shim.accounts import Account, become
 from rmctl.agent.shim.files import memory_file, read_json, read_to_end, replace_json
 from rmctl.agent.shim.native import signal
 from rmctl.agent.shim.processes import SELF_CONTAINED, boottime, find_job_processes, marker, start_time
@@ -104,12 +105,16 @@ class Child:
         os.dup2(open_stdin(self._request), 0)
         os.dup2(self._output_end, 1)
         os.dup2(self._output_end, 2)
+        if account := self._request.get("account"):
+            become(Account(*account))
+            die_with_parent()  # changing the user has cleared it
 
     def _execute(self) -> str:
         """Execute the job's program. Returns only on failure, with the errno and message."""
         try:
-            os.fchdir(self._request["cwd"])
-            _exec(self._request["command"], self._request["env"])
+            if not enter_directory(self._request.get("submit_dir", "")):
+                os.fchdir(self._request["cwd"])
+            execute(self._request["command"], self._request["env"])
         except OSError as error:
             return f"{error.errno} {error.strerror}"
         except ValueError as error:
@@ -161,9 +166,11 @@ class Child:
         The shim is a subreaper, so it has no descendants once it has no children. Other processes are only searched
         for if the job may have some, such as a container's or those of an `exec` command.
         """
-        if not self._is_self_contained():
-            return find_job_processes(self._mark, session=self.pid, root=os.getpid())
-        return list_descendants(os.getpid()) if self._has_children else []
+        if self._is_self_contained():
+            return list_descendants(os.getpid()) if self._has_children else []
+        if scope := self._request.get("scope"):
+            return [pid for pid in cgroups.list_members(scope) if pid != os.getpid()]
+        return find_job_processes(self._mark, session=self.pid, root=os.getpid())
 
     def _is_self_contained(self) -> bool:
         return os.path.exists(os.path.join(self._directory, SELF_CONTAINED))
@@ -215,7 +222,18 @@ def exit_record(status: int, at: float, ran_seconds: float, reason: str) -> dict
     }
 
 
-def _exec(command: list[str], env: dict[str, str]) -> NoReturn:
+def enter_directory(submit_dir: str) -> bool:
+    """Change to the directory that the job was submitted from, if any. A failure is explained on standard error."""
+    try:
+        if submit_dir:
+            os.chdir(submit_dir)
+    except OSError as error:
+        os.write(2, f"[rmctl: cannot enter {submit_dir}: {error.strerror}; starting in the job's directory]\n".encode())
+        return False
+    return bool(submit_dir)
+
+
+def execute(command: list[str], env: dict[str, str]) -> NoReturn:
     """Behave like `os.execvpe`, which would import a module."""
     program = command[0]
     directories = [""] if "/" in program else env.get("PATH", os.defpath).split(":")

@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from rmctl.agent.shim import cgroups
+from rmctl.agent.shim.accounts import Account, acting_as
 from rmctl.agent.shim.child import FAILED_TO_RUN, SIGNALS_TO_RESET, Child, exit_record, write_cause, write_job
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, read_bytes
 from rmctl.agent.shim.monitor import JobMonitor, StopConditions, poll
@@ -43,6 +44,7 @@ class Slot:
         self._waiting: list[dict[str, Any]] = []
         """The tasks of the current batch that have not started, last first."""
         self._started = 0.0
+        self._account = Account(*request["account"]) if request.get("account") else None
 
     def start(self) -> None:
         """Set up the process state that tasks inherit, and record that the slot may have run some."""
@@ -115,7 +117,8 @@ class Slot:
         if "problem" in task:
             return self._not_run(task["problem"])
         try:
-            _create_task_directory(directory, 0o777 if self._request["input"] else 0o755)
+            with acting_as(self._account):
+                _create_task_directory(directory, 0o777 if self._request["input"] else 0o755)
         except OSError as error:
             return self._not_run(f"cannot create its directory: {error.strerror}")
         process = TaskProcess(self._directory, _task_request(self._request, task, directory))
@@ -129,7 +132,7 @@ class Slot:
         finally:
             process.close()
         process.finish()
-        with suppress(OSError):  # a million tasks must not leave a million empty directories
+        with suppress(OSError), acting_as(self._account):  # a million tasks must not leave a million empty directories
             os.rmdir(directory)
         status = process.exit_record()
         cause, reason = process.cause or "exited", process.reason[:MAX_REASON_LENGTH]
@@ -195,9 +198,10 @@ class TaskProcess(Child):
     def _is_spawned(self) -> bool:
         """True if `posix_spawn` suffices, which is much cheaper than a fork.
 
-        It cannot enter a cgroup, or make the process die with the shim, on which fencing and container removal depend.
+        It cannot enter a cgroup, change the user, or make the process die with the shim, on which fencing and container
+        removal depend.
         """
-        return not (self._request["group"] or self._request["fence"] or self._request["input"])
+        return not any(map(self._request.get, ("group", "account", "fence", "input")))
 
     def start(self) -> tuple[int, str] | None:
         request = self._request

@@ -13,6 +13,7 @@ from rmctl.cli.agent_options import (
     check_address,
     check_capability,
     check_capacity,
+    check_owner_options,
     parse_label,
     parse_network_range,
     parse_permission,
@@ -98,6 +99,13 @@ def agent(
             "--containers-only", help="reject process jobs, and the host network unless --allow host is given"
         ),
     ] = False,
+    run_as_owner: Annotated[
+        str | None,
+        typer.Option(metavar="GROUP", help="run the jobs of this group's members under their accounts; needs root"),
+    ] = None,
+    allow_device: Annotated[
+        list[str] | None, typer.Option(metavar="PATH", help="device node that every owner's job may open; repeatable")
+    ] = None,
     network_range: Annotated[
         str, typer.Option(metavar="CIDR", help="addresses for private networks, each of which takes a /24")
     ] = str(DEFAULT_RANGE),
@@ -129,6 +137,7 @@ def agent(
         from rmctl.agent import main as agent_main
 
         return agent_main.stop_jobs(data_dir.absolute())
+    check_owner_options(run_as_owner, allow_device or (), allowed)
     secret = _join_token(token, token_file)
     server_address = server or os.environ.get("RM_AGENTS") or f"unix:{(data_directory() / 'agents.sock').absolute()}"
     from rmctl.agent.main import main
@@ -157,6 +166,8 @@ def agent(
         shares=tuple(share or ()),
         allowed=allowed,
         containers_only=containers_only,
+        run_as_owner=run_as_owner or "",
+        allowed_devices=tuple(allow_device or ()),
         network_range=subnets,
         log_space_mib=log_space,
     )

@@ -18,6 +18,7 @@ LOADED_BY_NAME = {
     "agent/jobs/launcher.py: relay",
     "agent/shim/fork_server.py: serve",
     "agent/shim/main.py: main",
+    "agent/shim/owner_command.py: main",
     "store/cluster/postgres/dialect.py: Dialect",
 }
 CALLED_BY_LIBRARIES = re.compile(

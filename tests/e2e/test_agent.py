@@ -347,6 +347,7 @@ async def test_a_job_gets_its_own_environment_and_not_the_agents(world: World):
         "RM_MEMBER": "1",
         "RM_RUNTIME_ROLE": "primary",
         "NORSK_RUNTIME_ROLE": "primary",
+        "RM_NODE": "node-a",
         "RM_NODE_ADDRESS": "127.0.0.11",
         "RM_JOB_SOCKET": str(socket_path(world.directory / "node-a", job.instance)),
         "RM_PARAM_BIT_RATE": "4500",
