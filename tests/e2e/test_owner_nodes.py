@@ -20,9 +20,9 @@ ONE_GPU = ["No such device or address", "Operation not permitted"]
 
 
 def manifest(name: str, script: str, gpus: int = 0, **fields: object) -> str:
-    requirements = {"requiredCapacity": 0.1, "nodeSelector": {"rmctl/node": "n1"}, "onRuntimeFailure": "drop"}
+    requirements = {"requiredCapacity": 0.1, "onRuntimeFailure": "drop"}
     requirements |= {"requiredGpuCapacity": gpus} if gpus else {}
-    job = {"jobName": "main", "command": ["sh", "-c", script], "requirements": requirements, **fields}
+    job = {"jobName": "main", "node": "n1", "command": ["sh", "-c", script], "requirements": requirements, **fields}
     return json.dumps({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}, "spec": {"jobs": [job]}})
 
 
@@ -41,7 +41,9 @@ def applied(lab: Lab, name: str, script: str, **fields: object) -> Iterator[str]
     yield directory_of(name)
     lab.ok("ana", f"rmctl delete bundle/{name} --yes")
     places = (f"{WORK}/2001", f"{DATA}/jobs")
-    until(lambda: [*scopes(lab), *(path for place in places for path in lab.path(place).iterdir())], lambda left: not left)
+    until(
+        lambda: [*scopes(lab), *(path for place in places for path in lab.path(place).iterdir())], lambda left: not left
+    )
     assert list(lab.path("/run").glob("rmctl-0-*")) == []
 
 
@@ -54,18 +56,18 @@ def root_environments(lab: Lab) -> bytes:
 
 
 def test_a_job_its_probe_and_exec_run_as_the_owner_with_one_gpu_across_an_agent_restart(lab: Lab) -> None:
-    report = f"(id -Gn; echo $HOME $PWD $MINE $CUDA_VISIBLE_DEVICES; {GPUS}; cat $RM_JOB_DIR/key >/dev/stdout; echo)"
+    report = f"(id -Gn; echo $HOME $PWD $MINE $CUDA_VISIBLE_DEVICES; {GPUS}; cat $RM_JOB_DIR/key; echo)"
     expected = ["ana lab", "/home/ana /home/ana only-hers 0", *ONE_GPU, "her secret"]
     lab.ok("ana", "rmctl secret set api key", "her secret")
     with applied(
         lab,
         "one",
-        f"{report} >job.new; exec sleep 1000".replace(">/dev/stdout", "").replace(">job.new", ">job; echo end >>job"),
+        f"({report}; echo end) >job; exec sleep 1000",
         gpus=1,
         submitDir="/home/ana",
         env={"MINE": "only-hers"},
         files={"key": {"secret": "api", "key": "key"}},
-        readiness={"exec": ["sh", "-c", f"[ -e probe ] || ({report.replace('>/dev/stdout', '')}; echo end) >probe"]},
+        readiness={"exec": ["sh", "-c", f"[ -e probe ] || ({report}; echo end) >probe"]},
     ) as directory:
         assert output(lab, "/home/ana/job") == output(lab, "/home/ana/probe") == expected
         secret = lab.path(f"{directory}/key").readlink()
@@ -78,7 +80,10 @@ def test_a_job_its_probe_and_exec_run_as_the_owner_with_one_gpu_across_an_agent_
         until(lab.logs, lambda logs: logs.count("rmctl agent ready") == 3)
 
         assert lab.ok("ana", "rmctl exec -i one/main -- sh", report).splitlines() == expected
-        assert lab.ok("ana", "rmctl exec one/main -- sh -c 'env -i setsid sleep 1000 & echo left'") == "left\n"
+        assert (
+            lab.ok("ana", "rmctl exec one/main -- sh -c 'env -i setsid sleep 1000 & echo left >/dev/stdout'")
+            == "left\n"
+        )
         assert (scopes(lab), b"only-hers" in root_environments(lab)) == (before, False)
 
 
