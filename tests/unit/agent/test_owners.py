@@ -85,12 +85,15 @@ async def test_an_ordinary_node_rejects_an_owner(tmp_path: Path) -> None:
 @pytest.mark.anyio
 async def test_an_owner_node_does_not_adopt_a_process_without_an_owner(tmp_path: Path) -> None:
     async with a_node(tmp_path) as node:
-        assert isinstance(await node.supervisor.start(touching("a", then="sleep 1000"), {}), Applied)
+        order = touching("a", then="sleep 1000")
+        assert isinstance(await node.supervisor.start(order, {}), Applied)
         converted = Supervisor(
             node.data, "node-a", "127.0.0.1", RESOURCES, node._report, ImageManager("none"), OWNER_NODE
         )
         with pytest.raises(InvalidSettings, match="still running without an owner; drain the node"):
             await converted.adopt()
+        await node.supervisor.stop(order.instance, "done", 0)
+        await node.exit_of(order.instance)
 
 
 @pytest.mark.needs("root")
