@@ -15,6 +15,17 @@ class Verb(NamedTuple):
     """True if the verb parses `--server` and the other global flags itself."""
 
 
+SLURM = {
+    name: Verb(f"rmctl.cli.slurm.{module}", name, summary, own_flags=True)
+    for name, module, summary in (
+        ("sbatch", "sbatch", "submit a Slurm batch script"),
+        ("srun", "srun", "run a step of a batch script, or a one-off command"),
+        ("squeue", "reports", "list pending and running jobs"),
+        ("sinfo", "reports", "list partitions and their nodes"),
+        ("sacct", "reports", "list jobs and their results"),
+    )
+}
+"""These parse their options as Slurm does, without Typer, and also run through a link with their name."""
 GROUPS: dict[str, dict[str, Verb]] = {
     "daily": {
         "apply": Verb("rmctl.cli.commands.apply", "apply", "create or update resources from files"),
@@ -81,6 +92,10 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "explain": Verb("rmctl.cli.commands.explain", "explain", "describe the fields of a kind"),
         "api-resources": Verb("rmctl.cli.commands.explain", "api_resources", "list the kinds that the server supports"),
         "schema": Verb("rmctl.cli.commands.explain", "schema", "print the JSON Schema for manifests"),
+    },
+    "slurm": {
+        **SLURM,
+        "slurm-links": Verb("rmctl.cli.slurm.links", "slurm_links", "install these commands under their own names"),
     },
     "setup": {
         "demo": Verb("rmctl.cli.demo.commands", "demo", "run a server, three nodes and examples on this machine"),

@@ -19,6 +19,15 @@ def main(words: Sequence[str] | None = None) -> int:
     """Run a command line and return its exit code. An unexpected exception prints one line and exits 1."""
     sys.excepthook = _report_unhandled
     args = list(sys.argv[1:] if words is None else words)
+    if args == ["slurm-run"]:  # not a verb, so that it loads none of their libraries: it starts once per task
+        from rmctl.cli.slurm import launcher
+
+        return launcher.main()
+    if words is None:
+        from rmctl.cli.command_table import SLURM
+
+        program = sys.argv[0].rpartition("/")[2]
+        args[:0] = [program] if program in SLURM else []
     threshold = gc.get_threshold()
     gc.set_threshold(GC_THRESHOLD, *threshold[1:])
     try:
@@ -66,7 +75,7 @@ def _run(args: list[str]) -> int:
         from rmctl.agent.jobs.launcher import serve
 
         serve()
-    from rmctl.cli.command_table import VERBS, overview
+    from rmctl.cli.command_table import SLURM, VERBS, overview
     from rmctl.cli.flags import split
 
     flags, verb, rest = split(args)
@@ -83,6 +92,10 @@ def _run(args: list[str]) -> int:
         raise _unknown_verb(verb)
     from rmctl.cli.client.session import Session
 
+    if verb in SLURM:
+        from rmctl.cli.slurm import dispatch
+
+        return dispatch.call(verb, rest, Session(flags))
     if verb == "get" and rest and not any(word.startswith("-") for word in rest):
         from rmctl.cli.commands.listing import list_resources
 

@@ -12,7 +12,7 @@ import typer
 from typer.main import get_command
 
 from rmctl.cli.client.session import Session
-from rmctl.cli.command_table import GLOBAL_FLAGS, VERBS
+from rmctl.cli.command_table import GLOBAL_FLAGS, SLURM, VERBS
 from rmctl.cli.errors import UsageError
 
 SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
@@ -52,6 +52,13 @@ def build(name: str) -> Any:
     """Build a verb's command. Its usage line, and each subcommand's, lists the required options."""
     verb = VERBS[name]
     implementation = getattr(import_module(verb.module), verb.attribute)
+    if name in SLURM:  # it is not run through Typer, but completion and the reference need a command
+
+        def implementation() -> None: ...
+
+        implementation.__doc__ = (
+            f"{verb.summary[0].upper()}{verb.summary[1:]}. `rmctl {name} --help` lists the supported options."
+        )
     if isinstance(implementation, typer.Typer):
         root = get_command(implementation)
         root.help = root.help or f"{verb.summary[:1].upper()}{verb.summary[1:]}."

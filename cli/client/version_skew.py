@@ -10,7 +10,7 @@ from rmctl.resources.version import VERSION, is_older
 UNKNOWN_FIELD = "FieldValueUnknown"
 UNSUPPORTED_PREFIXES = ("unknown field ", "path not found", "there is nothing at this path")
 """Released servers give no typed reason for an unknown route, or for an unknown field outside a spec."""
-OPTIONAL_RUN_FIELDS = ("runToCompletion",)
+OPTIONAL_RUN_FIELDS = ("runToCompletion", "submitDir")
 """The job fields that `rmctl run` sets unasked, and that the command can run without."""
 
 

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -30,7 +34,9 @@ from rmctl.cli.output.progress import LineProgress
 from rmctl.cli.output.terminal import on_terminal, out, print_info, safe_lines, warn
 from rmctl.cli.views.wire import Document, blocker, ready, spec, status
 from rmctl.resources.durations import format_duration
+from rmctl.resources.owners import PERSONAL_PREFIX
 from rmctl.resources.quantities import format_bytes
+from rmctl.resources.records.container_options import check_signal
 from rmctl.resources.records.exits import legacy_cause, signal_name
 from rmctl.resources.streams import Exec
 
@@ -41,6 +47,7 @@ REPORTED_REASONS = (*BLOCKING_REASONS, "WaitingForJob")
 START_BLOCKERS = ("StartDelayed", "StartFailed", "EffectUnknown")
 EVICTIONS = ("evicted", "reclaimed", "preempted")
 OUTPUT_TIMEOUT_SECONDS = 30.0
+MAX_SCRIPT_HEADER_BYTES = 16 * 1024
 MAX_REPLAY_BYTES = 32 * 1024 * 1024
 """Resuming after a lost connection rereads the output from the start, so it is attempted only up to this size."""
 
@@ -113,6 +120,18 @@ def run(
     priority: Annotated[
         int | None, typer.Option(metavar="N", min=-1000, max=1000, help="queue priority, highest first [default: 0]")
     ] = None,
+    warning: Annotated[
+        str,
+        typer.Option(
+            "--warn", metavar="SIGNAL[@DURATION]", help="signal to send this long (or 1m) before the time limit"
+        ),
+    ] = "",
+    requeue: Annotated[
+        bool, typer.Option("--requeue", help="run the command again after an eviction or the loss of its node")
+    ] = False,
+    preemptible: Annotated[
+        bool, typer.Option("--preemptible", help="let jobs of higher priority evict the command; implies --requeue")
+    ] = False,
     detach: Annotated[bool, typer.Option("--detach", help="do not wait for the command")] = False,
     keep: Annotated[
         str,
@@ -126,8 +145,9 @@ def run(
 
     Ctrl-C stops the command. Without -i or -t, it keeps running if the connection is lost. A drain allows it to finish.
     Exits with 128 plus the signal number if the command is killed, 124 at its time limit, 7 if it cannot be scheduled
-    within --timeout, and 8 if no node can start it, it is evicted, or its dependency fails. An array prints its
-    progress instead of its output, and exits 1 if a task fails. Without --retries, nothing is run twice.
+    within --timeout, and 8 if no node can start it, it is evicted or cancelled, or its dependency fails. An array
+    prints its progress instead of its output, and exits 1 if a task fails. Without --retries, --requeue or
+    --preemptible, nothing is run twice.
     """
     session: Session = context.obj
     session.output()
@@ -160,7 +180,12 @@ def run(
         after=after or (),
         nodes=nodes,
         array=parse_array(array, param or (), retries, max_failures),
+        warning=_parse_warning(warning) if warning else None,
+        requeue=requeue,
+        preemptible=preemptible,
+        submit_dir="" if send or image or like or results else _submit_directory(session),
     )
+    _warn_of_directives(one_off)
     _check_combinations(one_off, detach=detach)
     if tty:
         require_terminal()
@@ -204,9 +229,42 @@ def _check_combinations(one_off: OneOff, *, detach: bool) -> None:
     if detach and (one_off.interactive or one_off.fetch):
         hint = "use `rmctl exec` or `rmctl cp` on the detached job"
         raise UsageError("-i, -t and --fetch cannot be combined with --detach", hint=hint)
+    if one_off.interactive and (one_off.requeue or one_off.preemptible):
+        raise UsageError("-i and -t cannot be combined with --requeue or --preemptible")
+    if one_off.warning and one_off.time_limit_seconds and one_off.warning[1] >= one_off.time_limit_seconds:
+        early, limit = format_duration(one_off.warning[1]), format_duration(one_off.time_limit_seconds)
+        raise UsageError(f"--warn: {early} before the end must be less than --time {limit}")
     if both := one_off.env.keys() & one_off.secret_env.keys():
         raise UsageError(f"{min(both)} is set by both --env and --secret-env")
     check_paths(one_off.fetch)
+
+
+def _parse_warning(text: str) -> tuple[str, float]:
+    name, at, duration = text.partition("@")
+    try:
+        return check_signal(name), parse_duration(duration if at else "1m", "--warn")
+    except ValueError as error:
+        raise UsageError(f'--warn "{text}": {error}') from None
+
+
+def _submit_directory(session: Session) -> str:
+    """A personal project's job starts in the current directory, unless that has been deleted or is not UTF-8."""
+    with suppress(OSError, UnicodeError):
+        return str(Path.cwd()).encode().decode() if session.project.startswith(PERSONAL_PREFIX) else ""
+    return ""
+
+
+def _warn_of_directives(one_off: OneOff) -> None:
+    """The script may be the command, or a shell's argument."""
+    is_shell = one_off.command and Path(one_off.command[0]).name in ("sh", "bash", "zsh")
+    for word in one_off.command[: 3 if is_shell else 1]:
+        path = Path(one_off.send, word)
+        with suppress(OSError, ValueError):
+            if path.is_file():
+                with path.open("rb") as file:
+                    if re.search(rb"^#SBATCH", file.read(MAX_SCRIPT_HEADER_BYTES), re.MULTILINE):
+                        advice = f"submit it with `{shlex.join(('rmctl', 'sbatch', str(path)))}`"
+                        warn(f"the #SBATCH lines of {word} are ignored, and no SLURM_* variables are set; {advice}")
 
 
 def _parse_secret_variable(assignment: str) -> tuple[str, Document]:
@@ -422,6 +480,8 @@ class OutputPrinter:
 def _exit_code(job: Document) -> int:
     last = status(job).get("lastExit") or {}
     cause = last.get("cause") or legacy_cause(last.get("reason", ""), last.get("code"))  # older servers send none
+    if (status(job).get("verdict") or {}).get("reason") == "Cancelled":
+        raise Stalled("the command was cancelled")
     if cause in EVICTIONS:
         raise Stalled(
             f"the command was evicted before it finished and will not be retried: {last.get('reason') or cause}"

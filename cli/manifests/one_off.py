@@ -68,11 +68,17 @@ class OneOff(NamedTuple):
     interactive: bool = False
     inherited: Mapping[str, Any] = {}
     """The fields copied from another job. The other options take precedence."""
+    warning: tuple[str, float] | None = None
+    """A signal, and how long before the time limit or a preemption it is sent."""
+    requeue: bool = False
+    preemptible: bool = False
+    submit_dir: str = ""
 
     @property
     def is_batch(self) -> bool:
-        options = (self.time_limit_seconds, self.priority, self.nodes, self.array)
-        return bool(self.send or self.after or self.gpus or self.fetch) or any(option is not None for option in options)
+        options = (self.time_limit_seconds, self.priority, self.nodes, self.array, self.warning)
+        switches = (self.send, self.after, self.gpus, self.fetch, self.requeue, self.preemptible)
+        return any(switches) or any(option is not None for option in options)
 
     @property
     def has_secrets(self) -> bool:
@@ -146,6 +152,10 @@ def _entry(run: OneOff, resolved: Resolved) -> Document:
         "files": files or None,
         "workingDir": own_directory if resolved.blob or run.fetch else inherited.get("workingDir"),
         "timeLimitSeconds": run.time_limit_seconds,
+        "warning": run.warning and {"signal": run.warning[0], "seconds": run.warning[1]},
+        "requeue": run.requeue or None,
+        "preemptible": run.preemptible or None,
+        "submitDir": run.submit_dir or None,
         "after": dict(resolved.after) or None,
         "afterUids": dict(resolved.after_uids) or None,
         **({} if run.nodes is None else {"gang": True, "count": run.nodes, "separateFrom": [JOB_NAME]}),

@@ -1,0 +1,1 @@
+"""Slurm's commands, implemented as clients of the ordinary API."""

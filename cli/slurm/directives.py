@@ -1,0 +1,128 @@
+"""Reads `sbatch` options from a script's `#SBATCH` lines, and from `SBATCH_*` variables."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+
+from rmctl.cli.errors import BadManifest, CliError, Problem
+from rmctl.cli.slurm.options import Option, Syntax, located
+
+SBATCH = Syntax(
+    "sbatch",
+    "[SCRIPT [ARGUMENT]...]",
+    """a,array= D,chdir= comment= C,constraint= cpus-per-gpu= c,cpus-per-task= d,dependency= e,error= exclusive? export=
+    G,gpus= gpus-per-node= gpus-per-task= gres= J,job-name= mem= mem-per-cpu= mem-per-gpu= nice? no-requeue w,nodelist=
+    N,nodes= n,ntasks= ntasks-per-gpu= ntasks-per-node= open-mode= o,output= parsable p,partition= q,qos= requeue
+    signal= tasks-per-node= t,time= wrap=""",
+    ignored="A,account= x,exclude= L,licenses= mail-type= mail-user= wckey=",
+)
+MAGIC = "#SBATCH"
+OTHER_SCHEDULERS = ("#PBS", "#BSUB", "#SLURM ")
+"""Slurm also reads the lines that start like this."""
+MAX_SCRIPT_BYTES = 60 * 1024
+RENAMED_VARIABLES = {"ARRAY_INX": "array", "MEM_PER_NODE": "mem", "TIMELIMIT": "time"}
+VARIABLES = RENAMED_VARIABLES | {
+    name: name.lower().replace("_", "-")
+    for name in """ACCOUNT CONSTRAINT CPUS_PER_GPU ERROR EXCLUSIVE EXPORT GPUS GPUS_PER_NODE GPUS_PER_TASK GRES JOB_NAME
+    MEM_PER_CPU MEM_PER_GPU NO_REQUEUE OPEN_MODE OUTPUT PARTITION QOS REQUEUE SIGNAL WCKEY""".split()
+}
+
+
+def decode_script(data: bytes, file: str) -> str:
+    """Raises CliError if the script cannot run."""
+
+    def refuse(offset: int, problem: str) -> CliError:
+        return CliError(located(file, data.count(b"\n", 0, offset) + 1, problem))
+
+    if not data.strip():
+        raise CliError(f"{file}: the script is empty")
+    if data.startswith((b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")):
+        raise refuse(0, "the script starts with a byte order mark (BOM); save it as UTF-8 without one")
+    if not re.match(rb"#![ \t]*\S", data):
+        raise refuse(0, "the first line must be #! and the path of an interpreter, such as #!/bin/bash")
+    if b"\0" in data:
+        raise refuse(data.index(b"\0"), "the script contains a null character")
+    if match := re.search(rb"\r\n|\A[^\n]*\r", data):
+        raise refuse(match.start(), "the script has DOS line breaks (CRLF); convert it with dos2unix")
+    if len(data) > MAX_SCRIPT_BYTES:
+        raise CliError(
+            f"{file}: the script exceeds {MAX_SCRIPT_BYTES // 1024} KiB; move its body to a file that it runs"
+        )
+    try:
+        return data.decode()
+    except UnicodeDecodeError as error:
+        raise refuse(error.start, "the script is not UTF-8 text; convert it with iconv") from None
+
+
+def read_directives(script: str, file: str) -> list[Option]:
+    """Raises CliError with every invalid line. Warns about lines that look like directives, but are not."""
+    options, problems, first_command = list[Option](), list[Problem](), 0
+    for number, line in enumerate(script.split("\n"), 1):
+        text, ignored = line.lstrip(), ""
+        if text and not text.startswith("#"):
+            first_command = first_command or number
+        elif re.match(rf"{MAGIC}\s*-", text, re.IGNORECASE) and first_command:
+            ignored = f"it comes after the first command, on line {first_command}"
+        elif first_command:
+            continue
+        elif line.startswith(MAGIC):
+            try:
+                options += _parse_directive(line.removeprefix(MAGIC), file, number)
+            except CliError as error:
+                problems.append(Problem("", error.message))
+        elif re.match(rf"{MAGIC}\s*-", text, re.IGNORECASE) or line.startswith(OTHER_SCHEDULERS):
+            ignored = f"a directive must start with {MAGIC}, in the first column"
+        if ignored:
+            SBATCH.warn(located(file, number, f"{text}: ignored, because {ignored}"))
+    if problems:
+        raise BadManifest(problems, hint="`rmctl sbatch --help` lists the supported options")
+    return options
+
+
+def _parse_directive(text: str, file: str, line: int) -> list[Option]:
+    try:
+        options, rest = SBATCH.parse(list(_split(text)), file, line)
+    except ValueError as error:
+        raise CliError(located(file, line, str(error))) from None
+    if rest:
+        advice = "start a comment with #, and put no spaces around ="
+        if rest[0] in ("hetjob", "packjob", ":"):
+            advice = "heterogeneous jobs are not supported"
+        elif not rest[0][:1].isascii():
+            advice = f"it starts with U+{ord(rest[0][0]):04X} instead of a hyphen"
+        raise CliError(located(file, line, f'"{rest[0]}" is not an option; {advice}'))
+    if any(option.name == "wrap" for option in options):
+        raise CliError(located(file, line, "--wrap is valid only on the command line"))
+    return options
+
+
+def _split(text: str) -> Iterator[str]:
+    """Split words at unquoted spaces. Unlike in a shell, an unquoted `#` starts a comment even within a word."""
+    word, quote, characters = None, "", iter(text)
+    for character in characters:
+        if character == "\\":
+            word = (word or "") + next(characters, "")
+        elif character == quote or (not quote and character in "'\""):
+            word, quote = word or "", "" if quote else character
+        elif quote or character not in "# \t\v\f\r":
+            word = (word or "") + character
+        elif character == "#":
+            break
+        elif word is not None:
+            yield word
+            word = None
+    if quote:
+        raise ValueError(f"the quote {quote} is not closed")
+    if word is not None:
+        yield word
+
+
+def read_variables(environment: Mapping[str, str]) -> Iterator[Option]:
+    for variable, value in environment.items():
+        if variable.startswith("SBATCH_"):
+            if name := VARIABLES.get(variable.removeprefix("SBATCH_")):
+                is_flag = name in ("requeue", "no-requeue") or (name == "exclusive" and value in ("1", "exclusive"))
+                yield Option(name, "" if is_flag else value, variable)
+            else:
+                SBATCH.warn(f"{variable}: ignored, because this variable is not supported")

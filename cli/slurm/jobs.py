@@ -1,0 +1,230 @@
+"""The workload as Slurm's jobs: one for a whole gang, and one for each task of an array that has started."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from rmctl.cli.client import paths
+from rmctl.cli.client.kinds import BUNDLE, JOB
+from rmctl.cli.client.session import Session
+from rmctl.cli.client.targets import Target
+from rmctl.cli.errors import ApiStatusError, CliError
+from rmctl.cli.slurm.allocation import INDEXES_NOTE, NAME_PREFIX, format_ranges, parse_ranges
+
+Row = dict[str, Any]
+WORKLOAD = f"{paths.ROOT}/workload"
+STATES = {
+    "PENDING": "PD",
+    "RUNNING": "R",
+    "COMPLETING": "CG",
+    "COMPLETED": "CD",
+    "FAILED": "F",
+    "CANCELLED": "CA",
+    "TIMEOUT": "TO",
+    "OUT_OF_MEMORY": "OOM",
+    "NODE_FAIL": "NF",
+    "PREEMPTED": "PR",
+}
+ACTIVE_STATES = ("PENDING", "RUNNING", "COMPLETING")
+PHASE_STATES = {"starting": "RUNNING", "running": "RUNNING", "stopping": "COMPLETING", "completed": "COMPLETED"}
+FAILURE_STATES = {
+    **dict.fromkeys(("Cancelled", "cancelled", "DependencyFailed", "stopped"), "CANCELLED"),
+    **dict.fromkeys(("TimeLimit", "timeLimit"), "TIMEOUT"),
+    **dict.fromkeys(("nodeLost", "fenced", "nodeShutdown", "shimLost"), "NODE_FAIL"),
+    **dict.fromkeys(("evicted", "preempted", "reclaimed"), "PREEMPTED"),
+    "outOfMemory": "OUT_OF_MEMORY",
+}
+"""By verdict, or else by exit cause."""
+REASONS = {"WaitingForJob": "Dependency", "NoFit": "Resources", "Queued": "Priority", "": "None"}
+"""The other reasons of the Ready condition are shown unchanged."""
+CREATION_SECONDS = 10.0
+POLL_SECONDS = 0.1
+
+
+class Job(NamedTuple):
+    """`tasks` maps Slurm's task IDs to the array's indexes. Tasks that have not started share one Job."""
+
+    row: Row
+    state: str
+    nodes: Sequence[str] = ()
+    started_at: float | None = None
+    elapsed_seconds: float = 0
+    attempt: int = 0
+    exit: Row | None = None
+    tasks: Mapping[int, int] = {}
+    is_group: bool = False
+    reason: str = "None"
+
+    @property
+    def base_id(self) -> str:
+        """A job that `sbatch` has not submitted goes by its bundle's name."""
+        return str(self.row["id"] or self.row["name"].partition(".")[0] or "-")
+
+    @property
+    def task_ids(self) -> str:
+        limit = self.is_group and self.row["tasks"]["concurrency"]
+        return format_ranges(self.tasks) + (f"%{limit}" if limit else "")
+
+    @property
+    def id(self) -> str:
+        tasks = f"[{self.task_ids}]" if self.is_group else self.task_ids
+        return f"{self.base_id}_{tasks}" if tasks else self.base_id
+
+    @property
+    def raw_id(self) -> str:
+        """The value of SLURM_JOB_ID."""
+        if not self.tasks or self.is_group or not self.row["id"]:
+            return self.base_id
+        return str(self.row["id"] + 1 + min(self.tasks.values()) - self.row["tasks"]["first"])
+
+    @property
+    def title(self) -> str:
+        return str(self.row["title"] or self.row["name"].rpartition(".")[2] or "-")
+
+    @property
+    def target(self) -> Target:
+        return Target(JOB, self.row["name"], self.row["project"])
+
+
+class Reference(NamedTuple):
+    """A job ID such as `7`, `7_3` or `7_[4-5]`."""
+
+    number: int
+    tasks: Sequence[range] = ()
+
+
+def parse_references(text: str) -> list[Reference]:
+    references = []
+    for word in re.findall(r"(?:\[[^\]]*\]|[^,\s])+", text):
+        if not (match := re.fullmatch(r"([0-9]{1,18})(?:_([0-9]+)|_\[([-0-9,:]+)(?:%[0-9]+)?\])?", word)):
+            raise ValueError(f'invalid job ID "{word}": expected a number such as 7, 7_3 or 7_[4-5]')
+        references.append(Reference(int(match[1]), parse_ranges(tasks) if (tasks := match[2] or match[3]) else ()))
+    return references
+
+
+def parse_states(text: str) -> set[str]:
+    names = {code: state for state, code in STATES.items()} | {state: state for state in STATES}
+    words = set(text.upper().split(","))
+    if unknown := words - names.keys() - {"ALL", "S", "SUSPENDED", "CF", "CONFIGURING"}:
+        raise ValueError(f"{min(unknown)} is not one of all, {', '.join(STATES)}")
+    return set(STATES) if "ALL" in words else {names[word] for word in words if word in names}
+
+
+def list_jobs(session: Session, query: Mapping[str, str]) -> list[Job]:
+    response = session.client.get(WORKLOAD, {"tasks": "true", **query})
+    gangs: dict[object, list[Row]] = {}
+    for position, row in enumerate(response["items"]):
+        entry = row["name"].removesuffix(f"-{row['rank'] + 1}") if row["rank"] else row["name"]
+        gangs.setdefault((row["project"], entry) if row["gangSize"] and entry else position, []).append(row)
+    return [job for rows in gangs.values() for job in _jobs_of(rows, response["now"])]
+
+
+def find_jobs(session: Session, references: Sequence[Reference]) -> dict[int, list[Job]]:
+    """Return the jobs of each reference, by its position. A number may also be the SLURM_JOB_ID of a task."""
+    numbers = {reference.number for reference in references}
+    jobs = _list_numbered(session, numbers)
+    if missing := numbers - {job.row["id"] for job in jobs}:
+        arrays = [row for row in session.client.get(WORKLOAD)["items"] if row["id"] and row["tasks"]]
+        parents = {row["id"] for row in arrays for each in missing if 0 < each - row["id"] <= row["tasks"]["total"]}
+        numbers |= parents
+        jobs = _list_numbered(session, numbers)
+    deadline = time.monotonic() + CREATION_SECONDS
+    while new := [each for each in numbers - {job.row["id"] for job in jobs} if _is_submitted(session, each)]:
+        if time.monotonic() > deadline:
+            raise CliError(
+                f"the server has not created job {new[0]} yet", hint=f"rmctl why bundle/{NAME_PREFIX}{new[0]}"
+            )
+        time.sleep(POLL_SECONDS)
+        jobs = _list_numbered(session, numbers)
+    return {position: list(_select(jobs, reference)) for position, reference in enumerate(references)}
+
+
+def _list_numbered(session: Session, numbers: set[int]) -> list[Job]:
+    return list_jobs(session, {"id": ",".join(map(str, numbers))}) if numbers else []
+
+
+def _is_submitted(session: Session, number: int) -> bool:
+    """A bundle's jobs are created a moment after it."""
+    try:
+        bundle = session.client.get(paths.item(Target(BUNDLE, f"{NAME_PREFIX}{number}"), session.project))
+    except ApiStatusError:
+        return False
+    return not bundle["metadata"].get("deletionTimestamp")
+
+
+def _select(jobs: Sequence[Job], reference: Reference) -> Iterator[Job]:
+    for job in jobs:
+        offset = reference.number - (job.row["id"] or 0)
+        if not offset and not reference.tasks:
+            yield job
+            continue
+        if not offset:
+            chosen = {task: index for task, index in job.tasks.items() if any(task in each for each in reference.tasks)}
+        elif job.tasks and 0 < offset <= job.row["tasks"]["total"] and not reference.tasks:
+            chosen = {
+                task: index for task, index in job.tasks.items() if index - job.row["tasks"]["first"] + 1 == offset
+            }
+        else:
+            continue
+        if chosen:
+            yield job._replace(tasks=chosen, is_group=len(chosen) > 1)
+
+
+def _jobs_of(rows: list[Row], now: float) -> Iterator[Job]:
+    rows.sort(key=lambda row: row["rank"])
+    causes = (row for row in rows if row["phase"] == "dropped" and row["verdict"] != "GangFailed")
+    row = rows[0]
+    decisive = next(causes, row) if row["verdict"] == "GangFailed" else row
+    state = PHASE_STATES.get(row["phase"], "PENDING")
+    if row["phase"] == "dropped":
+        state = FAILURE_STATES.get(decisive["verdict"]) or _failure(decisive["exit"])
+    if row["rank"] or (state not in ACTIVE_STATES and any(each["phase"] in ("running", "stopping") for each in rows)):
+        state = "COMPLETING"  # rank 0 has ended
+    reason = "JobHeldUser" if row["phase"] == "dormant" else REASONS.get(row["reason"]) or row["reason"]
+    if row["tasks"]:
+        yield from _tasks_of(row, state, reason, now)
+    elif state == "PENDING":
+        yield Job(row, state, attempt=row["attempt"], reason=reason)
+    else:
+        started_at, nodes = row["startedAt"], [node for each in rows for node in each["nodes"]]
+        elapsed = (row["endedAt"] or now) - started_at if started_at else 0
+        yield Job(row, state, nodes, started_at, elapsed, row["attempt"], decisive["exit"])
+
+
+def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[Job]:
+    array = row["tasks"]
+    indexes = range(array["first"], array["first"] + array["total"])
+    ids = _task_ids(row["notes"].get(INDEXES_NOTE, ""), indexes)
+    rest = "PENDING" if array_state in ACTIVE_STATES and not row["verdict"] else "CANCELLED"
+    unstarted = dict.fromkeys(indexes[array["issued"] :], rest)
+    for task in sorted(array["items"], key=lambda task: task["index"]):
+        index, started_at = task["index"], task["startedAt"]
+        state = {"pending": rest, "failed": _failure(task["exit"])}.get(task["state"], task["state"].upper())
+        if task["state"] == "pending" or (state == "CANCELLED" and not task["node"]):
+            unstarted[index] = state
+            continue
+        unstarted.pop(index, None)
+        elapsed = now - started_at if state == "RUNNING" and started_at else task["ranSeconds"] or 0
+        tasks = {ids[index - indexes[0]]: index}
+        yield Job(row, state, [task["node"] or ""], started_at, elapsed, task["attempt"], task["exit"], tasks)
+    if array["running"]:
+        reason = "JobArrayTaskLimit" if array["running"] >= (array["concurrency"] or len(indexes)) else "Resources"
+    for state in sorted(set(unstarted.values())):
+        tasks = {ids[index - indexes[0]]: index for index in sorted(unstarted) if unstarted[index] == state}
+        yield Job(row, state, tasks=tasks, is_group=True, reason=reason if state == "PENDING" else "None")
+
+
+def _task_ids(note: str, indexes: range) -> Sequence[int]:
+    """Any user can write a note, and the array may have been extended, so one that does not match it is ignored."""
+    try:
+        ranges = parse_ranges(note)
+    except ValueError:
+        return indexes
+    return [each for part in ranges for each in part] if sum(map(len, ranges)) == len(indexes) else indexes
+
+
+def _failure(end: Row | None) -> str:
+    return FAILURE_STATES.get(end["cause"], "FAILED") if end else "FAILED"

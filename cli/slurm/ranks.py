@@ -1,0 +1,165 @@
+"""Connects the launchers of a job to each other, and `srun` to the nodes of its step, without the server.
+
+Every other rank keeps one connection to rank 0. For each step, rank 0 asks it for another and passes that to `srun`.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import queue
+import socket
+import struct
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+
+from rmctl.cli.slurm.channel import Channel, Message, in_background
+from rmctl.cli.slurm.steps import Steps
+
+JOIN_SECONDS = 300.0
+HANDSHAKE_SECONDS = 30.0
+RETRY_SECONDS = 0.05
+NONCE_BYTES = 32
+PEER_CREDENTIALS = struct.Struct("iII")
+
+
+class Peer:
+    """Another rank, as rank 0 sees it. Its first connection is `control`."""
+
+    def __init__(self) -> None:
+        self.arrivals = queue.SimpleQueue[tuple[str, Channel]]()
+
+    def join(self, rank: int) -> None:
+        try:
+            self.node, self.control = self.arrivals.get(timeout=JOIN_SECONDS)
+        except queue.Empty:
+            raise TimeoutError(f"rank {rank} has not connected to {_leader()} in {JOIN_SECONDS:.0f}s") from None
+
+    def connect(self) -> socket.socket:
+        self.control.send({})
+        try:
+            return self.arrivals.get(timeout=HANDSHAKE_SECONDS)[1].socket
+        except queue.Empty:
+            raise TimeoutError(f"{self.node} is not responding") from None
+
+
+def gather(key: str, size: int) -> list[Peer]:
+    """Wait until the other ranks have connected. Raises OSError."""
+    peers = {rank: Peer() for rank in range(1, size)}
+    host, port = _leader()
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        listener = socket.create_server((host, port), family=family, backlog=socket.SOMAXCONN)
+    except OSError:  # behind NAT, the node's address is not on any of its interfaces
+        listener = socket.create_server(("", port), family=family, backlog=socket.SOMAXCONN)
+
+    def admit(channel: Channel) -> None:
+        try:
+            _authenticate(channel, key, "leader", "follower")
+            hello, _ = channel.receive()
+        except OSError:
+            channel.close()
+        else:
+            peers[hello["rank"]].arrivals.put((hello["node"], channel))
+
+    def accept() -> None:
+        while True:
+            with suppress(OSError):
+                in_background(admit, Channel(listener.accept()[0]))
+
+    in_background(accept)
+    for rank, peer in peers.items():
+        peer.join(rank)
+    return list(peers.values())
+
+
+def dial(key: str, node: str, timeout_seconds: float = JOIN_SECONDS) -> Channel:
+    """Connect to rank 0, which may not be listening yet. Raises OSError."""
+    deadline = time.monotonic() + timeout_seconds
+    while True:
+        try:
+            channel = Channel(socket.create_connection(_leader(), HANDSHAKE_SECONDS))
+            _authenticate(channel, key, "follower", "leader")
+        except OSError as error:
+            if time.monotonic() > deadline:
+                raise ConnectionError(f"cannot reach rank 0 at {_leader()}: {error}") from None
+            time.sleep(RETRY_SECONDS)
+        else:
+            channel.send({"rank": int(os.environ["RM_RANK"]), "node": node})
+            return channel
+
+
+def follow(leader: Channel, key: str, node: str, steps: Steps) -> None:
+    """Run steps until the script has ended."""
+    for _ in leader:
+        with suppress(OSError):
+            in_background(steps.serve, dial(key, node, 0))
+
+
+def _leader() -> tuple[str, int]:
+    return os.environ["RM_LEADER_ADDRESS"], int(os.environ["RM_LEADER_PORT"])
+
+
+def _authenticate(channel: Channel, key: str, own_role: str, other_role: str) -> None:
+    """Both sides prove that they have the key, since a follower runs whatever its leader sends. Raises OSError."""
+    channel.socket.settimeout(HANDSHAKE_SECONDS)
+    channel.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    channel.socket.sendall(own := os.urandom(NONCE_BYTES))
+    other = channel.read(NONCE_BYTES)
+    secret = f"{key} {os.environ['RM_ATTEMPT']}".encode()
+    channel.socket.sendall(hmac.digest(secret, own_role.encode() + own + other, "sha256"))
+    expected = hmac.digest(secret, other_role.encode() + other + own, "sha256")
+    if not hmac.compare_digest(channel.read(len(expected)), expected):
+        raise ConnectionError("the peer belongs to another job")
+    channel.socket.settimeout(None)
+
+
+class Switchboard:
+    """Answers `srun` on rank 0, one caller at a time, so that each sees the tasks of the steps before it."""
+
+    def __init__(self, job: Message, peers: list[Peer], steps: Steps) -> None:
+        self._job = job
+        self._peers = peers
+        self._steps = steps
+        self._running: dict[int, list[Message]] = {}
+        self._next_step = 0
+
+    def serve(self, first: socket.socket, listener: socket.socket) -> None:
+        for connection in _callers(first, listener):
+            try:
+                self._start_step(Channel(connection))
+            except OSError:
+                connection.close()
+
+    def _start_step(self, caller: Channel) -> None:
+        step, others = self._next_step, [task for tasks in self._running.copy().values() for task in tasks]
+        caller.send({**self._job, "step": step, "running": others})
+        tasks = caller.receive()[0]["tasks"]
+        self._next_step += 1
+        for node in dict.fromkeys(task["node"] for task in tasks):
+            with self._peers[node - 1].connect() if node else self._connect_locally() as connection:
+                socket.send_fds(caller.socket, [b"."], [connection.fileno()])
+        self._running[step] = tasks
+        in_background(self._await_end, step, caller)
+
+    def _connect_locally(self) -> socket.socket:
+        ours, theirs = socket.socketpair()
+        in_background(self._steps.serve, Channel(ours))
+        return theirs
+
+    def _await_end(self, step: int, caller: Channel) -> None:
+        with closing(caller):
+            list(caller)
+        del self._running[step]
+
+
+def _callers(connection: socket.socket, listener: socket.socket) -> Iterator[socket.socket]:
+    """Yield the connections of this user's processes. An abstract socket has no permissions of its own."""
+    while True:
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
+        if PEER_CREDENTIALS.unpack(credentials)[1] == os.getuid():
+            yield connection
+        else:
+            connection.close()
+        connection, _ = listener.accept()

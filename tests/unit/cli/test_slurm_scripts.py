@@ -1,0 +1,190 @@
+"""How `sbatch` and `srun` read scripts and options, and lay out tasks."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rmctl.cli.errors import CliError
+from rmctl.cli.main import main
+from rmctl.cli.slurm import options as values
+from rmctl.cli.slurm.allocation import expand_pattern, format_hosts
+from rmctl.cli.slurm.directives import SBATCH, decode_script, read_directives, read_variables
+from rmctl.cli.slurm.partitions import Node, Partition
+from rmctl.cli.slurm.request import fit, merge, read_request
+from rmctl.cli.slurm.sbatch import make_plan, select_variables
+from rmctl.cli.slurm.srun import SRUN, lay_out, one_off_flags
+
+
+def directives(text):
+    script = decode_script(text.encode("latin-1"), "job.sh")
+    return {name: option.value for name, option in merge(read_directives(script, "job.sh")).items()}
+
+
+def flags(text, syntax=SBATCH):
+    return merge(syntax.parse(text.split())[0])
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        ("#SBATCH\t--job-name\ttabs\t", {"job-name": "tabs"}),
+        ("#SBATCH --job-name=a#b --time=x", {"job-name": "a"}),
+        ('#SBATCH --job "a # b" -t5 # it\'s', {"job-name": "a # b", "time": "5"}),
+        ("#SBATCH--out=a\\ b --comment ''", {"output": "a b", "comment": ""}),
+        ("#SBATCH -Jfirst\n\n  # note\n#SBATCH\n#SBATCH -J ${USER}", {"job-name": "${USER}"}),
+        ("#SBATCH --tasks-per-node 2 --no-requeue --requeue", {"ntasks-per-node": "2", "requeue": ""}),
+        ("# SBATCH -J a\n##SBATCH -J b", {}),
+    ],
+)
+def test_directives_are_read_as_slurm_reads_them(lines, expected, capsys):
+    assert (directives(f"#!/bin/sh\n{lines}\ntrue\n"), capsys.readouterr().err) == (expected, "")
+
+
+@pytest.mark.parametrize("lines", ["\n #SBATCH -J a", "\n#sbatch -J a", "true\n#SBATCH -J a", "\n#PBS -N a"])
+def test_a_line_that_only_looks_like_a_directive_draws_a_warning(lines, capsys):
+    assert directives(f"#!/bin/sh\n{lines}\n") == {}
+    assert capsys.readouterr().err.startswith("sbatch: warning: job.sh:3: #")
+
+
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [
+        ("\n", "job.sh: the script is empty"),
+        ("true\n", "job.sh:1: the first line must be #!"),
+        ("\xef\xbb\xbf#!/bin/sh\n", "job.sh:1: .* byte order mark"),
+        ("#!/bin/sh\ntrue\r\n", "job.sh:2: .*CRLF"),
+        ("#!/bin/sh\n\n# caf\xe9\n", "job.sh:3: .* not UTF-8"),
+        ("#!/bin/sh\n\0", "job.sh:2: .* null"),
+        ("#!/bin/sh\n" + "#" * 70_000, "exceeds 60 KiB"),
+        ("#!/bin/sh\n#SBATCH -J = a", 'job.sh:2: "a" is not an option'),
+        ("#!/bin/sh\n#SBATCH \xe2\x80\x93time=1", r"job.sh:2: .*U\+2013"),
+        ("#!/bin/sh\n#SBATCH -J 'a", "job.sh:2: the quote ' is not closed"),
+        ("#!/bin/sh\n#SBATCH --time", "job.sh:2: --time requires a value"),
+        ("#!/bin/sh\n#SBATCH --gpu=1", "job.sh:2: --gpu is ambiguous"),
+        ("#!/bin/sh\n#SBATCH --requeue=0", "job.sh:2: --requeue takes no value"),
+        ("#!/bin/sh\n#SBATCH --help", "job.sh:2: --help is valid only"),
+        ("#!/bin/sh\n#SBATCH hetjob", "job.sh:2: .*heterogeneous"),
+        ("#!/bin/sh\n#SBATCH --mem=1\n#SBATCH --mem-per-cpu=1", "job.sh:3: .* cannot be combined with --mem"),
+    ],
+    ids=lambda text: text[:30],
+)
+def test_an_unusable_script_is_refused_with_its_line(script, message):
+    with pytest.raises(CliError, match=message):
+        directives(script)
+
+
+def test_a_flag_overrides_a_variable_which_overrides_the_script(capsys):
+    script = SBATCH.parse(["-Jscript", "-t1", "-pa", "--mem=1G"])[0]
+    variables = list(read_variables({"SBATCH_JOB_NAME": "variable", "SBATCH_TIMELIMIT": "2", "SBATCH_SWITCHES": "1"}))
+    merged = merge(script, variables, SBATCH.parse(["-t3", "--mem-per-cpu=5"])[0])
+
+    expected = {"job-name": "variable", "time": "3", "partition": "a", "mem-per-cpu": "5"}
+    assert {name: option.value for name, option in merged.items()} == expected
+    assert "SBATCH_SWITCHES: ignored" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("-n4 -c2 --mem-per-cpu=1gb", ([4], 8, 8192, 0, "")),
+        ("-N2-4 -n3 --mem=1500K", ([2, 1], 2, 2, 0, "")),
+        ("-n4 --ntasks-per-node=2 --gres=gpu", ([2, 2], 2, 0, 1, "")),
+        ("--gres=gpu:a40 --cpus-per-gpu=6 --mem-per-gpu=2G", ([1], 6, 2048, 1, "a40")),
+        ("-N2 --gpus=h100:4 --gpus-per-task=1", ([2, 2], 2, 0, 2, "h100")),
+        ("-G2 --ntasks-per-gpu=2", ([4], 4, 0, 2, "")),
+    ],
+)
+def test_options_become_each_nodes_request(text, expected):
+    assert read_request(flags(text))[:5] == expected
+
+
+@pytest.mark.parametrize(
+    "text",
+    """-c0 -n٣ -N4-2 -N65 --mem=1.5G --gres=mps:1 --gres=gpu:1,mps:1 -G:1 --mem-per-gpu=1 -wn[1-2] -wn[1 -Ca|b
+    -a5-1 -a1-9:0 -a1%x -a0-999999999 --open-mode=x""".split(),
+)
+def test_an_invalid_value_is_refused_with_its_option(text):
+    options = flags(f"{text} -Ja")
+    with pytest.raises(CliError) as raised:
+        make_plan(options, read_request(options), "default", [])
+    assert raised.value.message.startswith(next(iter(options.values())).describe(""))
+
+
+def test_a_request_must_fit_one_node_in_every_respect():
+    nodes = [Node("a", "idle", 2, 100, ["A40"], ()), Node("b", "down", 8, 200, [], ())]
+    partition = Partition("p", is_default=True, is_elastic=False, max_time_seconds=None, nodes=nodes)
+    fitted = lambda text, partition=partition: fit(read_request(flags(text)), flags(text), partition)
+
+    assert fitted("--gres=gpu:a40:1 --mem=0")[2:5] == (100, 1, "A40")
+    assert fitted("-c9", partition._replace(is_elastic=True)).cpus == 9
+    with pytest.raises(CliError, match='--cpus-per-task=8: partition "p" has no nodes with 8 CPUs'):
+        fitted("-G1 -c8")
+
+
+def test_time_limits_are_rounded_up_to_minutes():
+    texts = "5 2:30 1:02:00 2-3 2-3:04 1-0:0:1 0 UNLIMITED".split()
+    assert [values.time_limit(text) / 60 for text in texts] == [5, 3, 62, 3060, 3064, 1441, 0, 0]
+
+
+def test_export_selects_and_sets_variables():
+    ambient = {"A": "1", "B": "2"}
+    selected = [select_variables(text, ambient) for text in ("NONE", "A,C=x=y", "A=0,all", "C='1,2'")]
+    assert selected == [{}, {"A": "1", "C": "x=y"}, {"A": "0", "B": "2"}, {"C": "'1,2'"}]
+
+
+@given(st.lists(st.from_regex(r"(n|gpu-|a1b)[0-9]{0,3}", fullmatch=True), max_size=8))
+def test_a_host_list_expands_to_its_names_in_order(names):
+    assert values.hosts(format_hosts(names)) == names
+
+
+def test_file_name_patterns():
+    variables = {"SLURM_JOB_ID": "7", "SLURM_JOB_NAME": "%j", "SLURM_JOB_USER": "ana", "SLURMD_NODENAME": "n1"}
+    variables |= {"SLURM_NODEID": "0", "SLURM_PROCID": "1"}
+    assert expand_pattern("%x %u %3j %J %N %t %A %a %% %q", variables) == "%j ana 007 7 n1 1 7 4294967294 % %q"
+    assert expand_pattern("\\%j", variables) == "%j"
+
+
+def layout(text, running=()):
+    plan, variables = {"tasks": [2, 2], "cpus": 2, "gpus_per_task": 0}, {"SLURM_GPUS_ON_NODE": "2"}
+    job = {"plan": plan, "nodes": ["n1", "n2"], "variables": variables, "running": running}
+    return lay_out(flags(text, SRUN), job)
+
+
+@pytest.mark.parametrize(
+    ("text", "nodes"),
+    [("", "0011"), ("-n1", "0"), ("-n2", "01"), ("-n3", "001"), ("-N1 -n2", "00"), ("-n1 -wn2", "1"), ("-N2 -n1", "0")],
+)
+def test_a_steps_tasks_are_spread_in_blocks(text, nodes):
+    assert "".join(str(task["node"]) for task in layout(text)) == nodes
+
+
+def test_concurrent_steps_get_different_gpus():
+    running = []
+    for _ in range(4):
+        running += layout("-n1 --gpus=1", running)
+    assert [(task["node"], task["gpus"]) for task in running] == [(0, [0]), (1, [0]), (0, [1]), (1, [1])]
+
+
+@pytest.mark.parametrize("text", ["-n5", "-N3", "-c2", "-wn3", "--gpus-per-task=2"])
+def test_a_step_cannot_exceed_its_job(text):
+    with pytest.raises(CliError, match="job"):
+        layout(text)
+
+
+def test_srun_outside_a_job_becomes_a_one_off_command():
+    expected = ["-it", "--cpu=4", "--cores=4", "--memory=1024", "--gpus=h100:1", "--pool=gpu", "--time=3600s"]
+    assert one_off_flags(flags("--pty -c4 --mem=1G --gres=gpu:h100:1 -p gpu -t60", SRUN)) == expected
+    for text in ("-n2", "-o out"):
+        with pytest.raises(CliError, match="a job"):
+            one_off_flags(flags(text, SRUN))
+
+
+def test_links_replace_no_file(tmp_path):
+    assert [main(["slurm-links", str(tmp_path / "bin")]) for _ in range(2)] == [0, 0]
+    assert (tmp_path / "bin/squeue").resolve().name == "rmctl"
+
+    (tmp_path / "srun").write_text("Slurm's own")
+    assert main(["slurm-links", str(tmp_path)]) == 1
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["bin", "srun"]
