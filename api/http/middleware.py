@@ -149,7 +149,7 @@ class AuthMiddleware:
         members = self._services.members
         if caller is None or members is None:
             return None if caller is None or caller.is_member else caller
-        is_personal = caller.projects == {personal_project(caller.name)}  # also true of a member's read-only session
+        is_personal = caller.projects == frozenset({personal_project(caller.name)})  # a member, or their UI session
         if is_personal and not await asyncio.to_thread(members.includes, caller.name):
             return None
         return replace(caller, has_personal_projects=True)
