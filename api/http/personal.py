@@ -1,4 +1,4 @@
-"""Who may write to a personal project, and what. Such a write runs code under the owner's Unix account."""
+"""Who may write to a personal project, given that a write there runs code under its owner's Unix account."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from rmctl.api.http.problems import Denied
-from rmctl.api.http.services import MEMBER, Caller
+from rmctl.api.http.services import Caller
 
 ROOT = "/apis/rmctl/v1"
 SECRETS = f"{ROOT}/namespaces/{{project}}/secrets"
@@ -208,8 +208,9 @@ def permission_for(path: str, method: str) -> Permission:
 
 
 def allows(caller: Caller, permission: Permission) -> bool:
-    role = "operator" if caller.role == MEMBER else caller.role
-    return role in ROLES and ROLES.index(role) >= ROLES.index(permission.role)
+    if caller.is_member:
+        return permission.role != "admin"
+    return caller.role in ROLES and ROLES.index(caller.role) >= ROLES.index(permission.role)
 
 
 def denied(caller: Caller, permission: Permission, plural: str = "") -> Denied:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from rmctl.cli.client.fetching import fetch, fetch_all, fetch_summaries, served_kinds
-from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, JOB
+from rmctl.cli.client.kinds import ALL_KINDS_ALIASES
 from rmctl.cli.client.projects import all_projects_with_name_error, other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, targets
-from rmctl.cli.commands.workload import list_workload
+from rmctl.cli.commands.workload import is_workload, list_workload
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.formats import FORMATS, as_list, emit
 from rmctl.cli.output.tables import print_table
@@ -69,8 +69,7 @@ def list_resources(
     revision = ""
     if output_format in ("", "wide"):
         results = fetch_summaries(session, requested, query, full_objects=bool(output_format or sort_by))
-        is_whole_queue = all_projects and [target.kind for target in requested] == [JOB]
-        if is_whole_queue and session.client.server.knows_member and not (query or problems or sort_by):
+        if is_workload(session, requested) and not (query or problems or sort_by):
             return list_workload(session, ended=everything, headers=not no_headers)
     else:
         documents, revision = _documents(session, requested, query)
