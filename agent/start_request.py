@@ -132,6 +132,9 @@ class StartRequest:
     """The amount of output that the node retains."""
     time_limit_seconds: float = 0
     """How long the process may run. 0 means no limit."""
+    warning_signal: int = 0
+    """The signal for the main process, `warning_seconds` before the time limit. 0 means none."""
+    warning_seconds: float = 0
     slot: bool = False
     """If True, the instance runs an array's tasks, and `command` is resolved for each of them."""
     task_env: Mapping[str, str] = field(default_factory=dict)
@@ -174,6 +177,8 @@ class StartRequest:
             "log_mib": DEFAULT_LOG_MIB,
             "container": Container(),
             "time_limit_seconds": 0,
+            "warning_signal": 0,
+            "warning_seconds": 0,
             "slot": False,
             "task_env": {},
             "files_version": "",
@@ -297,6 +302,8 @@ def from_wire(start: wire.Start) -> StartRequest:
         ),
         log_mib=start.log_mib or DEFAULT_LOG_MIB,
         time_limit_seconds=start.time_limit_seconds,
+        warning_signal=start.warning_signal,
+        warning_seconds=start.warning_seconds,
         unmasked_env=tuple(start.unmasked_env),
         private_network=_private_network(start) if start.HasField("private_network") else None,
         interactive=INTERACTIVE in start.env,

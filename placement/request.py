@@ -169,6 +169,8 @@ CONTAINER = "container"
 """The driver that runs container images."""
 BATCH = "batch"
 """The driver that marks agents with support for time limits, gangs, arrays and blobs."""
+CONTROL = "control"
+"""The driver that marks agents with support for warnings, changed time limits and signals for tasks."""
 CONTAINER_OPTIONS = "container-options"
 """The driver that marks agents with support for container options, private networks and probe timeouts."""
 ENV_REFERENCES = "env-references"
@@ -200,6 +202,8 @@ def label_text(key: str, value: str) -> str:
         return f"permission {name} (start its agent with --allow {name})"
     if key == driver_label(BATCH):
         return "support for batch jobs (upgrade its agent)"
+    if key == driver_label(CONTROL):
+        return "support for warning signals (upgrade its agent)"
     if key == driver_label(CONTAINER_OPTIONS):
         return "support for container options (upgrade its agent)"
     if key == driver_label(ENV_REFERENCES):

@@ -87,3 +87,10 @@ def _parsed(text: str) -> float:
     if not 0 <= seconds <= MAX_TIMESTAMP:
         raise ValueError(OUT_OF_RANGE)
     return seconds
+
+
+def is_new(requested_at: float | None, handled_at: float | None) -> bool:
+    """Return True if a request has been made since the last one that was acted on."""
+    if requested_at is None or handled_at is None:
+        return requested_at is not None
+    return whole_milliseconds(requested_at) > whole_milliseconds(handled_at)  # the precision of a stored status

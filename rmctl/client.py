@@ -11,7 +11,7 @@ from subprocess import CompletedProcess
 from types import UnionType
 from typing import IO, Literal, TypedDict, Unpack
 
-from rmctl.cli.client import copying, one_offs, paths
+from rmctl.cli.client import control, copying, one_offs, paths
 from rmctl.cli.client.fetching import fetch, find_job
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE
@@ -220,6 +220,31 @@ class Job:
         for gap in (part for part in parts if isinstance(part, int)):
             warn(f"{format_bytes(gap) if gap else 'some'} of the output of {job} is no longer available")
         return b"".join(part for part in parts if isinstance(part, bytes)).decode(errors="backslashreplace")
+
+    def cancel(self, task: int | None = None) -> bool:
+        """End the job, or one task, for good. Its output is kept. Returns False if it has already ended."""
+        with Session(self._flags) as session:
+            return control.cancel(session, self._find_job(session), task=task)
+
+    def requeue(self, task: int | None = None) -> bool:
+        """Stop the job, or one task, and queue one more attempt. Returns False if it has not started."""
+        with Session(self._flags) as session:
+            return control.requeue(session, self._find_job(session), task=task)
+
+    def signal(self, name: str, task: int | None = None) -> bool:
+        """Send a signal such as "USR1" to the main process of each rank or running task. Returns False if none runs."""
+        with Session(self._flags) as session:
+            return control.signal(session, self._find_job(session), name, task=task)
+
+    def extend(self, seconds: float) -> float:
+        """Add to the time limit, without a restart. Returns the new limit once it is in force."""
+        with Session(self._flags) as session:
+            return control.extend(session, self._find_job(session), seconds)
+
+    def _find_job(self, session: Session) -> Target:
+        """A busy server may not have created the job yet."""
+        one_offs.await_jobs(session, self._bundle, Deadline(control.CONFIRM_SECONDS), lambda job: bool(status(job)))
+        return one_offs.job_of(self._bundle)
 
     def delete(self) -> None:
         """Stop the job, and delete it with its output."""

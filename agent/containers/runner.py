@@ -2,7 +2,8 @@
 
 It reads a JSON request from standard input, creates the container, relays its output, and exits with its exit code.
 The container is named after the instance, which makes starting it idempotent. With the argument `clear`, the runner
-only removes the container, retrying indefinitely. With `exec FILE NAME COMMAND...`, it runs a command in the container
+only removes the container, retrying indefinitely. With `signal NUMBER`, it signals the container.
+With `exec FILE NAME COMMAND...`, it runs a command in the container
 and connects its own standard streams to it. If standard input is a terminal, the command gets one too.
 
 Each container has its own runner process, so this module uses only the standard library, like the shim.
@@ -61,6 +62,10 @@ def main(args: list[str]) -> int:
     request = json.loads(sys.stdin.buffer.read())
     if args == ["clear"]:
         clear(Path(request["socket"]), request["name"])
+        return 0
+    if args[:1] == ["signal"]:
+        with suppress(EngineError), Engine(Path(request["socket"])) as engine:  # the container may have exited
+            engine.signal_container(request["name"], int(args[1]))
         return 0
     runner = Runner(request)
     signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=runner.stop, daemon=True).start())

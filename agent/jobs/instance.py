@@ -172,7 +172,7 @@ class JobInstance:
                 await self._start_watchers(tasks)
                 request = read_json(self.directory.path / "stop.json")
                 if request is not None:
-                    self._signal_shim()
+                    self.signal_shim()
                     tasks.start_soon(self._kill_after, request["grace"] + KILL_DELAY_SECONDS)
                 await self._wait_for_shim()
                 tasks.cancel_scope.cancel()
@@ -242,7 +242,7 @@ class JobInstance:
         if self.ended.is_set():
             return
         await to_thread.run_sync(self.directory.request_stop, cause, reason, grace)
-        self._signal_shim()
+        self.signal_shim()
         if self.facts.state not in ("stopping", "exited"):
             await self.change(state="stopping")
         if self._tasks is not None and not self.ended.is_set():
@@ -300,7 +300,7 @@ class JobInstance:
             while is_running(shim.pid, shim.start_time):  # noqa: ASYNC110 - there is no pidfd to wait for
                 await anyio.sleep(POLL_SECONDS)
 
-    def _signal_shim(self, number: int = SIGTERM) -> None:
+    def signal_shim(self, number: int = SIGTERM) -> None:
         if self._shim_pidfd is not None:
             try:
                 signal.pidfd_send_signal(self._shim_pidfd, number)

@@ -67,6 +67,7 @@ def launch(
     text: str = "",
     clear: tuple[str, ...] = (),
     time_limit: float = 0,
+    warning: tuple[int, float] = (0, 0),
     slot: bool = False,
     account: Account | None = None,
     submit_dir: str = "",
@@ -77,8 +78,9 @@ def launch(
     server is unreachable. `output` configures `shim.output.Writer`. `limits` holds the memory in MiB and the CPU list
     of the job's cgroup. `cpus` is the job's CPU affinity. `text` is its standard input, and
     `clear` is a cleanup command that receives the same input after the job exits. `time_limit` is in seconds, or 0 for
-    none. A `slot` runs batches of tasks instead of `command`. With an `account`, the job runs as that user, in
-    `submit_dir` if it can, and always in the cgroup from `cgroup_source`.
+    none, and `warning` is a signal and how long before that limit it is sent. A `slot` runs batches of tasks instead
+    of `command`. With an `account`, the job runs as that user, in `submit_dir` if it can, and always in the cgroup from
+    `cgroup_source`.
 
     The request is passed as an in-memory file, so secrets outlive this agent without being written to disk.
     """
@@ -101,6 +103,7 @@ def launch(
             "input": text,
             "clear": clear,
             "time_limit": time_limit,
+            "warning": warning,
             "slot": RETURN_TASKS_SECONDS if slot else 0,
         }
         if not clear:  # otherwise the job's processes outlive it, because they are the container engine's children

@@ -58,7 +58,7 @@ class SlotInstance(JobInstance):
         """Pass a batch to the shim, which ignores it if it is not new. Raises OSError."""
         if self.facts.state == "running" and batch.number > self._delivered:
             self._write_batch(batch)
-            self._signal_shim(signal.SIGUSR1)
+            self.signal_shim(signal.SIGUSR1)
 
     def _write_batch(self, batch: TaskBatch) -> None:
         document = {

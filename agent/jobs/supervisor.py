@@ -599,6 +599,7 @@ class Supervisor:
                     text=runner_input,
                     clear=(*containers.RUNNER, "clear") if runner_input else (),
                     time_limit=request.time_limit_seconds,
+                    warning=(request.warning_signal, request.warning_seconds),
                     slot=request.slot,
                     cgroup_source=partial(scopes.start, access.scope_paths) if request.account else shim_unit,
                     account=request.account,

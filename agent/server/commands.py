@@ -17,7 +17,7 @@ from anyio import to_thread
 from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager, ImageRequest
 from rmctl.agent.errors import AGENT_FAULT, FINGERPRINT_MISMATCH, NOT_RUNNING, JobRejected
-from rmctl.agent.jobs import logs
+from rmctl.agent.jobs import control, logs
 from rmctl.agent.jobs.exec import execute
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
@@ -25,9 +25,8 @@ from rmctl.agent.ranks import Ranks
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
-from rmctl.agent.server.slot_commands import BATCH, SlotCommands, Step, image_request
+from rmctl.agent.server.slot_commands import BATCH, SlotCommands, Step, image_request, stop_instance
 from rmctl.agent.server.streams import StreamDispatcher
-from rmctl.agent.shim.processes import STOPPED
 from rmctl.agent.start_request import (
     SAFE_ID,
     Applied,
@@ -186,8 +185,10 @@ class CommandExecutor:
             case "start_prepared":
                 return await self._supervisor.start_prepared(command.start_prepared.instance_id)
             case "stop":
-                grace = command.stop.grace_seconds if command.stop.HasField("grace_seconds") else None
-                return await self._supervisor.stop(command.stop.instance_id, STOPPED, grace)
+                return await stop_instance(self._supervisor, command.stop)
+            case "set_time_limit":
+                limit = command.set_time_limit
+                return await control.set_time_limit(self._supervisor.find(limit.instance_id), limit.seconds)
             case "signal":
                 return await self._signal(command.signal)
             case "write_files":
@@ -301,7 +302,9 @@ class CommandExecutor:
         if instance is None or not instance.facts.alive or not 1 <= message.signal <= 64:
             return Rejected(UNSUPPORTED, "the instance is not running on this node, or the signal is invalid")
         if instance.request.slot:
-            return Rejected(UNSUPPORTED, "a slot cannot receive signals")
+            return await control.signal_task(
+                instance, message.signal, message.task if message.HasField("task") else None
+            )
         try:
             await instance.signal(message.signal)
         except EngineError as error:

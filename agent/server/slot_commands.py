@@ -28,6 +28,7 @@ from rmctl.agent.start_request import (
 )
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.slots import batch_from_wire
+from rmctl.resources.records.exits import MAX_WARNED_STOP_SECONDS
 from rmctl.resources.records.task_report import TaskBatch
 
 BATCH = "batch"
@@ -96,8 +97,7 @@ class SlotCommands:
     def _step(self, command: wire.Command, slot: wire.SlotCommand) -> Step:
         if not slot.stop:
             return Step("", "", BATCH, slot.instance_id, partial(self._run_batch, slot))
-        grace = slot.grace_seconds if slot.HasField("grace_seconds") else None
-        stop = partial(self._supervisor.stop, slot.instance_id, STOPPED, grace)
+        stop = partial(stop_instance, self._supervisor, slot)
         return Step(f"{command.effect_id}/{slot.instance_id}", command.fingerprint, "stop", slot.instance_id, stop)
 
     async def _run_batch(self, command: wire.SlotCommand) -> Outcome:
@@ -110,6 +110,14 @@ class SlotCommands:
         except OSError as error:
             return Deferred(f"the agent cannot write to its disk: {error.strerror or error}", RETRY_SECONDS)
         return Applied()
+
+
+async def stop_instance(supervisor: Supervisor, stop: wire.Stop | wire.SlotCommand) -> Outcome:
+    """Stop an instance or slot. The shim gives a warned job the time that exceeds its own grace period."""
+    grace, instance = stop.grace_seconds if stop.HasField("grace_seconds") else None, supervisor.find(stop.instance_id)
+    if stop.warn and instance is not None:
+        grace = instance.request.stop_grace_seconds + min(instance.request.warning_seconds, MAX_WARNED_STOP_SECONDS)
+    return await supervisor.stop(stop.instance_id, STOPPED, grace)
 
 
 def image_request(request: StartRequest, container: wire.Container, caller: str) -> ImageRequest | None:

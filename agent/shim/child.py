@@ -18,7 +18,7 @@ from rmctl.agent.shim.native import signal
 from rmctl.agent.shim.processes import SELF_CONTAINED, boottime, find_job_processes, marker, start_time
 from rmctl.process_tree import die_with_parent, list_descendants, signal_each
 
-HANDLED_SIGNALS = (signal.SIGTERM, signal.SIGCHLD)
+HANDLED_SIGNALS = (signal.SIGTERM, signal.SIGCHLD, signal.SIGURG)
 IGNORED_SIGNALS = (signal.SIGINT, signal.SIGHUP)
 SIGNALS_TO_RESET = (
     *HANDLED_SIGNALS,
@@ -135,6 +135,22 @@ class Child:
         if self.status is None:
             signal_group(self.pid, signal.SIGTERM)
             self._is_group_terminated = True
+
+    def send_signal(self, number: int) -> None:
+        """Signal the main process. For a container, that takes a helper, which `reap` collects."""
+        if self.status is not None:
+            return
+        with suppress(OSError):
+            if not self._request["clear"]:
+                os.kill(self.pid, number)
+                return
+            command, stdin = [*self._request["clear"][:-1], "signal", str(number)], open_stdin(self._request)
+            try:
+                os.posix_spawnp(
+                    command[0], command, self._request["env"], file_actions=[(os.POSIX_SPAWN_DUP2, stdin, 0)]
+                )
+            finally:
+                os.close(stdin)
 
     def terminate(self, pids: list[int]) -> None:
         """Send SIGTERM to those processes that `stop` has not reached. Many programs take a second one as an abort."""

@@ -25,6 +25,8 @@ SCAN_SECONDS = 0.05
 MAX_WAIT_SECONDS = 86400.0
 """`poll` rejects timeouts above 24 days."""
 CHUNK = 64 * 1024
+LIMIT_FILE = "limit.json"
+SIGNAL_FILE = "signal.json"
 
 
 class Stop(NamedTuple):
@@ -37,6 +39,9 @@ class StopConditions:
     """What stops a whole instance: a request, the machine's shutdown, or the fence. `first` is the earliest so far."""
 
     def __init__(self, directory: str, request: dict[str, Any]) -> None:
+        self.directory = directory
+        self.limit_seconds: float = request.get("time_limit", 0)
+        """The time limit of the job, or of each task. 0 means none."""
         self._stop_file = os.path.join(directory, "stop.json")
         self._grace: float = request["grace"]
         self._fence: str | None = request["fence"]
@@ -49,6 +54,11 @@ class StopConditions:
         if (request := read_json(self._stop_file)) is not None:
             return self._record(Stop(request.get("cause", ""), request["reason"], request["grace"]))
         return self._record(Stop("nodeShutdown", NODE_SHUTDOWN, self._grace)) if terminated else None
+
+    def read_limit(self) -> None:
+        """Adopt a new time limit. Removing its file confirms that the job will not time out before it."""
+        if (limit := take_json(os.path.join(self.directory, LIMIT_FILE))) is not None:
+            self.limit_seconds = limit["seconds"]
 
     def check_fence(self, now: float) -> Stop | None:
         """Return a stop once, when the fence has expired."""
@@ -72,8 +82,12 @@ class JobMonitor:
         self, request: dict[str, Any], child: Child, log: Writer, stops: StopConditions, wakeup_fd: int
     ) -> None:
         self._grace: float = request["grace"]
-        self._limit_seconds: float = request.get("time_limit", 0)
-        self._limit_at = child.started + self._limit_seconds if self._limit_seconds else None
+        self._task: int | None = request.get("task")
+        self._warning_signal, self._warning_seconds = request.get("warning", (0, 0))
+        self._warned_of = 0.0
+        """The time limit that the job has been warned of."""
+        self._term_at: float | None = None
+        """When a stop that began with the warning continues with SIGTERM."""
         self._strays_at: float | None = None
         self._child = child
         self._log = log
@@ -86,6 +100,7 @@ class JobMonitor:
     def run(self, until: float | None = None) -> bool:
         """Run until all processes have exited and return True, or return False at `until`, in seconds since boot."""
         self._stop(self._stops.first, running=self._child.status is None)
+        self._read_messages()
         while not self._has_ended():
             if until is not None and boottime() >= until:
                 return False
@@ -117,14 +132,30 @@ class JobMonitor:
     def _list_deadlines(self) -> tuple[float | None, ...]:
         if self._child.status is not None:
             return (boottime() + SCAN_SECONDS,)
-        return self._child.kill_at, self._stops.fence_at, self._limit_at
+        return self._child.kill_at, self._stops.fence_at, self._term_at, self._limit_at, self._warning_at
+
+    @property
+    def _limit_at(self) -> float | None:
+        seconds = self._stops.limit_seconds
+        return self._child.started + seconds if seconds and self._child.kill_at is None else None
+
+    @property
+    def _warning_at(self) -> float | None:
+        """A higher limit gets a warning of its own."""
+        is_due = self._warning_signal and self._stops.limit_seconds > self._warned_of and self._term_at is None
+        return self._limit_at - self._warning_seconds if is_due and self._limit_at is not None else None
 
     def _apply_deadlines(self) -> None:
         now, running = boottime(), self._child.status is None
         self._stop(self._stops.check_fence(now), running=running)
+        if running and self._warning_at is not None and now >= self._warning_at:
+            self._warned_of = self._stops.limit_seconds
+            self._child.send_signal(self._warning_signal)
         if running and self._limit_at is not None and now >= self._limit_at:
-            self._limit_at = None
-            self._stop(Stop("timeLimit", time_limit_exceeded(self._limit_seconds), self._grace), running=True)
+            self._stop(Stop("timeLimit", time_limit_exceeded(self._stops.limit_seconds), self._grace), running=True)
+        if self._term_at is not None and now >= self._term_at:
+            self._term_at = None
+            self._child.stop(self._grace)
         if self._child.status is None and self._child.kill_at is not None and now >= self._child.kill_at:
             self._child.kill()
             self._child.kill_at = now + SCAN_SECONDS
@@ -140,14 +171,31 @@ class JobMonitor:
                 if signal.SIGTERM in received:
                     self._stop(self._stops.read_request(terminated=True), running=running)
                 self._child.reap()
+                if signal.SIGURG in received:
+                    self._read_messages()
+
+    def _read_messages(self) -> None:
+        if self._child.cause is None:
+            self._stops.read_limit()
+        message = None if self._task is None else take_json(os.path.join(self._stops.directory, SIGNAL_FILE))
+        if message is not None and message["task"] in (None, self._task):
+            self._child.send_signal(message["signal"])
 
     def _stop(self, stop: Stop | None, *, running: bool) -> None:
-        """Stop the job. The first cause wins, and none is recorded if the job had already exited on its own."""
+        """Stop the job. The first cause wins, and none is recorded if the job had already exited on its own.
+
+        If the stop allows more time than the job's grace period, the job gets its warning, and that time to act on it.
+        """
         if stop is None:
             return
         if running and self._child.cause is None:
             self._child.record_cause(stop.cause, stop.reason)
-        self._child.stop(stop.grace)
+        if not (running and self._warning_signal and stop.grace > self._grace and self._child.kill_at is None):
+            self._term_at = None
+            self._child.stop(stop.grace)
+        elif self._term_at is None:
+            self._term_at = boottime() + stop.grace - self._grace
+            self._child.send_signal(self._warning_signal)
 
     def _drain(self, chunks: int) -> None:
         for _ in range(chunks):
@@ -160,6 +208,15 @@ class JobMonitor:
                     self._poller.unregister(self._child.output)
                 return
             self._log.write(data)
+
+
+def take_json(path: str) -> Any:
+    """Read and remove a message from the agent. Return None if there is none."""
+    message = read_json(path)
+    if message is not None:
+        with suppress(OSError):
+            os.unlink(path)
+    return message
 
 
 def poll(poller: select.poll, *deadlines: float | None) -> list[int]:

@@ -74,6 +74,8 @@ class Slot:
             while received := os.read(self._wakeup_fd, 4096):
                 if signal.SIGTERM in received:
                     self._stops.read_request(terminated=True)
+                if signal.SIGURG in received:
+                    self._stops.read_limit()
         self._stops.check_fence(boottime())
         return self._stops.first is not None or not os.path.isdir(self._directory)
 
@@ -125,7 +127,9 @@ class Slot:
         try:
             if (failure := process.start()) is not None:
                 return self._not_run(f"{process.program}: {failure[1]}")
-            monitor = JobMonitor(self._request, process, self._log, self._stops, self._wakeup_fd)
+            monitor = JobMonitor(
+                {**self._request, "task": task["index"]}, process, self._log, self._stops, self._wakeup_fd
+            )
             if not monitor.run(until=return_at):
                 self._return_waiting()
                 monitor.run()

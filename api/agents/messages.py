@@ -36,6 +36,8 @@ from rmctl.controllers.providers.agent_commands import (
     ReadOutput,
     RunTasks,
     SetRank,
+    SetTimeLimit,
+    SignalJob,
     StartJob,
     StartPrepared,
     StartSlots,
@@ -53,6 +55,7 @@ from rmctl.resources.labels import pair_problem
 from rmctl.resources.names import JobKey, capability_problem, label_problem
 from rmctl.resources.records import copy_requests
 from rmctl.resources.records.agent_report import Instance, Inventory, LogTail
+from rmctl.resources.records.container_options import SIGNALS
 from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Deferred, Rejected
 from rmctl.resources.records.floating import Rank
@@ -310,10 +313,12 @@ def command_to_wire(command: Command) -> wire.Command:  # noqa: C901 - one case 
             message.run_tasks.slots.extend(map(_slot_command, slots))
         case StartPrepared(instance=instance):
             message.start_prepared.instance_id = instance
-        case StopJob(instance=instance, grace_seconds=grace):
-            message.stop.instance_id = instance
-            if grace is not None:
-                message.stop.grace_seconds = grace
+        case StopJob(instance=instance, grace_seconds=grace, warn=warn):
+            message.stop.CopyFrom(wire.Stop(instance_id=instance, grace_seconds=grace, warn=warn))
+        case SignalJob(instance=instance, signal=signal, task=task):
+            message.signal.CopyFrom(wire.Signal(instance_id=instance, signal=signal, task=task))
+        case SetTimeLimit(instance=instance, seconds=seconds):
+            message.set_time_limit.CopyFrom(wire.SetTimeLimit(instance_id=instance, seconds=seconds))
         case ForgetJob(project=project, job=job, job_uid=uid):
             message.forget.folder.CopyFrom(wire.JobFolder(project=project, job=job, job_uid=uid))
         case CopyCommand():
@@ -385,6 +390,8 @@ def _start(command: StartJob) -> wire.Start:
         owner=spec.owner or "",
         submit_dir=spec.submit_dir or "",
         time_limit_seconds=spec.time_limit_seconds or 0,
+        warning_signal=0 if spec.warning is None else SIGNALS[spec.warning.signal],
+        warning_seconds=0 if spec.warning is None else spec.warning.seconds,
         container=None if spec.image is None else _container(command),
         files=map(_file, command.files),
         private_network=_private_network(command.spec),
@@ -427,7 +434,9 @@ def _slot(slot: SlotCommand) -> wire.Slot:
 
 def _slot_command(slot: SlotCommand) -> wire.SlotCommand:
     if slot.batch is None:
-        return wire.SlotCommand(instance_id=slot.instance, stop=True, grace_seconds=0 if slot.kill else None)
+        return wire.SlotCommand(
+            instance_id=slot.instance, stop=True, grace_seconds=0 if slot.kill else None, warn=slot.warn
+        )
     return wire.SlotCommand(instance_id=slot.instance, batch=batch_to_wire(slot.batch))
 
 

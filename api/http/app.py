@@ -29,6 +29,7 @@ from rmctl.api.http.operations.effects import EffectRoutes
 from rmctl.api.http.operations.exec import ExecRoutes
 from rmctl.api.http.operations.hold import HoldRoutes
 from rmctl.api.http.operations.interruptions import InterruptionRoutes
+from rmctl.api.http.operations.job_control import JobControlRoutes
 from rmctl.api.http.operations.join_tokens import JoinTokenRoutes
 from rmctl.api.http.operations.promotion import PromotionRoutes
 from rmctl.api.http.operations.reconcile import ReconcileRoutes
@@ -114,6 +115,7 @@ def build(services: Services) -> Starlette:
         *DefinitionRoutes(services, threads).routes(),
         *ReconcileRoutes(services, threads).routes(),
         *PromotionRoutes(services, threads).routes(),
+        *JobControlRoutes(services, threads).routes(),
         *SwitchRoutes(services, threads).routes(),
         *VolumeRoutes(services, threads).routes(),
         *ScaleRoutes(services, threads).routes(),

@@ -152,6 +152,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         dict.fromkeys(("GET", "POST", "PUT", "PATCH", "DELETE"), UNSUPPORTED),
     ),
     **_action("reconcile", "operator", "reconcile", oversees=True),
+    **_action("control", "operator", "control", oversees=True),
     **_action("switch", "operator", "switch"),
     **_action("promote", "operator", "promote"),
     **{

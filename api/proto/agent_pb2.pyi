@@ -1207,6 +1207,7 @@ class Command(_message.Message):
     CLOSE_STREAM_FIELD_NUMBER: _builtins.int
     COPY_FIELD_NUMBER: _builtins.int
     SET_RANK_FIELD_NUMBER: _builtins.int
+    SET_TIME_LIMIT_FIELD_NUMBER: _builtins.int
     effect_id: _builtins.str
     fingerprint: _builtins.str
     """The agent rejects a repeated effect ID with a different fingerprint."""
@@ -1254,6 +1255,8 @@ class Command(_message.Message):
     def set_rank(self) -> Global___Rank:
         """Not journaled: the agent stores the rank itself, and the server has one such command in flight per address."""
 
+    @_builtins.property
+    def set_time_limit(self) -> Global___SetTimeLimit: ...
     def __init__(
         self,
         *,
@@ -1277,12 +1280,13 @@ class Command(_message.Message):
         close_stream: Global___CloseStream | None = ...,
         copy: _builtins.str = ...,
         set_rank: Global___Rank | None = ...,
+        set_time_limit: Global___SetTimeLimit | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "exec", b"exec", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_rank", b"set_rank", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "exec", b"exec", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_rank", b"set_rank", "set_time_limit", b"set_time_limit", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_rank", b"set_rank", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_rank", b"set_rank", "set_time_limit", b"set_time_limit", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks", "check", "open_stream", "close_stream", "copy", "set_rank"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks", "check", "open_stream", "close_stream", "copy", "set_rank", "set_time_limit"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -2087,18 +2091,22 @@ class Stop(_message.Message):
 
     INSTANCE_ID_FIELD_NUMBER: _builtins.int
     GRACE_SECONDS_FIELD_NUMBER: _builtins.int
+    WARN_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     grace_seconds: _builtins.float
     """If absent, the instance's own grace period applies."""
+    warn: _builtins.bool
+    """Send the instance's warning now, if it has one, and SIGTERM after `warning_seconds`, but within 120 seconds."""
     def __init__(
         self,
         *,
         instance_id: _builtins.str = ...,
         grace_seconds: _builtins.float | None = ...,
+        warn: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "grace_seconds", b"grace_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "grace_seconds", b"grace_seconds", "instance_id", b"instance_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "grace_seconds", b"grace_seconds", "instance_id", b"instance_id", "warn", b"warn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_seconds: _TypeAlias = _typing.Literal["grace_seconds"]  # noqa: Y015
     _WhichOneofArgType__grace_seconds: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds"]  # noqa: Y015
@@ -2108,25 +2116,58 @@ Global___Stop: _TypeAlias = Stop  # noqa: Y015
 
 @_typing.final
 class Signal(_message.Message):
+    """A slot passes the signal to its running task, which requires the driver `control`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INSTANCE_ID_FIELD_NUMBER: _builtins.int
     SIGNAL_FIELD_NUMBER: _builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     signal: _builtins.int
+    task: _builtins.int
+    """If set, a slot that is running another task does nothing."""
     def __init__(
         self,
         *,
         instance_id: _builtins.str = ...,
         signal: _builtins.int = ...,
+        task: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_task", b"_task", "task", b"task"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_task", b"_task", "instance_id", b"instance_id", "signal", b"signal", "task", b"task"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__task: _TypeAlias = _typing.Literal["task"]  # noqa: Y015
+    _WhichOneofArgType__task: _TypeAlias = _typing.Literal["_task", b"_task"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__task) -> _WhichOneofReturnType__task | None: ...
+
+Global___Signal: _TypeAlias = Signal  # noqa: Y015
+
+@_typing.final
+class SetTimeLimit(_message.Message):
+    """Replace the time limit of a running instance or slot. APPLIED once its shim has it. Requires the driver `control`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    instance_id: _builtins.str
+    seconds: _builtins.float
+    """Counted from the start of the process or task. 0 means no limit."""
+    def __init__(
+        self,
+        *,
+        instance_id: _builtins.str = ...,
+        seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance_id", b"instance_id", "signal", b"signal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance_id", b"instance_id", "seconds", b"seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Signal: _TypeAlias = Signal  # noqa: Y015
+Global___SetTimeLimit: _TypeAlias = SetTimeLimit  # noqa: Y015
 
 @_typing.final
 class ReadLog(_message.Message):
@@ -2556,10 +2597,12 @@ class SlotCommand(_message.Message):
     BATCH_FIELD_NUMBER: _builtins.int
     STOP_FIELD_NUMBER: _builtins.int
     GRACE_SECONDS_FIELD_NUMBER: _builtins.int
+    WARN_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     stop: _builtins.bool
     """Stop the slot as Stop does, instead of giving it a batch."""
     grace_seconds: _builtins.float
+    warn: _builtins.bool
     @_builtins.property
     def batch(self) -> Global___TaskBatch: ...
     def __init__(
@@ -2569,10 +2612,11 @@ class SlotCommand(_message.Message):
         batch: Global___TaskBatch | None = ...,
         stop: _builtins.bool = ...,
         grace_seconds: _builtins.float | None = ...,
+        warn: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "batch", b"batch", "grace_seconds", b"grace_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "batch", b"batch", "grace_seconds", b"grace_seconds", "instance_id", b"instance_id", "stop", b"stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "batch", b"batch", "grace_seconds", b"grace_seconds", "instance_id", b"instance_id", "stop", b"stop", "warn", b"warn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_seconds: _TypeAlias = _typing.Literal["grace_seconds"]  # noqa: Y015
     _WhichOneofArgType__grace_seconds: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds"]  # noqa: Y015

@@ -130,11 +130,21 @@ def await_end(
 
     `report` is called for each change. Raises TimeoutError, and ApiStatusError if the bundle is deleted.
     """
+    return await_jobs(session, bundle, deadline, _has_ended, report)
+
+
+def await_jobs(
+    session: Session,
+    bundle: Target,
+    deadline: Deadline,
+    is_done: Callable[[Document], bool],
+    report: Callable[[Document], None] = lambda _job: None,
+) -> list[Document]:
     entry = spec(fetch(session, bundle))["jobs"][0]
     names = [job_of(bundle, rank).name for rank in range(entry.get("count", 1) if entry.get("gang") else 1)]
     jobs: dict[str, Document] = {}
     with closing(watch(session, Topic(JOB, {"labelSelector": f"{BUNDLE_LABEL}={bundle.name}"}), deadline)) as changes:
-        while not all(job in jobs and _has_ended(jobs[job]) for job in names):
+        while not all(job in jobs and is_done(jobs[job]) for job in names):
             change = next(changes)
             if change.type == "SYNCED":
                 fetch(session, bundle)  # it may have been deleted while the server was unreachable
@@ -147,6 +157,8 @@ def await_end(
 
 
 def _has_ended(job: Document) -> bool:
+    if status(job).get("requests"):  # a requeue may run it again
+        return False
     return not is_status_stale(job) and (status(job).get("phase") in FINISHED or bool(stalled_condition(job)))
 
 

@@ -49,6 +49,8 @@ def _failed_fields(session: Session, target: Target, document: Document) -> tupl
 
 
 def _has_failures(job: Document) -> bool:
+    if status(job).get("cancellation"):
+        return False
     return status(job).get("phase") == "dropped" or bool((status(job).get("tasks") or {}).get("failed"))
 
 

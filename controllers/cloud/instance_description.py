@@ -26,7 +26,7 @@ from rmctl.placement import (
     node_devices,
     permission_label,
 )
-from rmctl.placement.request import TRAFFIC
+from rmctl.placement.request import CONTROL, TRAFFIC
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import InstanceDescription, Node, NodeSpec
 from rmctl.resources.kinds.oci_shapes import FlexibleSize, flexible_size, is_flexible
@@ -72,6 +72,7 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
     enabled = {
         PROCESS: not machine.containers_only,
         BATCH: True,
+        CONTROL: True,
         CONTAINER_OPTIONS: True,
         ENV_REFERENCES: True,
         STREAMS: True,

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from rmctl.resources.conditions import Condition
 from rmctl.resources.kinds.job import Blocker, Clock, Deferral, Job, JobStatus, LastExit, Permit, Restarts, Verdict
+from rmctl.resources.kinds.job_control import Cancellation
 from rmctl.resources.values import changed
 
 
@@ -37,6 +38,7 @@ class JobSummary(NamedTuple):
     consecutive_failures: int
     verdict: Verdict | None
     terminal: str | None
+    cancellation: Cancellation | None
     blocker: Blocker | None
     restarts: Restarts
     last_exit: LastExit | None

@@ -16,6 +16,7 @@ from rmctl.controllers.workloads.one_offs import jobs_in_force
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.template import Template
+from rmctl.resources.owners import account_of
 
 
 @dataclass(frozen=True)
@@ -82,4 +83,4 @@ def read_change(reader: FleetReader, bundle: Bundle) -> BundleChange:
     named = (reader.by_name(Template, name, bundle.project) for name in template_names(bundle.spec))
     templates = {template.name: template.spec for template in named if template is not None}
     jobs = {job.name: job for job in reader.owned(Job, bundle.uid)}
-    return BundleChange(bundle, expand(bundle.name, bundle.spec, templates), jobs, reader.now)
+    return BundleChange(bundle, expand(bundle.name, bundle.spec, templates, account_of(bundle)), jobs, reader.now)

@@ -1,7 +1,8 @@
 """The commands sent to agents, and their construction from effect requests.
 
 StartJob, PrepareJob and CheckProgram requests are a `StartRequest`. A StartPreparedJob request contains `instance`. A
-StopJob request contains `instance`, plus `graceSeconds` if it overrides the job's grace period.
+StopJob request contains `instance`, plus `graceSeconds` if it overrides the job's grace period, or `warn`.
+A SignalJob request contains `instance`, the `signal` name and `task`. A SetTimeLimit request has `seconds` instead.
 
 PauseOutput, ApplyPosition and ResumeOutput requests contain `instance` and `move`, the migration's sequence number. In
 PauseOutput, `payload` is a message from the new instance. In ApplyPosition, it is the old instance's output position.
@@ -28,6 +29,7 @@ from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import Container
 from rmctl.resources.kinds.job_parameters import parameter_text
 from rmctl.resources.quantities import milli
+from rmctl.resources.records.container_options import SIGNALS
 from rmctl.resources.records.copies import CopyRef, Mount
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.floating import Rank
@@ -201,6 +203,28 @@ class StopJob:
     fingerprint: str
     instance: str
     grace_seconds: float | None = None
+    warn: bool = False
+
+
+@dataclass(frozen=True)
+class SignalJob:
+    """Signal an instance's main process. A slot signals its running task, unless that is another one than `task`."""
+
+    effect: str
+    fingerprint: str
+    instance: str
+    signal: int
+    task: int | None = None
+
+
+@dataclass(frozen=True)
+class SetTimeLimit:
+    """Replace the time limit of a running instance or slot. 0 means no limit."""
+
+    effect: str
+    fingerprint: str
+    instance: str
+    seconds: float
 
 
 @dataclass(frozen=True)
@@ -337,6 +361,8 @@ Command = (
     | CheckProgram
     | StartPrepared
     | StopJob
+    | SignalJob
+    | SetTimeLimit
     | ForgetJob
     | ExecJob
     | OpenStream
@@ -389,7 +415,15 @@ def start_prepared_command(effect: EffectRecord) -> StartPrepared:
 
 
 def stop_command(effect: EffectRecord) -> StopJob:
-    return StopJob(effect.id, effect.fingerprint, effect.request["instance"], effect.request.get("graceSeconds"))
+    request = effect.request
+    return StopJob(effect.id, effect.fingerprint, request["instance"], request.get("graceSeconds"), "warn" in request)
+
+
+def control_command(effect: EffectRecord) -> SignalJob | SetTimeLimit:
+    request = effect.request
+    if effect.kind == "SetTimeLimit":
+        return SetTimeLimit(effect.id, effect.fingerprint, request["instance"], request["seconds"])
+    return SignalJob(effect.id, effect.fingerprint, request["instance"], SIGNALS[request["signal"]], request["task"])
 
 
 def write_files_command(effect: EffectRecord, files: tuple[File, ...]) -> WriteFiles:

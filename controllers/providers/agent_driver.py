@@ -18,6 +18,7 @@ from rmctl.controllers.providers.agent_commands import (
     File,
     RunTasks,
     StartSlots,
+    control_command,
     handover_command,
     pull_command,
     set_rank_command,
@@ -61,6 +62,7 @@ PAUSE, APPLY, RESUME = "PauseOutput", "ApplyPosition", "ResumeOutput"
 """The steps of a handover, in which one instance of a job takes over another's output."""
 HANDOVERS = frozenset({PAUSE, APPLY, RESUME})
 WRITE = "WriteFiles"
+CONTROLS = ("SignalJob", "SetTimeLimit")
 SET_RANK = "SetRank"
 PULL = "PullImage"
 """An image pull. The agent does not block on it, but responds with `Deferred` and its progress until it completes."""
@@ -240,6 +242,7 @@ class AgentDriver:
                 (START, PREPARE, BEGIN, STOP, PAUSE, APPLY, RESUME, WRITE, START_SLOTS, RUN_TASKS, *COPY_EFFECTS),
                 "token",
             ),
+            **dict.fromkeys(CONTROLS, "token"),
             PULL: "condition",
             CHECK: "condition",
             SET_RANK: "condition",
@@ -288,6 +291,8 @@ class AgentDriver:
             return Applied(instance.id)
         if effect.kind in (RESUME, WRITE) and instance is not None and not instance.alive:
             return Applied(instance.id)
+        if effect.kind in CONTROLS and instance is not None and not instance.alive:
+            return Rejected("the instance has exited", CANCELLED)
         if not self._connections.connected(effect.target):
             node = reader.find(Ref("node", effect.target))
             if node is None and effect.kind in (STOP, RESUME):
@@ -299,7 +304,7 @@ class AgentDriver:
             return Unknown(f"{effect.target} has not responded yet")
         if effect.kind == STOP and instance is None:
             return Applied(effect.request["instance"])
-        if effect.kind in (*HANDOVERS, WRITE):
+        if effect.kind in (*HANDOVERS, *CONTROLS, WRITE):
             return Absent()
         starting = instance is not None and (effect.kind == START or instance.state == "starting")
         if starting and effect.kind != STOP:
@@ -350,6 +355,8 @@ class AgentDriver:
                     return start_prepared_command(effect)
                 case "StopJob":
                     return stop_command(effect)
+                case kind if kind in CONTROLS:
+                    return control_command(effect)
                 case "WriteFiles":
                     files = self._files(effect)
                     return files if isinstance(files, Deferred | Rejected) else write_files_command(effect, files)

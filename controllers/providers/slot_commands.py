@@ -26,6 +26,8 @@ class SlotCommand:
     devices: tuple[str, ...] = ()
     gpu_index: int | None = None
     """Like `devices`, this is set only when the slot is started."""
+    warn: bool = False
+    """Send the running task its warning before it is stopped."""
 
     @property
     def number(self) -> int:
@@ -40,6 +42,7 @@ class SlotCommand:
 
     def to_document(self) -> Document:
         document: Document = {"instance": self.instance, "kill": self.kill, "devices": list(self.devices)}
+        document["warn"] = self.warn
         if (batch := self.batch) is not None:
             tasks = [[task.index, task.attempt, task.parameters] for task in batch.tasks]
             document |= {"batch": batch.number, "tasks": tasks, "last": batch.last, "outputs": batch.send_outputs}
@@ -54,7 +57,9 @@ class SlotCommand:
             tasks = tuple(Task(*task) for task in document.get("tasks", ()))
             batch = TaskBatch(document["batch"], tasks, last="last" in document, send_outputs="outputs" in document)
         devices = tuple(document.get("devices", ()))
-        return cls(document["instance"], batch, "kill" in document, devices, document.get("gpuIndex"))
+        return cls(
+            document["instance"], batch, "kill" in document, devices, document.get("gpuIndex"), "warn" in document
+        )
 
 
 def slot_number(instance: str) -> int:

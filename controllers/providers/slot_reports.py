@@ -92,7 +92,7 @@ def _has_open_effect(tx: Tx, slot: Slot) -> bool:
 def _open(tx: Tx, slot: Slot) -> tuple[Job, TaskLedger]:
     job = resources.by_uid(tx, slot.uid)
     assert isinstance(job, Job), "slots are deleted with their job"
-    return job, TaskLedger(job.spec, tasks.get_counts(tx, slot.uid))
+    return job, TaskLedger(job.spec, tasks.get_counts(tx, slot.uid), job.status)
 
 
 def _commit(tx: Tx, job: Job, ledger: TaskLedger) -> None:

@@ -31,7 +31,7 @@ from rmctl.placement import (
     driver_label,
     permission_label,
 )
-from rmctl.placement.request import ANY_VALUE, NO_FORBID, OWNER, TRAFFIC, SparePreference
+from rmctl.placement.request import ANY_VALUE, CONTROL, NO_FORBID, OWNER, TRAFFIC, SparePreference
 from rmctl.resources.counted import counts_of
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.instants import rfc3339
@@ -208,6 +208,7 @@ def _agent_labels(*group: JobSpec) -> dict[str, str]:
     labels |= {driver_label(TRAFFIC): ANY_VALUE for spec in group if spec.needs_traffic_agent}
     labels |= {driver_label(address_driver(spec.floating_ip)): ANY_VALUE for spec in group if spec.floating_ip}
     labels |= {driver_label(BATCH): ANY_VALUE for spec in group if spec.needs_batch_agent}
+    labels |= {driver_label(CONTROL): ANY_VALUE for spec in group if spec.warning is not None}
     labels |= {driver_label(CONTAINER_OPTIONS): ANY_VALUE for spec in group if spec.needs_container_options}
     labels |= {driver_label(ENV_REFERENCES): ANY_VALUE for spec in group if spec.has_secrets_in_env}
     labels |= {driver_label(STREAMS): ANY_VALUE for spec in group if spec.interactive or spec.writable_directory}

@@ -53,6 +53,7 @@ ROLE_LABEL = "rmctl/role"
 JOB_LABEL = "rmctl/job"
 TEMPLATE_LABEL = "rmctl/template"
 RUN_KEEP_MIB = 2048
+PREEMPTIBLE_PRIORITY = -100
 ENTRY_ONLY_FIELDS = (
     "jobName",
     "template",
@@ -151,8 +152,12 @@ def template_names(spec: BundleSpec) -> tuple[str, ...]:
     return tuple(dict.fromkeys(map(_template, spec.jobs)))
 
 
-def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -> tuple[ExpectedJob, ...]:
+def expand(
+    name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec], owner: str | None = None
+) -> tuple[ExpectedJob, ...]:
     """Return the bundle's jobs in entry order, with the primary replica first.
+
+    Jobs that run as `owner` use no template, since someone else may have written it.
 
     Raises Invalid with all errors found after applying templates and placement rules.
     """
@@ -160,11 +165,11 @@ def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -
     merged: list[Document] = []
     texts: dict[str, str] = {}
     for index, entry in enumerate(spec.jobs):
-        template = templates.get(_template(entry))
+        template = None if owner else templates.get(_template(entry))
         if entry.template is not None and template is None:
             errors.append(FieldError(f"spec.jobs[{index}].template", f'template "{entry.template}" not found'))
         texts |= {digest_of(text): text for source in (entry, template) if source is not None for text in source.texts}
-        merged.append(_merged(entry, template))
+        merged.append(_merged(entry, template) | ({"owner": owner} if owner else {}))
         if not merged[index].get("command") and not merged[index].get("image"):
             problem = f'required (not provided by template "{_template(entry)}")'
             errors.append(FieldError(f"spec.jobs[{index}].command", problem))
@@ -252,7 +257,10 @@ def needs_new_instance(current: JobSpec, desired: JobSpec, run: str = "") -> boo
 def _merged(entry: JobEntry, template: TemplateSpec | None) -> Document:
     """Merge an entry over its template, adding default requirements, the image list and the file digests."""
     inherited = {} if template is None else _explicit_fields(template, _template(entry))
-    document = with_defaults(merge_with_template(without(_explicit_fields(entry), *ENTRY_ONLY_FIELDS), inherited))
+    document = merge_with_template(without(_explicit_fields(entry), *ENTRY_ONLY_FIELDS), inherited)
+    if entry.requeue or entry.preemptible:
+        document["requirements"] = {"onRuntimeFailure": "drop", **document.get("requirements", {})}
+    document = with_defaults(document)
     images = [*inherited.get("images", ()), *filter(None, [document.get("image")])]
     return {**document, **({"images": list(dict.fromkeys(images))} if images else {})}
 
@@ -342,6 +350,7 @@ def _job(
         *_without_image(parsed),
         *_misplaced_files(parsed),
         *_never_completing(parsed),
+        *_early_warning(parsed),
         *(list(replica_conflicts(parsed)) or gang_conflicts(parsed)),
     ]
     errors.extend(FieldError(f"spec.jobs[{index}].{field}", problem) for field, problem in field_errors)
@@ -419,6 +428,11 @@ def _never_completing(spec: JobSpec) -> Iterator[tuple[str, str]]:
         yield "timeLimitSeconds", problem
 
 
+def _early_warning(spec: JobSpec) -> Iterator[tuple[str, str]]:
+    if spec.warning is not None and (limit := spec.time_limit_seconds) is not None and spec.warning.seconds >= limit:
+        yield "warning.seconds", f"must be less than timeLimitSeconds ({limit:.10g}), got {spec.warning.seconds:g}"
+
+
 def _misplaced_files(spec: JobSpec) -> Iterator[tuple[str, str]]:
     """Report files that conflict with each other or are not supported for this kind of job."""
     problem = nesting_problem(spec.files)
@@ -447,7 +461,7 @@ def _from_bundle(spec: BundleSpec, entry: JobEntry, job: str, rules: _Rules, *, 
         "restartedAt": None if restarted_at is None else rfc3339(restarted_at),
         "onLaunch": _unless("avoidSpare", spec.on_launch),
         "overrideReservation": spec.override_reservation or None,
-        "priority": spec.priority or None,
+        "priority": _priority(spec, entry) or None,
         "forbid": _forbidden(spec) if backup else None,
         "sameAz": _unless("soft", spec.intra_replica_placement.same_az),
         "coLocateWith": sorted(rules.together[job] - {job}) or None,
@@ -460,6 +474,10 @@ def _from_bundle(spec: BundleSpec, entry: JobEntry, job: str, rules: _Rules, *, 
         "runToCompletion": entry.run_to_completion or _is_legacy_run(spec, entry) or None,
     }
     return {field: value for field, value in fields.items() if value is not None}
+
+
+def _priority(spec: BundleSpec, entry: JobEntry) -> int:
+    return PREEMPTIBLE_PRIORITY if entry.preemptible and "priority" not in spec.model_fields_set else spec.priority
 
 
 def _is_legacy_run(spec: BundleSpec, entry: JobEntry) -> bool:

@@ -1,12 +1,26 @@
-"""The defaults for a gang's jobs, and the settings that a gang cannot be combined with."""
+"""A gang's members, the defaults for its jobs, and the settings that a gang cannot be combined with."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.instants import latest
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import JobEntry
+
+
+def gang_of(job: Job, siblings: Iterable[Job]) -> list[Job]:
+    """Return the job, followed by the other members of its gang, if it has one."""
+    others = (other for other in siblings if other.uid != job.uid and not other.deleting)
+    return [job, *(other for other in others if job.spec.gang_size and other.spec.entry == job.spec.entry)]
+
+
+def latest_rerun(job: Job, siblings: Iterable[Job]) -> float | None:
+    """Return when `rmctl restart` last asked for the job, or a member of its gang, to run again from the start."""
+    if job.spec.tasks is not None:
+        return job.spec.rerun_at
+    return latest(member.spec.restarted_at for member in gang_of(job, siblings))
 
 
 def gang_fields(entry: JobEntry, merged: Document) -> Document:

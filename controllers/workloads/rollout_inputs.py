@@ -102,11 +102,13 @@ def _state(job: Job) -> State:
         return "busy" if reason in ("Busy", "Active") else "lastReady" if reason == "LastReady" else "unready"
     ready = conditions.find(status.conditions, "Ready")
     is_ready = ready is not None and ready.status == "True" and status.run_fingerprint == run_fingerprint(job.spec)
-    return "ready" if is_ready else "unready"
+    return "ready" if is_ready or status.cancellation is not None else "unready"
 
 
 def _stuck(job: Job) -> str:
     status = job.status
+    if status.cancellation is not None:
+        return ""
     if status.verdict is not None:
         return status.verdict.message
     if status.deferred is not None and status.deferred.reason in ("FilesRefused", "ReplacementFailed"):

@@ -9,9 +9,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.job import JobSpec, JobStatus
 from rmctl.resources.kinds.job_tasks import DEFAULT_RETRIES
-from rmctl.resources.records.exits import ExitCause
+from rmctl.resources.records.exits import REQUEUE_CAUSES, ExitCause
 from rmctl.resources.records.task_report import TaskResult
 from rmctl.resources.records.task_rows import Attempt, Slot, TaskCounts, TaskRow, TaskState
 from rmctl.resources.resource import Resource
@@ -61,7 +61,11 @@ def retry_limit(spec: JobSpec) -> int:
 class TaskLedger:
     """Collects changes to one array in memory. Each method that changes a slot returns its new value."""
 
-    def __init__(self, spec: JobSpec, counts: TaskCounts) -> None:
+    def __init__(self, spec: JobSpec, counts: TaskCounts, status: JobStatus | None = None) -> None:
+        """The cancellations and requeues in `status` override the results of the attempts that they name."""
+        self._requests = {(r.task, r.attempt): r.action for r in (status.requests if status else ()) if not r.signal}
+        self._is_cancelled = status is not None and status.cancellation is not None
+        self._requeues = spec.requeues
         self.counts = counts
         self._retries = retry_limit(spec)
         self._drops = spec.requirements.on_runtime_failure == "drop"
@@ -121,23 +125,37 @@ class TaskLedger:
         """Requeue the slot's open attempts, which are known not to have started."""
         return self.record(slot, [TaskResult(a.task, a.attempt, returned=True) for a in slot.attempts])
 
-    def retry(self, failed: Sequence[TaskRow]) -> None:
-        """Requeue failed tasks, with all their retries available again."""
-        for row in failed:
+    def retry(self, ended: Sequence[TaskRow]) -> None:
+        """Requeue failed or completed tasks, with all their retries available again."""
+        for row in ended:
             self._rows += [row._replace(state="retried"), TaskRow(row.task, row.attempt + 1, 0, "pending")]
-        self.counts = self.counts._replace(failed=self.counts.failed - len(failed))
+        counts, states = self.counts, [row.state for row in ended]
+        self.counts = counts._replace(
+            failed=counts.failed - states.count("failed"), completed=counts.completed - states.count("completed")
+        )
+
+    def cancel(self, row: TaskRow, *, unissued: range) -> None:
+        """Cancel a pending task. `unissued` holds the tasks up to this one that have no row yet."""
+        self._rows += [TaskRow(index, 1, 0, "pending") for index in unissued[:-1]]
+        self._rows.append(row._replace(state="failed", node=None, cause="cancelled"))
+        self.counts = self.counts._replace(issued=self.counts.issued + len(unissued), failed=self.counts.failed + 1)
 
     def is_last_retry(self, attempt: TaskRow | Attempt) -> bool:
         return 0 < self._retries <= attempt.failures
 
     def _finish(self, slot: Slot, attempt: Attempt, result: TaskResult) -> TaskState:
-        if result.returned:
+        action = self._requests.get((attempt.task, attempt.attempt))
+        if result.returned and action != "cancel":
             self._rows.append(TaskRow(*attempt, "pending"))
             return "pending"
         cause = "evicted" if result.cause == "stopped" and slot.state in ("evicting", "killing") else result.cause
         failures = attempt.failures + self._uses_retry(cause)
         is_final = cause == "timeLimit" or (self._uses_retry(cause) and failures > self._retries)
         state: TaskState = "completed" if result.completed else "failed" if is_final else "retried"
+        if action == "cancel" or (self._is_cancelled and not result.completed):
+            state, cause = "failed", "cancelled"
+        elif action == "requeue":
+            state, cause, failures = "retried", "requeued", attempt.failures
         where = (slot.generation, slot.number, slot.node)
         row = TaskRow(*attempt, state, *where, result.code, result.signal, cause, result.reason or None)
         if result.started_at:
@@ -149,4 +167,6 @@ class TaskLedger:
         return state
 
     def _uses_retry(self, cause: ExitCause) -> bool:
-        return cause != "stopped" and (self._drops or cause not in EVICTION_CAUSES)
+        if cause in ("stopped", "requeued") or (self._requeues and cause in REQUEUE_CAUSES):
+            return False
+        return self._drops or cause not in EVICTION_CAUSES

@@ -50,7 +50,7 @@ MAX_SUGGESTIONS = 5
 MAX_TRIALS_PER_KIND = 8
 """Maximum number of trials for each kind of change."""
 DEFAULT_POOL = "default"
-DEFAULT_DRIVERS = ("process", "batch", "container-options", "env-references", "streams", "traffic")
+DEFAULT_DRIVERS = ("process", "batch", "control", "container-options", "env-references", "streams", "traffic")
 DEFAULT_LABELS = (*map(driver_label, DEFAULT_DRIVERS), permission_label("host"))
 """The labels that a node has without any agent option, so suggestions do not mention them."""
 

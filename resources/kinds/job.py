@@ -10,6 +10,7 @@ from pydantic import Field, model_validator
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Flag
 from rmctl.resources.kinds.failover import ReplicaState
+from rmctl.resources.kinds.job_control import Cancellation, Control
 from rmctl.resources.kinds.job_dependencies import After
 from rmctl.resources.kinds.job_entry import Names, Requirements, Schedule, SecretKey, TimeLimit, Work
 from rmctl.resources.kinds.job_files import JobFile
@@ -220,6 +221,11 @@ class JobSpec(Work, Spec):
         return self.run_to_completion or self.interactive or self.is_cron or is_batch
 
     @property
+    def requeues(self) -> bool:
+        """Whether the job runs again after an eviction or the loss of its node, even with `onRuntimeFailure: drop`."""
+        return self.requeue or self.preemptible
+
+    @property
     def shares_replica(self) -> bool:
         """Whether the job shares a network or a volume with its replica, and therefore runs on the replica's node."""
         return self.network is not None or bool(self.bundle_volumes)
@@ -325,7 +331,14 @@ class LastExit(Frozen):
 
 
 VerdictReason = Literal[
-    "Dropped", "RestartCeiling", "InvalidSpec", "TasksFailed", "TimeLimit", "DependencyFailed", "GangFailed"
+    "Dropped",
+    "RestartCeiling",
+    "InvalidSpec",
+    "TasksFailed",
+    "TimeLimit",
+    "DependencyFailed",
+    "GangFailed",
+    "Cancelled",
 ]
 DERIVED_VERDICTS: tuple[VerdictReason, ...] = ("DependencyFailed", "GangFailed")
 """The verdicts that follow from another job's failure, and clear when that job is retried."""
@@ -338,7 +351,7 @@ class Verdict(Frozen):
     """`Dropped`: its `onRuntimeFailure` is `drop`. `RestartCeiling`: it has reached its restart limit. `InvalidSpec`:
     an agent rejected its spec. `TasksFailed`: it is an array with failed tasks. `TimeLimit`: it ran longer than
     `timeLimitSeconds`. `DependencyFailed`: a job in its `after` has failed. `GangFailed`: another member of its gang
-    has failed."""
+    has failed. `Cancelled`: a user has cancelled it."""
     message: str
     """A human-readable description of the failure."""
 
@@ -792,6 +805,16 @@ class JobStatus(Status):
     """Why the job will not be restarted."""
     terminal: str | None = None
     """The verdict as a single string, `REASON: MESSAGE`."""
+    cancellation: Cancellation | None = None
+    """Set once the job has been cancelled."""
+    requests: tuple[Control, ...] = ()
+    """The requests for the job or its running tasks that have not been carried out yet."""
+    requeuing: bool = False
+    """Whether the job goes to the back of the queue once its instance has stopped, because it was requeued."""
+    time_limit_seconds: Number | None = None
+    """The time limit that is in force for the running instance. For an array, the lowest of its running tasks."""
+    time_limit_pending: str | None = None
+    """Why a changed `spec.timeLimitSeconds` is not in force yet."""
     wait: Wait | None = None
     """What the job is waiting for. Its `Ready` condition, `blocker`, `deferred` and `queue` give the details."""
     blocker: Blocker | None = None

@@ -678,7 +678,8 @@ class JobEntry(GivenWork):
     warning: StopWarning | None = None
     """A signal that lets the job save a checkpoint before its time limit, or before it is preempted."""
     requeue: Bool = False
-    """Run the job again after an eviction or the loss of its node, but not after an error."""
+    """Run the job again after an eviction or the loss of its node, but not after an error, unless `onRuntimeFailure`
+    is set."""
     preemptible: Bool = False
     """Let queued jobs of higher priority evict the job. Implies `requeue`, and lowers the default priority to -100. The
     job is exempt from its project's limits."""

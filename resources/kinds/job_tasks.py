@@ -109,6 +109,8 @@ class TaskProgress(Frozen):
     """Tasks that have exited successfully."""
     failed: int = 0
     """Tasks that have failed and have no retries left."""
+    cancelled: int = 0
+    """Tasks that were cancelled one at a time. Once they have stopped, they also count as failed."""
     running: int = 0
     """Tasks that are assigned to a slot. A slot receives short tasks in task batches, and runs them one at a time."""
     pending: int = 0

@@ -25,11 +25,19 @@ ExitCause = Literal[
     "reclaimed",
     "moveLost",
     "stopped",
+    "cancelled",
+    "requeued",
 ]
 CAUSES: dict[str, ExitCause] = {cause: cause for cause in get_args(ExitCause)}
 """Maps each known cause to itself, to validate a cause that a different rmctl version may have written."""
 FAILURE_CAUSES: tuple[ExitCause, ...] = ("exited", "probeFailed", "outOfMemory", "shimLost")
 """The exit causes that count as the job's own failure."""
+REQUEUE_CAUSES: frozenset[ExitCause] = frozenset(
+    {"nodeLost", "fenced", "nodeShutdown", "engineRestarted", "evicted", "preempted", "reclaimed", "moveLost"}
+)
+"""The exit causes after which a job with `requeue` runs again."""
+MAX_WARNED_STOP_SECONDS = 120.0
+"""The longest time between the warning and SIGTERM when a job is preempted."""
 ENGINE_RESTARTED = "container engine restarted"
 NODE_SHUTDOWN = "node shut down"
 SUPERSEDED = "this instance is no longer needed"

@@ -31,6 +31,8 @@ NAMED_CAUSES: dict[str, str] = {
     "outOfMemory": "OutOfMemory",
     "internalError": "InternalError",
     "stopped": "Stopped",
+    "cancelled": "Cancelled",
+    "requeued": "Requeued",
 }
 
 

@@ -16,8 +16,16 @@ from rmctl.store.db.transaction import Tx
 
 
 def facts(job: Job) -> Iterator[Fact]:
-    if (limit := job.spec.time_limit_seconds) is not None:
+    limit, pending = job.spec.time_limit_seconds, job.status.time_limit_pending
+    if pending:
+        in_force, wanted = (
+            format_duration(each) if each else "none" for each in (job.status.time_limit_seconds, limit)
+        )
+        yield Fact("Time limit", f"{in_force}; changing to {wanted}: {pending}", wide=True)
+    elif limit is not None:
         yield Fact("Time limit", format_duration(limit))
+    if (warning := job.spec.warning) is not None:
+        yield Fact("Warning", f"SIG{warning.signal}, {format_duration(warning.seconds)} before it is stopped")
     if job.spec.gang_size is not None:
         yield Fact("Gang", f"rank {job.spec.rank} of {job.spec.gang_size}")
 
@@ -59,6 +67,10 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     """Suggest commands for a job that another resource is holding up. If there are none, the defaults apply."""
     verdict = job.status.verdict
     reason = None if verdict is None else verdict.reason
+    if reason == "Cancelled":
+        has_output = job.status.last_exit is not None and job.spec.tasks is None
+        restart = command("restart", Name(job.ref), "--all" if job.spec.tasks else "")
+        return (*[command("logs", Name(job.ref))] * has_output, f"{restart}   # to run it again")
     if reason == "TimeLimit":
         edit = f"{command('edit', job.belongs_to)}   # to raise timeLimitSeconds"
         return (command("logs", Name(job.ref), "--previous"), edit)

@@ -15,6 +15,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_tasks import change_problem
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref
+from rmctl.resources.owners import account_of
 
 USER_OWNED_FIELDS = ("active",)
 """Fields set by `rmctl start` and `rmctl stop`, which the bundle never overwrites."""
@@ -113,7 +114,7 @@ class ExpansionCache:
         cached = self._entries.get(bundle.uid)
         if cached is not None and cached.document == bundle.document and cached.templates == templates:
             return cached.expected
-        expected = expand(bundle.name, bundle.spec, templates)
+        expected = expand(bundle.name, bundle.spec, templates, account_of(bundle))
         self._entries[bundle.uid] = _CacheEntry(bundle.document, templates, expected)
         if len(self._entries) > MAX_CACHED_EXPANSIONS:
             self._entries.pop(next(iter(self._entries)), None)

@@ -80,8 +80,17 @@ def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Breakage | N
 
 
 def has_failed(bundle: Bundle, job: Job) -> bool:
-    """Return True if the job failed permanently under the bundle's current generation."""
-    return job.status.verdict is not None and _is_current(bundle, job) and not job.deleting
+    """Return True if the job failed permanently under the bundle's current generation, and was not cancelled."""
+    return job.status.verdict is not None and _is_current(bundle, job) and not (job.deleting or job.status.cancellation)
+
+
+def _describe_cancelled(jobs: Sequence[Job]) -> str:
+    """Name the cancelled jobs once every job has ended, and otherwise return an empty string."""
+    cancelled = [job for job in jobs if job.status.cancellation is not None]
+    if not cancelled or not all(map(_has_ended, jobs)):
+        return ""
+    subject = "" if len(cancelled) == len(jobs) else f"has ended: {counted(len(cancelled), 'job')} of {len(jobs)} "
+    return f"{subject or 'was '}{cancelled[0].blocker_for('Cancelled')}"
 
 
 def _is_current(bundle: Bundle, job: Job) -> bool:
@@ -118,6 +127,8 @@ def ready_condition(
     dropped = [job_display_name(job) for job in jobs if has_failed(bundle, job)]
     if dropped:
         return condition("Ready", False, "JobDropped", f"{summary}; {', '.join(dropped)} will not be restarted")
+    if cancelled := _describe_cancelled(jobs):
+        return condition("Ready", False, "Cancelled", cancelled)
     if worst is not None:
         status = None if worst == "NodeSilent" else False
         return condition("Ready", status, worst, summary + _warnings(worst, services, plan))
@@ -128,7 +139,7 @@ def ready_condition(
     waiting = _find_first_waiting(services)
     if waiting is not None and (ready := ready_of(waiting)) is not None:
         return condition("Ready", False, ready.reason, f"{summary}; {waiting.spec.job_name} {ready.message}")
-    if job_counts.total != len(jobs) or not all(map(is_ready, services)):
+    if job_counts.total != len(jobs) or not all(is_ready(job) or _reason(job) == "Cancelled" for job in services):
         return condition("Ready", False, "Starting", summary)
     if job_counts.scheduled and job_counts.dormant == len(services):
         return condition("Ready", True, "Scheduled", summary + _failed_runs(jobs))
@@ -185,6 +196,7 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
     result is also None while the bundle is only waiting its turn in a queue.
     """
     relevant = [job for job in _services(jobs) if job.status.phase != "dormant" and not has_completed(job)]
+    relevant = [job for job in relevant if job.status.cancellation is None]
     relevant = [job for job in relevant if not (job.spec.runs_to_completion and _reason(job) == "WaitingForJob")]
     replicas = {
         role: list(_required_groups([job for job in relevant if job.spec.role == role], redundant_entries(bundle)))
@@ -237,6 +249,8 @@ def stalled_condition(
             return condition("Stalled", True, stalled.reason, message)
     if plan.failed:
         return condition("Stalled", True, "RolloutFailed", plan.stalled)
+    if cancelled := _describe_cancelled(jobs):  # ends `wait`, also in older clients
+        return condition("Stalled", True, "Cancelled", f"it {cancelled}")
     return None
 
 
@@ -391,7 +405,7 @@ def deletion_time(bundle: Bundle, jobs: Sequence[Job], now: float) -> float | No
     delay = bundle.spec.delete_after_seconds
     if delay is None or not jobs or not all(map(_has_ended, jobs)):
         return None
-    ends = [job.status.last_exit.at for job in jobs if job.status.last_exit is not None]
+    ends = [end.at for job in jobs if (end := job.status.cancellation or job.status.last_exit) is not None]
     if len(ends) < len(jobs):  # a job failed without ever running
         return now + delay if bundle.status.delete_at is None else bundle.status.delete_at
     return max(ends) + delay

@@ -9,6 +9,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job import (
     addresses,
     after,
+    control,
     cron,
     delisting,
     demotion,
@@ -22,6 +23,7 @@ from rmctl.controllers.kinds.job import (
     running,
     shared_node,
     stopping,
+    time_limit,
     updates,
     volumes,
 )
@@ -97,8 +99,9 @@ class JobController:
     def decide(self, resource: Job, view: JobView | ArrayView, facts: Facts) -> Decision:
         if isinstance(view, ArrayView):
             return array_controller.decide(resource, view, facts)
-        builder = moves.advance(volumes.track(shared_node.track_data(DecisionBuilder.of(resource, view, facts))))
-        if not resource.deleting and not moves.is_past_point_of_no_return(builder):
+        builder = control.follow_cancellation(control.follow_requests(DecisionBuilder.of(resource, view, facts)))
+        builder = moves.advance(volumes.track(shared_node.track_data(builder)))
+        if not (resource.deleting or builder.status.cancellation) and not moves.is_past_point_of_no_return(builder):
             for step in CHOOSE_INSTANCE:
                 builder = step(builder)
         for step in CONVERGE:
@@ -136,6 +139,8 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
     live = stopping.live_allocations(builder)
     if live:
         return stopping.wait_for_stop(builder, live)
+    if builder.status.requeuing:
+        return placement.join_backlog(exits.with_last_exit(builder).with_status(requeuing=False, waiting_since=None))
     return placement.reconcile_unplaced(
         builder, None if builder.job.spec.gang_size is None else gang_placement.schedule
     )
@@ -169,6 +174,7 @@ CONVERGE: tuple[Step, ...] = (
     delisting.hold_stops,
     stop_unwanted,
     run_wanted,
+    time_limit.follow,
     gang.start_together,
     gang.cancel_obsolete_starts,
     cron.report,

@@ -9,6 +9,7 @@ from rmctl.controllers.providers.agent_commands import StartRequest, pull_reques
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
+from rmctl.resources.kinds.job_control import Control
 from rmctl.resources.kinds.job_references import Place, first_port, reference_values
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.substitution import (
@@ -27,6 +28,8 @@ STOP = "StopJob"
 BEGIN = "StartPreparedJob"
 PULL = "PullImage"
 CHECK = "CheckProgram"
+SIGNAL = "SignalJob"
+SET_LIMIT = "SetTimeLimit"
 HANDOVER = {"pause": "PauseOutput", "apply": "ApplyPosition", "resume": "ResumeOutput"}
 
 
@@ -84,11 +87,34 @@ def begin(job: Job, instance: instances.InstanceId, node: str) -> Effect:
     return Effect(BEGIN, instance.begin_key, PROVIDER, _instance_fields(job, str(instance)), target=node)
 
 
-def stop(job: Job, instance: instances.InstanceId, node: str, *, previous_stops: int = 0, kill: bool = False) -> Effect:
-    """Build a StopJob effect. `previous_stops` counts the instance's earlier stops. `kill` skips the grace period."""
+def stop(
+    job: Job,
+    instance: instances.InstanceId,
+    node: str,
+    *,
+    previous_stops: int = 0,
+    kill: bool = False,
+    warn: bool = False,
+) -> Effect:
+    """Build a StopJob effect. `previous_stops` counts the instance's earlier stops. `kill` skips the grace period.
+
+    With `warn`, a job that has a `warning` gets it first, and SIGTERM only after the warning's time.
+    """
     key = f"{instance.stop_key}/{previous_stops + 1}" if previous_stops else instance.stop_key
-    request = _instance_fields(job, str(instance)) | ({"graceSeconds": 0} if kill else {})
+    request = _instance_fields(job, str(instance)) | ({"graceSeconds": 0} if kill else {"warn": True} if warn else {})
     return Effect(STOP, key, PROVIDER, request, target=node)
+
+
+def signal(job: Job, instance: str, node: str, control: Control) -> Effect:
+    """The job's resource version tells repeated signals apart, since each request changes it."""
+    key = f"signal/{job.resource_version}/{instance.partition('.')[2]}/{control.signal}/{control.task}"
+    request = _instance_fields(job, instance) | {"signal": control.signal, "task": control.task}
+    return Effect(SIGNAL, key, PROVIDER, request, target=node)
+
+
+def set_time_limit(job: Job, instance: str, node: str) -> Effect:
+    request = _instance_fields(job, instance) | {"seconds": job.spec.time_limit_seconds or 0}
+    return Effect(SET_LIMIT, f"limit/{instance.partition('.')[2]}/{job.generation}", PROVIDER, request, target=node)
 
 
 def write_files(job: Job, instance: instances.InstanceId, node: str) -> Effect:

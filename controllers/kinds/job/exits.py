@@ -14,7 +14,9 @@ from rmctl.resources.values import changed
 
 NODE_CAUSES: frozenset[ExitCause] = frozenset({"nodeLost", "fenced", "nodeShutdown"})
 """Exit causes that are reported as an eviction or reclamation instead, if the node was drained or reclaimed."""
-SERVER_CAUSES: frozenset[ExitCause] = frozenset({"evicted", "preempted", "reclaimed", "moveLost"})
+SERVER_CAUSES: frozenset[ExitCause] = frozenset(
+    {"evicted", "preempted", "reclaimed", "moveLost", "cancelled", "requeued"}
+)
 """Exit causes that are determined by the server. They take precedence over what the agent reports later."""
 
 

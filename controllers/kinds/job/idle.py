@@ -39,6 +39,10 @@ def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
 
 
 def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
+    if verdict.reason == "Cancelled":
+        ready = condition("Ready", False, "Cancelled", f"was {verdict.message}")
+        cancelled = builder.blocked_by("Cancelled", verdict.message).with_status(phase="dropped")
+        return cancelled.report(ready, stalled=("Cancelled", f"it {ready.message}"))
     ready = condition("Ready", False, "Dropped", f"has failed and will not be restarted: {verdict.message}")
     stalled = (verdict.reason, fix_and_restart(verdict.message, builder.job.belongs_to))
     return builder.blocked_by("Dropped", verdict.message).with_status(phase="dropped").report(ready, stalled=stalled)

@@ -26,7 +26,7 @@ from rmctl.resources.records.effect import (
     EffectRecord,
 )
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.exits import FAILURE_CAUSES, ExitCause
+from rmctl.resources.records.exits import FAILURE_CAUSES, REQUEUE_CAUSES, ExitCause
 
 RESTART_BACKOFF_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
 """Restart delays, indexed by consecutive failures. The last value repeats."""
@@ -65,7 +65,7 @@ RULES: dict[ExitCause, RecoveryRule] = {
     "preempted": RecoveryRule(always_restarts_services=True),
     "reclaimed": RecoveryRule("reclaimed", severity="Warning"),
     "moveLost": RecoveryRule(severity="Warning"),
-    "stopped": RecoveryRule(),
+    **dict.fromkeys(("stopped", "cancelled", "requeued"), RecoveryRule()),
 }
 
 
@@ -205,6 +205,7 @@ def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool |
     if end.exit.cause == "timeLimit" and spec.active:
         return mark_failed(job, status, Verdict(reason="TimeLimit", message=end.exit.reason or end.summary))
     is_exempt = rule.always_restarts_services and not spec.runs_to_completion
+    is_exempt = is_exempt or (spec.requeues and end.exit.cause in REQUEUE_CAUSES)
     if spec.requirements.on_runtime_failure == "drop" and spec.active and not is_exempt:
         return mark_failed(job, status, Verdict(reason="Dropped", message=f"{end.summary}; onRuntimeFailure is drop"))
     if rule.counter is not None:
@@ -257,7 +258,7 @@ def restart_limit(spec: JobSpec, pool: Pool | None) -> int | None:
     means that no limit applies: the job is either never restarted, or is a node service and always restarted.
     """
     requirements = spec.requirements
-    if requirements.on_runtime_failure == "drop" or spec.node_service:
+    if (requirements.on_runtime_failure == "drop" and not spec.requeues) or spec.node_service:
         return None
     policies = None if pool is None else pool.spec.failure_policies
     prefers_spare = requirements.on_runtime_failure == "preferSpare"

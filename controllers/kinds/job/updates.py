@@ -18,10 +18,11 @@ from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, with_new_run, without_failures
 from rmctl.controllers.kinds.job.scheduling import seed_of
 from rmctl.controllers.messages import refused_start
+from rmctl.controllers.scheduling.placement_requests import runner_of
 from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
 from rmctl.controllers.workloads.disruption import Request, Urgency, Wait, co_located
 from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.placement import PROCESS, driver_label
+from rmctl.placement import driver_label
 from rmctl.placement.explain.trace import describe_plan
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
@@ -237,7 +238,9 @@ def _exclusions(refusals: list[Refusal]) -> dict[str, str]:
 def _ensure_program(builder: DecisionBuilder, cause: DisruptionCause, node: str) -> DecisionBuilder:
     """Defer the update until the node has found the program, provided that its agent is able to look for it."""
     node_view = builder.view.fleet.node(node)
-    version = (node_view and node_view.label(driver_label(PROCESS))) or ""  # "1" until an agent reports its version
+    version = (
+        node_view and node_view.label(driver_label(runner_of(builder.job.spec)))
+    ) or ""  # "1" until an agent reports its version
     if builder.job.spec.image is not None or "." not in version or is_older(version, FIRST_VERSION_WITH_CHECK):
         return builder
     check = check_program(builder.job, node)

@@ -399,7 +399,7 @@ def _essentials(siblings: Sequence[Job]) -> list[Job]:
     A change or restart clears failures, so an older status may show a failure that no longer applies.
     """
     current = (job for job in siblings if job.status.history_generation >= job.spec.history_generation)
-    return [job for job in current if job.spec.requirements.essential and not job.deleting]
+    return [job for job in current if job.spec.requirements.essential and not (job.deleting or job.status.cancellation)]
 
 
 def _vacated_nodes(job: Job, view: JobView) -> set[str]:

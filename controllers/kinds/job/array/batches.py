@@ -8,10 +8,11 @@ from collections import deque
 from rmctl.controllers.fleet.changes import Prolong
 from rmctl.controllers.kinds.job import addresses
 from rmctl.controllers.kinds.job.array.state import ArrayState
-from rmctl.controllers.kinds.job.array.view import MAX_BATCH_TASKS, is_new
+from rmctl.controllers.kinds.job.array.view import MAX_BATCH_TASKS
 from rmctl.controllers.kinds.job.conversions import gpu_index_on
 from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.controllers.scheduling import placement_requests
+from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job_parameters import parameter_text
 from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import are_planned

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import math
 
-from rmctl.controllers.kinds.job.array import batches, endings, failing_nodes, report
+from rmctl.controllers.kinds.job.array import batches, control, endings, failing_nodes, report
 from rmctl.controllers.kinds.job.array import placement as slot_placement
 from rmctl.controllers.kinds.job.array.state import ArrayState
-from rmctl.controllers.kinds.job.array.view import ArrayView, is_new
+from rmctl.controllers.kinds.job.array.view import ArrayView
+from rmctl.controllers.kinds.job.control import follow_cancellation
 from rmctl.controllers.kinds.job.restart_policy import with_new_run, without_failures
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.workloads.task_ledger import DropTasks
+from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.model import updated
 from rmctl.resources.values import changed
@@ -29,6 +31,7 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     endings.stop_abandoned_slots(array)
     endings.settle_effects(array)
     endings.interrupt_slots(array)
+    control.follow_requests(array)
     endings.release_slots(array)
     discard_results(array)
     retry_failed_tasks(array)
@@ -37,6 +40,7 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     batches.refill_slots(array, dispenser)
     slot_placement.place_slots(array)
     batches.start_slots(array, dispenser)
+    control.follow_time_limit(array)
     report.report(array)
     write_at = report.next_write_at(array)
     builder = array.builder.adding(changes=array.ledger.changes(), effects=array.effects())
@@ -46,6 +50,7 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
 
 def follow_spec(array: ArrayState) -> None:
     """Adopt the current spec. It applies to new slots, and the others close when their batch is done."""
+    array.builder = follow_cancellation(array.builder)
     job, status = array.job, array.builder.status
     if array.builder.outdated:
         status = updated(with_new_run(job, status), run_generation=job.generation)
@@ -65,7 +70,7 @@ def discard_results(array: ArrayState) -> None:
         array.builder = array.builder.adding(changes=(drop,))
         array.requeue()
     else:
-        array.progress = updated(array.progress, rerun_at=array.job.spec.rerun_at)
+        array.progress = updated(array.progress, rerun_at=array.job.spec.rerun_at, cancelled=0)
         _forget_failures(array)
 
 
@@ -74,7 +79,12 @@ def retry_failed_tasks(array: ArrayState) -> None:
     retried_at = array.job.spec.retried_at
     if array.is_discarding or not is_new(retried_at, array.progress.retried_at):
         return
+    if array.builder.status.cancellation is not None:
+        array.progress = updated(array.progress, retried_at=retried_at)
+        return
     array.ledger.retry(array.view.failed)
+    revived = sum(row.cause == "cancelled" for row in array.view.failed)
+    array.progress = updated(array.progress, cancelled=max(array.progress.cancelled - revived, 0))
     _forget_failures(array)
     if len(array.view.failed) == array.view.counts.failed:
         array.progress = updated(array.progress, retried_at=retried_at)
@@ -83,5 +93,7 @@ def retry_failed_tasks(array: ArrayState) -> None:
 
 
 def _forget_failures(array: ArrayState) -> None:
+    if array.builder.status.cancellation is not None:
+        return
     status = updated(without_failures(array.job, array.builder.status), next_start_at=None)
     array.builder = changed(array.builder, status=status)

@@ -9,6 +9,7 @@ from rmctl.controllers.kinds.job import launches, restart_policy
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.decision import is_draining_node
+from rmctl.controllers.kinds.job.effects import SET_LIMIT, SIGNAL
 from rmctl.controllers.kinds.job.eviction import KILL_GRACE_SECONDS
 from rmctl.controllers.kinds.job.instances import is_lost_with_node
 from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS, SlotRefusal
@@ -70,6 +71,10 @@ def settle_effects(array: ArrayState) -> None:
         known = (array.slots.get(slot_number(instance)) for instance in instances_of(effect))
         slots = [slot for slot in known if slot is not None and slot.state != "ended"]
         unreported = [slot for slot in slots if slot.number not in array.reported]
+        if effect.kind == SET_LIMIT and (not effect.final or slot_number(effect.request["instance"]) in array.slots):
+            continue  # the record says which limit the slot has
+        if effect.kind == SIGNAL and not effect.final and slot_number(effect.request["instance"]) in array.slots:
+            continue
         if not effect.final:
             is_obsolete = effect.kind == START_SLOTS and any(_is_unwanted(array, slot) for slot in unreported)
             can_stop = is_stop(effect) and array.view.job.node(effect.target).connected
@@ -85,7 +90,7 @@ def settle_effects(array: ArrayState) -> None:
                 array.builder = array.builder.requeue_at(retry_at)
                 continue
             for slot in slots:  # its exit reveals whether it had received the batch
-                _stop(array, slot, "stopping")
+                stop_slot(array, slot, "stopping")
         settled.append(effect)
     array.builder = array.builder.adding(cancel=cancel, changes=(ForgetEffects(tuple(settled)),) if settled else ())
 
@@ -112,6 +117,7 @@ def interrupt_slots(array: ArrayState) -> None:
     """Stop the slots that may not finish their current task."""
     job, now, evicting = array.job, array.builder.now, array.view.job.evicting
     stop_now = not job.spec.active and job.spec.restarted_at not in (None, job.status.restarted_at)
+    stop_now = stop_now or array.builder.status.cancellation is not None
     reservation_ends = {
         allocation.id: allocation.reserved_until for allocation in array.allocations.values() if allocation.inside
     }
@@ -122,14 +128,14 @@ def interrupt_slots(array: ArrayState) -> None:
         is_evicted = evicted_at is not None and (slot.node in evicting or evicted_at <= now)
         kill_at = evicting[slot.node] + KILL_GRACE_SECONDS if slot.node in evicting else None
         if slot.state in ("open", "closing") and (is_evicted or stop_now or array.is_discarding):
-            _stop(array, slot, "evicting" if is_evicted else "stopping")
+            stop_slot(array, slot, "evicting" if is_evicted else "stopping")
         elif slot.state in ("stopping", "evicting") and kill_at is not None and kill_at <= now:
-            _stop(array, slot, "killing")
+            stop_slot(array, slot, "killing")
         if array.slots[slot.number].state not in ("killing", "ended", "placed"):
             array.builder = array.builder.requeue_at(kill_at if is_evicted else evicted_at)
 
 
-def _stop(array: ArrayState, slot: Slot, state: SlotState) -> None:
+def stop_slot(array: ArrayState, slot: Slot, state: SlotState) -> None:
     array.send(slot._replace(state=state), SlotCommand(slot.instance, kill=state == "killing"))
 
 

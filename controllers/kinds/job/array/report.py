@@ -27,6 +27,8 @@ def report(array: ArrayState) -> None:
         builder = _deleting(array, builder)
     elif array.slots:
         builder = _with_slots(array, builder)
+    elif builder.status.cancellation is not None:
+        builder = decide_if_idle(builder) or builder
     elif not array.pending and not array.is_discarding:
         builder = _finished(array, builder)
     elif not array.is_explained:
@@ -91,6 +93,8 @@ def _finished(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
     failed, tasks, stored = array.ledger.counts.failed, counted(array.tasks.size, "task"), array.job.status
     if failed:
         message = f"{failed} of {tasks} failed"
+        if cancelled := array.progress.cancelled:
+            message += f" ({cancelled} cancelled)"
         if left := array.ledger.counts.pending(array.tasks.size):
             message += f"; {left} left pending because tasks.maxFailures is {array.tasks.max_failures}"
         verdict = Verdict(reason="TasksFailed", message=message)

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections import defaultdict
 
 from rmctl.controllers.kinds.job import effects
-from rmctl.controllers.kinds.job.array.view import NO_PROGRESS, ArrayView, is_new
+from rmctl.controllers.kinds.job.array.view import NO_PROGRESS, ArrayView
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import InstanceId
 from rmctl.controllers.providers.slot_commands import RUN_TASKS, START_SLOTS, SlotCommand
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.controllers.workloads.task_ledger import TaskLedger
 from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job import Job, WaitReason
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS
 from rmctl.resources.names import Ref
@@ -31,7 +32,7 @@ class ArrayState:
         assert job.spec.tasks is not None
         self.job, self.view, self.tasks = job, view, job.spec.tasks
         self.builder = DecisionBuilder.of(job, view.job, facts)
-        self.ledger = TaskLedger(job.spec, view.counts)
+        self.ledger = TaskLedger(job.spec, view.counts, job.status)
         self.progress = job.status.tasks or NO_PROGRESS
         self.slots = {slot.number: slot for slot in view.slots}
         self.allocations = dict(view.allocations)
@@ -58,7 +59,7 @@ class ArrayState:
     def has_too_many_failures(self) -> bool:
         """True if `maxFailures` has been reached, unless those failures are being retried or discarded."""
         limit = self.tasks.max_failures
-        if limit is None or self.ledger.counts.failed < limit:
+        if limit is None or self.ledger.counts.failed - self.progress.cancelled < limit:
             return False
         return not (self.is_discarding or is_new(self.job.spec.retried_at, self.progress.retried_at))
 

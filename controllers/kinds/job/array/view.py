@@ -9,7 +9,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job import view as job_view
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.scheduling.slot_order import Allowance
-from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress
 from rmctl.resources.records.agent_report import Instance
@@ -70,10 +70,3 @@ def observe(job: Job, reader: FleetReader) -> ArrayView:
         allowance=reader.slot_allowance(job, max_new_slots) if max_new_slots > 0 else Allowance(0),
         secret_digests=[reader.secret_digest(job.project, key.secret, key.key) for _, key in job.spec.secret_keys()],
     )
-
-
-def is_new(requested_at: float | None, handled_at: float | None) -> bool:
-    """Return True if a request has been made since the last one that was acted on."""
-    if requested_at is None or handled_at is None:
-        return requested_at is not None
-    return whole_milliseconds(requested_at) > whole_milliseconds(handled_at)  # the precision of a stored status

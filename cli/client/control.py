@@ -1,0 +1,88 @@
+"""Cancels, requeues, signals and extends jobs.
+
+Acting on one member of a gang acts on all of them. Each function raises ApiStatusError if the server refuses.
+"""
+
+from __future__ import annotations
+
+import time
+
+from rmctl.cli.client import paths
+from rmctl.cli.client.kinds import BUNDLE
+from rmctl.cli.client.session import Session
+from rmctl.cli.client.targets import Target
+from rmctl.cli.errors import CliError, UsageError
+from rmctl.cli.views.wire import Document, is_status_stale, spec, status
+from rmctl.resources.durations import format_duration
+
+STRATEGIC_PATCH = "application/strategic-merge-patch+json"
+CONFIRM_SECONDS = 10.0
+POLL_SECONDS = 0.1
+
+
+def cancel(session: Session, job: Target, *, task: int | None = None, attempt: int | None = None) -> bool:
+    """End a job or task for good. Return False if it has already ended."""
+    return _control(session, job, action="cancel", task=task, attempt=attempt)
+
+
+def requeue(session: Session, job: Target, *, task: int | None = None, attempt: int | None = None) -> bool:
+    """Stop a job or task, and queue one more attempt. Return False if it is queued, or is already past `attempt`."""
+    return _control(session, job, action="requeue", task=task, attempt=attempt)
+
+
+def signal(session: Session, job: Target, name: str, *, task: int | None = None, attempt: int | None = None) -> bool:
+    """Send a signal to the main process of a job, of one task, or of every running task. Return False if none runs."""
+    return _control(session, job, action="signal", signal=name, task=task, attempt=attempt)
+
+
+def _control(session: Session, job: Target, **fields: object) -> bool:
+    body = {name: value for name, value in fields.items() if value is not None}
+    return bool(session.client.send("POST", f"{_path(session, job)}/control", body)["outcome"] == "requested")
+
+
+def extend(session: Session, job: Target, seconds: float) -> float:
+    """Add `seconds` to the time limit that is in force, and return the new limit. See `set_time_limit`."""
+    document = session.client.get(_path(session, job))
+    limit = status(document).get("timeLimitSeconds") or spec(document).get("timeLimitSeconds")
+    if limit is None:
+        raise UsageError(f"{job} has no time limit to extend")
+    set_time_limit(session, job, limit + seconds)
+    return float(limit + seconds)
+
+
+def set_time_limit(session: Session, job: Target, seconds: float) -> None:
+    """Change `timeLimitSeconds` in the job's entry, and wait until it is in force. Raises CliError if it is not."""
+    document = session.client.get(_path(session, job))
+    if _has_ended(document):
+        raise CliError(f"{job} has ended, so its time limit cannot change")
+    fields = spec(document)
+    body = {"spec": {"jobs": [{"jobName": entry_of(fields), "timeLimitSeconds": seconds}]}}
+    bundle = paths.item(Target(BUNDLE, fields["bundle"]), job.project or session.project)
+    session.client.send("PATCH", bundle, body, query={"fieldManager": "rmctl-verbs"}, content_type=STRATEGIC_PATCH)
+    deadline = time.monotonic() + CONFIRM_SECONDS
+    while obstacle := _find_obstacle(document := session.client.get(_path(session, job)), seconds):
+        if time.monotonic() >= deadline or _has_ended(document):
+            problem = f"the time limit of {format_duration(seconds)} is stored, but is not in force for {job}"
+            raise CliError(f"{problem}: {obstacle}", hint=session.command("describe", job))
+        time.sleep(POLL_SECONDS)
+
+
+def entry_of(fields: Document) -> str:
+    """Return the name of the bundle entry that a job's spec was made from."""
+    return str(fields["jobName"].removesuffix(f"-{fields['member']}") if "member" in fields else fields["jobName"])
+
+
+def _find_obstacle(job: Document, seconds: float) -> str:
+    if status(job).get("verdict"):
+        return str(status(job)["verdict"]["message"])
+    if is_status_stale(job) or spec(job).get("timeLimitSeconds") != seconds:
+        return "the job has not received the change yet"
+    return status(job).get("timeLimitPending") or ""
+
+
+def _has_ended(job: Document) -> bool:
+    return status(job).get("phase") in ("completed", "dropped")
+
+
+def _path(session: Session, job: Target) -> str:
+    return paths.item(job, job.project or session.project)

@@ -1,0 +1,73 @@
+"""Carries out the requests in a job's status: cancel, requeue and signal.
+
+This runs before the job looks at its instance's exit, so a request that was accepted overrides that exit.
+"""
+
+from __future__ import annotations
+
+from rmctl.controllers.kinds.job import effects, permits
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.instances import Running
+from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, mark_failed, unreported_end, without_verdict
+from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.gang_fields import latest_rerun
+from rmctl.resources.instants import is_new
+from rmctl.resources.kinds.job import Verdict
+from rmctl.resources.model import updated
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.exits import ExitCause
+from rmctl.resources.values import changed
+
+
+def follow_requests(builder: DecisionBuilder) -> DecisionBuilder:
+    if not builder.status.requests:
+        return builder
+    for request in builder.status.requests:
+        if request.action == "requeue":
+            builder = _requeue(builder, request.attempt or 0)
+        elif isinstance(state := builder.wanted_state, Running) and request.attempt == builder.status.attempt:
+            builder = builder.adding(effects=(effects.signal(builder.job, state.row.id, state.row.node, request),))
+    return builder.with_status(requests=())
+
+
+def _requeue(builder: DecisionBuilder, attempt: int) -> DecisionBuilder:
+    """Move on to the attempt after `attempt`, whether that one is running, has completed or has failed."""
+    if builder.status.attempt <= attempt:
+        builder = _end_attempt(builder, "requeued", "requeued").with_status(attempt=attempt + 1)
+    status = builder.status
+    requeued = updated(
+        without_verdict(status),
+        phase="pending",
+        requeuing=True,
+        dependencies_met=status.dependencies_met,
+        next_start_at=None,
+        owes_restart=False,
+        gang=status.gang and updated(status.gang, queued_at=builder.now),
+        **NO_EXCLUSION,
+    )
+    return changed(builder, status=requeued).adding(events=(Event("JobUpdated", f"attempt {attempt} was requeued"),))
+
+
+def follow_cancellation(builder: DecisionBuilder) -> DecisionBuilder:
+    """Keep a cancelled job ended, whatever happens to its spec, until it or a member of its gang is restarted."""
+    job, cancellation = builder.job, builder.status.cancellation
+    if cancellation is None:
+        return builder
+    if job.spec.active and is_new(latest_rerun(job, builder.view.sibling_jobs), cancellation.restarted_at):
+        return changed(builder, status=updated(without_verdict(builder.status), cancellation=None))
+    verdict = Verdict(reason="Cancelled", message=f"cancelled by {cancellation.by}")
+    if builder.status.verdict != verdict:
+        if job.spec.tasks is None:
+            builder = _end_attempt(builder, "cancelled", verdict.message)
+        builder = changed(builder, status=mark_failed(job, builder.status, verdict).status)
+    return builder.with_status(
+        run_fingerprint=run_fingerprint(job.spec), history_generation=job.spec.history_generation, requeuing=False
+    )
+
+
+def _end_attempt(builder: DecisionBuilder, cause: ExitCause, reason: str) -> DecisionBuilder:
+    """Abandon the desired instance, which the later steps then stop."""
+    if (allocation := builder.wanted_allocation) is not None:
+        end = unreported_end(builder.job, builder.status, allocation.node, cause, reason, builder.now)
+        builder = permits.override(builder, "stop").with_status(last_exit=end.exit)
+    return builder.with_status(attempt=builder.status.next_attempt)

@@ -1,0 +1,326 @@
+"""Cancelling, requeueing, signalling and extending, with the real store and controllers and scripted agents."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.api.http.operations import job_control
+from rmctl.api.http.problems import Problem
+from rmctl.controllers.providers.agent_commands import SetTimeLimit, SignalJob, StopJob
+from rmctl.controllers.workloads.expansion import expand
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.job_control import Control
+from rmctl.resources.records.agent_report import Driver
+from rmctl.resources.records.effect import Applied, Deferred
+from rmctl.resources.validation import Invalid, parse
+from rmctl.store.capacity import capacity_audit
+from rmctl.store.maintenance import memory_audit
+from tests.support.array_fleet import ARRAY, BUNDLE, array_fleet
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.cloud_stage import clouds_in
+from tests.support.elastic_fleet import DRIVERS, ref_of
+
+JOB, RANK_1 = "job/a/primary/run", "job/a/primary/run-2"
+DROP = {"onRuntimeFailure": "drop"}
+WHOLE_NODE = {"requiredCapacity": 2, **DROP}
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory):
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
+
+
+@pytest.fixture
+def fleet(tmp_path, clouds):
+    """One node with capacity for two tasks."""
+    with array_fleet(tmp_path, clouds) as fleet:
+        fleet.apply("pool/local", a_pool())
+        fleet.join("n1", drivers=(*DRIVERS, Driver("control")))
+        fleet.hold_tasks()
+        yield fleet
+        assert memory_audit.verify(fleet.store.writer) == ()
+        with fleet.store.read() as tx:
+            assert [finding for finding in capacity_audit.audit(tx) if finding.kind in ("ledger", "over")] == []
+
+
+def submit(fleet, name="a", bundle=(), **entry):
+    entry = {"runToCompletion": True, "requirements": WHOLE_NODE, **entry}
+    fleet.apply(f"bundle/{name}", a_bundle(a_job_entry("run", **entry), **dict(bundle)))
+
+
+def control(fleet, action, job=JOB, **fields):
+    request, outcomes = parse(Control, {"action": action, **fields}), []
+    fleet.write(lambda tx: outcomes.append(job_control.control_job(tx, ref_of(job), request, "ana")["outcome"]))
+    return outcomes[-1]
+
+
+def starts(fleet):
+    return [(start.job, start.attempt) for agent in fleet.agents.values() for start in agent.starts]
+
+
+def state(fleet, job=JOB):
+    return fleet.get(job).status.phase, fleet.condition(job)[0]
+
+
+def intercept(fleet, kind, response=None):
+    """Collect the commands of one kind that n1 receives, and respond to them without executing them."""
+    agent, received = fleet.agents["n1"], []
+    execute = agent.execute
+
+    def respond(command):
+        if not isinstance(command, kind):
+            return execute(command)
+        received.append(command)
+        return response or Applied(command.instance)
+
+    agent.execute = respond
+    return received
+
+
+def test_a_cancelled_job_has_ended_for_its_dependents_and_its_deletion_timer(fleet):
+    submit(fleet, bundle={"deleteAfterSeconds": 60})
+    submit(fleet, "ok", after={"a/run": "completed"})
+    submit(fleet, "any", after={"a/run": "ended"})
+    assert (control(fleet, "cancel"), control(fleet, "cancel")) == ("requested", "unchanged")
+    fleet.advance(2)
+    status = fleet.get(JOB).status
+    assert (status.terminal, status.last_exit.cause, status.last_exit.signal) == (
+        "Cancelled: cancelled by ana",
+        "cancelled",
+        15,
+    )
+    assert fleet.condition("bundle/a", "Stalled") == ("Cancelled", "it was cancelled by ana")
+    assert starts(fleet) == [("a.primary.run", 1), ("any.primary.run", 1)]
+    fleet.advance(301, step=100)
+    assert fleet.get("bundle/a").status.delete_at == pytest.approx(status.cancellation.at + 60)
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+def test_only_a_restart_runs_a_cancelled_job_again(fleet, is_queued):
+    if is_queued:
+        submit(fleet, "first")
+    submit(fleet)
+    control(fleet, "cancel")
+    if is_queued:
+        fleet.exit("job/first/primary/run", 0)
+    before = starts(fleet)
+    submit(fleet, command=["other"])
+    fleet.request("bundle/a", "retriedAt")
+    fleet.restart_server()
+    fleet.advance(30, step=10)
+    assert (state(fleet), fleet.condition("bundle/a")[0], starts(fleet)) == (
+        ("dropped", "Cancelled"),
+        "Cancelled",
+        before,
+    )
+    with pytest.raises(Problem, match="it was cancelled"):
+        control(fleet, "requeue")
+    fleet.request("bundle/a", "restartedAt")
+    assert state(fleet) == ("running", "Running")
+
+
+def test_cancelling_one_job_leaves_the_rest_of_its_bundle_alone(fleet):
+    entries = [a_job_entry(name, requirements=WHOLE_NODE | {"essential": True}) for name in ("run", "second")]
+    fleet.apply("bundle/a", a_bundle(*entries))
+    control(fleet, "cancel")
+    fleet.advance(2)
+    assert (state(fleet, "job/a/primary/second"), fleet.condition("bundle/a")[0]) == (
+        ("running", "Running"),
+        "AllRunning",
+    )
+
+
+def test_a_requeued_job_runs_once_more_behind_the_jobs_that_were_waiting(fleet):
+    submit(fleet)
+    submit(fleet, "b")
+    fleet.advance(1)
+    assert [control(fleet, "requeue", attempt=1) for _ in range(2)] == ["requested", "unchanged"]
+    fleet.advance(2)
+    fleet.exit("job/b/primary/run", 0)
+    assert control(fleet, "requeue", attempt=1) == "unchanged"
+    assert starts(fleet) == [("a.primary.run", 1), ("b.primary.run", 1), ("a.primary.run", 2)]
+
+
+@pytest.mark.parametrize(
+    "end", [{"code": 0, "cause": "exited"}, {"code": 1, "cause": "exited"}, {"cause": "timeLimit"}]
+)
+@pytest.mark.parametrize("exits_first", [False, True])
+def test_a_requeue_overrides_any_exit_and_waits_for_it(fleet, end, exits_first):
+    submit(fleet, timeLimitSeconds=60)
+    intercept(fleet, StopJob)
+    instance = fleet.get(JOB).status.instance_id
+    if not exits_first:
+        control(fleet, "requeue", attempt=1)
+        fleet.advance(3)
+        assert len(starts(fleet)) == 1
+    fleet.agents["n1"].report(instance, state="exited", **end)
+    fleet.advance(1)
+    control(fleet, "requeue", attempt=1)
+    fleet.advance(2)
+    assert (starts(fleet), fleet.condition("bundle/a")[0]) == (
+        [("a.primary.run", 1), ("a.primary.run", 2)],
+        "AllRunning",
+    )
+
+
+@pytest.mark.parametrize("first_exit", [None, 0, 1])
+def test_a_gang_is_requeued_as_a_whole(fleet, first_exit):
+    submit(fleet, gang=True, count=2, requirements=DROP)
+    if first_exit is not None:
+        fleet.exit(RANK_1, first_exit)
+    assert [control(fleet, "requeue", job, attempt=1) for job in (JOB, RANK_1)] == ["requested", "unchanged"]
+    fleet.advance(2)
+    assert (fleet.is_running(), sorted(attempt for _, attempt in starts(fleet))) == (True, [1, 1, 2, 2])
+
+
+def test_a_gang_is_signalled_cancelled_and_restarted_as_a_whole(fleet):
+    submit(fleet, gang=True, count=2, requirements=DROP)
+    signals = intercept(fleet, SignalJob)
+    for _ in range(2):
+        control(fleet, "signal", signal="SIGUSR1")
+    assert ([signal.signal for signal in signals], len({signal.instance for signal in signals})) == ([10] * 4, 2)
+    fleet.exit(JOB, 0)
+    control(fleet, "cancel")
+    assert [state(fleet, job) for job in (JOB, RANK_1)] == [("dropped", "Cancelled")] * 2
+    fleet.request(RANK_1, "restartedAt")
+    fleet.wait(fleet.is_running, 5)
+
+
+@pytest.mark.parametrize("field", ["requeue", "preemptible"])
+@pytest.mark.parametrize("end", ["drain", "loss", "error"])
+def test_requeue_reruns_a_job_after_an_eviction_or_node_loss_but_not_an_error(fleet, field, end):
+    fleet.apply("bundle/a", {"pool": "local", "jobs": [{"jobName": "run", "command": ["x"], field: True}]})
+    fleet.join("n2")
+    if end == "drain":
+        fleet.apply("bundle/a", {"jobs": [{"jobName": "run", "command": ["x"], field: True, "runToCompletion": True}]})
+        fleet.apply("drain/n1", {"node": "n1", "force": True, "timeoutMs": 1000, "whenEmpty": "keep"})
+    elif end == "loss":
+        fleet.disconnect("n1")
+    else:
+        fleet.exit(JOB, 1)
+    fleet.advance(400, step=20)
+    job = fleet.get(JOB)
+    assert (job.status.phase, job.status.node) == (("dropped", None) if end == "error" else ("running", "n2"))
+    assert job.spec.priority == (-100 if field == "preemptible" else 0)
+
+
+def test_a_running_and_a_queued_task_are_cancelled_and_the_others_run_once(fleet):
+    fleet.submit({"total": 6, "maxFailures": 1}, requirements={"requiredCapacity": 1})
+    outcomes = [control(fleet, "cancel", ARRAY, task=task) for task in (4, 0, 4, 0)]
+    fleet.exit_code = lambda _task: 0
+    fleet.advance(1)
+    fleet.finish(1)
+    fleet.finish(2)
+    fleet.advance(2)
+    assert outcomes == ["requested", "requested", "unchanged", "unchanged"]
+    assert [row.result for row in fleet.rows()] == ["Cancelled", "exit 0", "exit 0", "exit 0", "Cancelled", "exit 0"]
+    assert dict(fleet.starts) == dict.fromkeys((0, 1, 2, 3, 5), 1)
+    status = fleet.get(ARRAY).status
+    assert (status.terminal, status.requests) == ("TasksFailed: 2 of 6 tasks failed (2 cancelled)", ())
+
+
+def test_a_task_is_not_interrupted_for_another_one_in_its_batch(fleet):
+    fleet.exit_code = lambda task: None if task.index == 1 else 0
+    fleet.submit(4, count=1)
+    control(fleet, "cancel", ARRAY, task=2)
+    fleet.advance(3)
+    fleet.finish(1)
+    assert [row.result for row in fleet.rows()] == ["exit 0", "exit 0", "Cancelled", "exit 0"]
+
+
+def test_a_running_or_completed_task_is_requeued_without_using_a_retry(fleet):
+    fleet.submit({"total": 2, "retries": 0}, requirements={"requiredCapacity": 1})
+    fleet.finish(1)
+    for task in (0, 1, 0, 1):
+        control(fleet, "requeue", ARRAY, task=task, attempt=1)
+    fleet.advance(2)
+    assert fleet.results() == [("running", 2, "")] * 2
+
+
+def test_a_cancelled_array_stops_and_runs_again_only_after_restart_all(fleet):
+    fleet.submit(5, requirements={"requiredCapacity": 1})
+    control(fleet, "cancel", ARRAY)
+    fleet.submit(6, requirements={"requiredCapacity": 1}, command=["other"])
+    fleet.request(BUNDLE, "retriedAt")
+    fleet.advance(2)
+    assert (state(fleet, ARRAY), fleet.results()) == (("dropped", "Cancelled"), [("failed", 1, "Cancelled")] * 2)
+    fleet.exit_code = lambda _task: 0
+    fleet.request(BUNDLE, "restartedAt", "rerunAt")
+    fleet.advance(2)
+    assert (state(fleet, ARRAY), fleet.get(ARRAY).status.tasks.completed) == (("completed", "Completed"), 6)
+
+
+@pytest.mark.parametrize(
+    ("request_", "error"),
+    [
+        ({"action": "cancel", "task": 9}, "task: expected 0 to 8, got 9"),
+        ({"action": "cancel", "task": 8}, "6 tasks are queued ahead of it, and the limit is 5"),
+        ({"action": "requeue"}, "a requeue needs a task"),
+        ({"action": "signal"}, "required if action is signal"),
+        ({"action": "signal", "signal": "FOO"}, "expected a signal"),
+    ],
+)
+def test_a_bad_request_stores_nothing(fleet, monkeypatch, request_, error):
+    monkeypatch.setattr(job_control, "MAX_TASKS_AHEAD", 5)
+    fleet.submit(9, requirements={"requiredCapacity": 1})
+    before = fleet.get(ARRAY)
+    with pytest.raises((Problem, Invalid), match=error):
+        control(fleet, job=ARRAY, **request_)
+    assert fleet.get(ARRAY) == before
+
+
+def set_limit(fleet, seconds, kind):
+    if kind == "array":
+        fleet.submit(2, timeLimitSeconds=seconds, requirements={"requiredCapacity": 1})
+    else:
+        submit(fleet, timeLimitSeconds=seconds)
+    fleet.advance(2)
+    status = fleet.get(ARRAY if kind == "array" else JOB).status
+    return status.time_limit_seconds, status.time_limit_pending
+
+
+@pytest.mark.parametrize("kind", ["job", "array"])
+def test_a_higher_limit_shows_once_it_is_confirmed_and_a_lower_one_immediately(fleet, kind):
+    assert set_limit(fleet, 600, kind) == (600, None)
+    intercept(fleet, SetTimeLimit, Deferred("busy", 1))
+    assert set_limit(fleet, 900, kind)[0] == 600
+    del fleet.agents["n1"].execute
+    fleet.advance(10)
+    assert set_limit(fleet, 900, kind) == (900, None)
+    fleet.disconnect("n1")
+    seconds, pending = set_limit(fleet, 300, kind)
+    assert (seconds, "n1" in pending) == (300, True)
+
+
+@pytest.mark.parametrize("kind", ["job", "array"])
+def test_an_old_agent_keeps_the_old_limit_in_force(fleet, kind):
+    fleet.apply("node/n1", {"cordoned": True})
+    fleet.join("old")
+    set_limit(fleet, 600, kind)
+    assert set_limit(fleet, 900, kind) == (600, "the agent on old is too old to change the limit of a running job")
+
+
+@pytest.mark.parametrize("kind", ["job", "array"])
+def test_no_extension_overlaps_a_reservation(fleet, kind):
+    set_limit(fleet, 600, kind)
+    start = rfc3339(int(fleet.clock.time) + 1000)
+    fleet.apply("reservation/r", {"pool": "local", "amounts": {"vcpuMilli": 2000}, "start": start, "holder": "x"})
+    assert set_limit(fleet, 900, kind) == (900, None)
+    assert set_limit(fleet, 1200, kind) == (900, f"a reservation begins on n1 at {start}")
+    fleet.delete("reservation/r")
+    fleet.advance(30, step=10)
+    assert set_limit(fleet, 1200, kind) == (1200, None)
+
+
+def test_a_job_with_a_warning_waits_for_an_agent_that_sends_it(fleet):
+    fleet.join("old")
+    submit(fleet, node="old", warning={"signal": "USR1"})
+    assert "support for warning signals (upgrade its agent)" in fleet.condition(JOB)[1]
+
+
+def test_the_warning_must_come_after_the_start():
+    spec = parse(BundleSpec, a_bundle(a_job_entry(timeLimitSeconds=60, warning={"signal": "USR1"})))
+    with pytest.raises(Invalid, match=r"warning.seconds: must be less than timeLimitSeconds \(60\), got 60"):
+        expand("a", spec, {})
