@@ -60,7 +60,8 @@ def _changed_keys(before: Mapping[str, str], after: Mapping[str, str]) -> set[st
 
 def _is_oversight(live: AnyResource, spec: Document) -> bool:
     if live.ref.kind == "job":
-        return merge.same(spec, live.document) or merge.same(spec, {**live.document, "active": False})
+        stop = ("active", "restartedAt") if spec.get("active") is False else ()  # `rmctl stop --now` sets both
+        return merge.same(without(spec, *stop), without(live.document, *stop))
     return merge.same(list(_work(spec)), list(_work(live.document)))
 
 

@@ -144,7 +144,7 @@ def _row(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> WorkloadRo
         "createdAt": job.created_at,
         "startedAt": started_at,
         "endedAt": ended_at,
-        "timeLimitSeconds": spec.time_limit_seconds,
+        "timeLimitSeconds": status.time_limit_seconds or spec.time_limit_seconds,
         "vcpu": spec.requirements.required_capacity,
         "memoryMiB": spec.requirements.required_memory_mib,
         "gpus": sum(ask.count * ask.units for ask in asks_of(spec) if ask.kind == GPU) / WHOLE,

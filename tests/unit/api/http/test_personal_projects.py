@@ -33,6 +33,7 @@ CALLERS = {
     "admin": Caller("ada"),
 }
 QUEUE = {"maxTimeSeconds": 3600, "memoryMiBPerVcpu": 1000, "projects": {"*": {"maxPriority": 10}}}
+RESTART = {"restartedAt": "2030-01-01T00:00:00Z"}
 NAMES = (f"b{number}" for number in count())
 
 
@@ -121,6 +122,7 @@ ROUTES = {
         GET:/ui/{kind}/{name} GET:/ui/{plural} GET:/undo/guards/{id} GET:/workload GET:/{plural}
     """,
     "ana operator admin": """
+        POST:/namespaces/{project}/{plural}/{name}/control
         POST:/batch POST:/batch/delete GET:/namespaces/{project}/secrets DELETE:/namespaces/{project}/secrets/{name}
         DELETE:/namespaces/{project}/secrets/{name}/{key} POST:/namespaces/{project}/{plural}
         DELETE,PATCH,PUT:/namespaces/{project}/{plural}/{name} POST:/namespaces/{project}/{plural}/{name}/reconcile
@@ -133,6 +135,7 @@ ROUTES = {
         GET:/{plural}/{name}/history GET:/{plural}/{name}/why
     """,
     "operator admin": """
+        POST:/{plural}/{name}/control
         PATCH:/api/v1/nodes/{name} POST:/nodes/drain POST:/nodes/interrupt POST:/nodes/uncordon
         DELETE,PATCH,PUT:/{plural}/{name} POST:/{plural}/{name}/operation POST:/{plural}/{name}/promote
         POST:/{plural}/{name}/reconcile POST:/{plural}/{name}/scale POST:/{plural}/{name}/stream
@@ -216,12 +219,13 @@ def test_nobody_else_can_make_a_personal_project_run_code(lab, who):
         ("PATCH", path, {"spec": evil["spec"]}),
         ("PATCH", path, {"spec": {"jobs": [spec["jobs"][0] | {"env": {"BASH_ENV": "evil"}}]}}),
         ("PATCH", path, {"spec": {"jobs": [*spec["jobs"], a_job_entry("more")]}}),
-        ("PATCH", path, {"spec": {"restartedAt": "2030-01-01T00:00:00Z"}}),
+        ("PATCH", path, {"spec": RESTART}),
         ("PATCH", path, {"spec": {"pool": "free"}}),
         ("PATCH", path, {"metadata": {"annotations": {"rmctl/title": "evil"}}}),
         ("PATCH", path, {"metadata": {"labels": {"a": "b"}}}),
         ("PATCH", f"{ANA}/bundles/{leaving}", {"spec": {"priority": -1}}),
         ("PATCH", job, {"spec": {"active": True}}),
+        ("POST", f"{job}/control", {"action": "signal", "signal": "USR1"}),
         ("POST", f"{path}/scale", {"count": 2}),
         ("POST", f"{API}/undo", undo(name, to=1)),
         ("POST", f"{API}/undo", undo(leaving)),
@@ -252,7 +256,10 @@ def test_an_operator_oversees_a_personal_job_and_its_owner_keeps_what_was_grante
         ("ana", "PATCH", path, {"spec": {"jobs": [entry | {"timeLimitSeconds": 7201}]}}, 403),
         ("ana", "PATCH", path, {"metadata": {"labels": {"rmctl/personal": None}}}, 422),
         ("ana", "DELETE", f"{ANA}/migrations/m", None, 403),
-        ("operator", "PATCH", f"{ANA}/jobs/{bundle.name}.primary.web", {"spec": {"active": False}}, 200),
+        ("operator", "PATCH", f"{ANA}/jobs/{bundle.name}.primary.web", {"spec": RESTART}, 403),
+        ("operator", "PATCH", f"{ANA}/jobs/{bundle.name}.primary.web", {"spec": RESTART | {"active": False}}, 200),
+        ("operator", "POST", f"{ANA}/jobs/{bundle.name}.primary.web/control", {"action": "requeue"}, 200),
+        ("operator", "POST", f"{ANA}/jobs/{bundle.name}.primary.web/control", {"action": "cancel"}, 200),
         ("operator", "DELETE", path, None, 200),
     ]
     assert [lab.send(*step[:4]).status_code for step in steps] == [step[4] for step in steps]
