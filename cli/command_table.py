@@ -21,8 +21,10 @@ SLURM = {
         ("sbatch", "sbatch", "submit a Slurm batch script"),
         ("srun", "srun", "run a step of a batch script, or a one-off command"),
         ("squeue", "reports", "list pending and running jobs"),
+        ("scancel", "control", "cancel or signal jobs"),
         ("sinfo", "reports", "list partitions and their nodes"),
         ("sacct", "reports", "list jobs and their results"),
+        ("scontrol", "control", "show, requeue or extend a job"),
     )
 }
 """These parse their options as Slurm does, without Typer, and also run through a link with their name."""

@@ -1,0 +1,186 @@
+"""Slurm's commands against a server without members, and two ordinary agents."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.fleet import a_fleet
+from tests.support.waiting import until
+
+GATE = "until [ -e go ]; do sleep 0.05; done"
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with a_fleet() as fleet:
+        links = fleet.directory / "bin"
+        fleet.environment["PATH"] = f"{links}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+        assert fleet.rmctl("slurm-links", str(links)).code == 0
+        fleet.server()
+        for node in ("n1", "n2"):
+            gpus = [{"id": f"GPU-0000000{node[1]}-0000-0000-0000-00000000000{n}", "class": "gpu"} for n in (0, 1)]
+            (devices := fleet.directory / f"{node}.json").write_text(json.dumps(gpus))
+            fleet.agent(node, "--capacity", "4", "--devices", str(devices))
+        until(lambda: fleet.rmctl("sinfo", "-h", "-o", "%t %N").out, lambda text: text == "idle n[1-2]\n")
+        yield fleet
+
+
+@pytest.fixture
+def fleet(cluster, tmp_path):
+    cluster.cwd, environment = tmp_path, dict(cluster.environment)
+    yield cluster
+    cluster.cwd, cluster.environment = None, environment
+
+
+def ok(fleet, *args, stdin=""):
+    result = fleet.rmctl(*args, stdin=stdin)
+    assert result.code == 0, result.err
+    return result.out
+
+
+def submit(fleet, flags, script, *arguments):
+    return ok(
+        fleet, "sbatch", "--parsable", *flags.split(), "/dev/stdin", *arguments, stdin=f"#!/bin/bash\n{script}\n"
+    ).strip()
+
+
+def finish(fleet, job):
+    fleet.rmctl("wait", f"bundle/job-{job}", "--for=completed")
+    states = lambda: ok(fleet, "sacct", "-nP", "-j", job, "-o", "JobID,State,ExitCode")
+    return until(states, lambda text: "ING" not in text).replace(f"{job}_", "_").removeprefix(f"{job}|").split()
+
+
+def read(fleet, name):
+    return (fleet.cwd / name).read_text() if (fleet.cwd / name).exists() else ""
+
+
+def test_a_script_gets_its_arguments_environment_and_directory_as_text(fleet):
+    fleet.environment |= {"TOKEN": "s3cret\n${node.address}", "BASH_FUNC_module%%": "() { echo loaded $1; }"}
+    script = """#SBATCH -J 'a b' --out %x-%j.log  # --time=x
+        printf '[%s]' "$@" "$TOKEN" '${env.X} $${' "$PWD" "${SLURM_NTASKS-unset}" "${SLURM_RUN_SECRET-unset}"
+        module load >&2; exit 3"""
+    job = submit(fleet, "-c2", script, "-o", "${HOME}")
+
+    assert finish(fleet, job) == ["FAILED|3:0"]
+    expected = f"[-o][${{HOME}}][s3cret\n${{node.address}}][${{env.X}} $${{][{fleet.cwd}][unset][unset]loaded load\n"
+    assert read(fleet, f"a b-{job}.log") == expected
+    assert "s3cret" not in ok(fleet, "get", f"bundle/job-{job}", "-o", "json")
+
+
+def test_steps_span_the_nodes_share_stdin_and_split_the_gpus(fleet):
+    script = """
+        echo $SLURM_JOB_NUM_NODES $SLURM_TASKS_PER_NODE ${MASTER_PORT-unset} ${PET_NNODES-unset}
+        echo input | srun bash -c 'echo $SLURM_PROCID $SLURM_LOCALID $SLURM_NODEID $(cat) ${CUDA_VISIBLE_DEVICES: -1}' |
+            sort
+        head -c 1000000 /dev/zero | srun -n2 -l wc -c | sort
+        srun -n1 missing-program 2>/dev/null; echo $?
+        srun -o 'task-%t' bash -c 'printf $SLURM_STEP_ID; sleep 1000 & exit $SLURM_PROCID' 2>/dev/null"""
+    job = submit(fleet, "-N2 --ntasks-per-node=2 --gpus-per-task=1 -o out", script)
+
+    assert finish(fleet, job) == ["FAILED|3:0"]
+    tasks = ["0 0 0 input 0", "1 1 0 input 1", "2 0 1 input 0", "3 1 1 input 1"]
+    assert read(fleet, "out").splitlines() == ["2 2(x2) unset unset", *tasks, "0: 1000000", "1: 1000000", "2"]
+    assert [read(fleet, f"task-{task}") for task in range(4)] == ["3"] * 4
+
+
+def test_an_array_task_is_cancelled_by_its_slurm_id_and_fails_afterok(fleet):
+    array = submit(fleet, "--array=1-5:2%1", f"echo $SLURM_ARRAY_TASK_ID $SLURM_JOB_ID; {GATE}")
+    after_any, after_ok = (submit(fleet, f"-d {kind}:{array}", "true") for kind in ("afterany", "afterok"))
+    queue = f"{array}_[3,5%1] PD (JobArrayTaskLimit)\n{array}_1 R n"
+    until(lambda: ok(fleet, "squeue", "-h", "-j", array, "-o", "%i %t %R"), lambda text: text.startswith(queue))
+
+    ok(fleet, "scancel", f"{array}_3")
+    assert ok(fleet, "squeue", "-h", "-t", "PD", "-o", "%i").split() == [f"{array}_[5%1]", after_any, after_ok]
+    (fleet.cwd / "go").touch()
+
+    assert finish(fleet, array) == ["_1|COMPLETED|0:0", "_5|COMPLETED|0:0", "_[3%1]|CANCELLED|0:0"]
+    assert [finish(fleet, job) for job in (after_any, after_ok)] == [["COMPLETED|0:0"], ["CANCELLED|0:0"]]
+    outputs = [read(fleet, f"slurm-{array}_{task}.out") for task in (1, 3, 5)]
+    assert outputs == [f"1 {int(array) + 1}\n", "", f"5 {int(array) + 3}\n"]
+    assert ok(fleet, "sacct", "-nP", "-j", str(int(array) + 3), "-o", "JobID") == f"{array}_5\n"
+
+
+def test_signals_reach_the_steps_or_the_script_and_a_stop_reaches_each_task_once(fleet):
+    (fleet.cwd / "task").write_text(
+        f"trap 'echo step' USR1; trap 'echo term' TERM; echo up; {{ {GATE}; }} 2>/dev/null; echo saved"
+    )
+    job = submit(fleet, "-N2 -t5 -o out", "trap 'echo script' USR1; srun -o steps bash task & until wait; do :; done")
+    until(lambda: read(fleet, "steps"), lambda text: text == "up\n" * 2)
+
+    ok(fleet, "scancel", job, "--signal", "SIGUSR1")
+    until(lambda: read(fleet, "steps"), lambda text: text.count("step") == 2)
+    ok(fleet, "scancel", "-b", "-sUSR1", job)
+    until(lambda: read(fleet, "out"), lambda text: text == "script\n")
+    ok(fleet, "scontrol", "update", f"JobId={job}", "TimeLimit=+1:00:00")
+    assert " TimeLimit=01:05:00" in until(
+        lambda: ok(fleet, "scontrol", "show", "job", job), lambda text: "01:05" in text
+    )
+    ok(fleet, "scancel", job)
+    until(lambda: read(fleet, "steps"), lambda text: text.count("term") == 2)
+    (fleet.cwd / "go").touch()
+
+    assert finish(fleet, job) == ["CANCELLED|0:0"]
+    assert sorted(read(fleet, "steps").split()) == sorted(["up", "step", "term", "saved"] * 2)
+
+
+def test_a_job_requeues_itself_under_the_same_id(fleet):
+    script = """echo $SLURM_JOB_ID ${SLURM_RESTART_COUNT-first}
+        [ "$SLURM_RESTART_COUNT" ] || { scontrol requeue $SLURM_JOB_ID; sleep 1000; }"""
+    job = submit(fleet, "--open-mode=append -o out -e err", script)
+
+    until(lambda: read(fleet, "out"), lambda text: text == f"{job} first\n{job} 1\n")
+    assert finish(fleet, job) == ["COMPLETED|0:0"]
+
+
+def test_a_job_whose_output_cannot_be_opened_says_why(fleet):
+    result = fleet.rmctl("sbatch", "--parsable", "-o", "logs/out", "--wrap", "touch ran")
+    job = result.out.strip()
+
+    assert f"the directory {fleet.cwd}/logs does not exist" in result.err
+    assert (finish(fleet, job), list(fleet.cwd.iterdir())) == (["FAILED|1:0"], [])
+    assert "No such file or directory: 'logs/out'" in ok(fleet, "logs", f"job-{job}")
+
+
+@pytest.mark.parametrize(
+    ("directive", "message"),
+    [
+        ("--switches=1", "--switches is not supported"),
+        ("-p gpu", '--partition=gpu: there is no partition "gpu"; the partitions are: default'),
+        ("--gres=gpu:3", '--gres=gpu:3: partition "default" has no nodes with 3 GPUs'),
+        ("-N3", '--nodes=3: partition "default" has 2 nodes that can run this project\'s jobs'),
+        ("-d afterok:999", "--dependency=afterok:999: project default has no job or array 999"),
+        ("-N2 -a 1-2", "--array=1-2: the tasks of an array cannot span several nodes"),
+    ],
+)
+def test_a_refusal_names_its_line_and_stores_nothing(fleet, directive, message):
+    (fleet.cwd / "job.sh").write_text(f"#!/bin/sh\n#SBATCH -J refused\n#SBATCH {directive}\ntrue\n")
+    result = fleet.rmctl("sbatch", "job.sh")
+
+    assert (result.code, result.out, result.err.splitlines()[0]) == (1, "", f"sbatch: error: job.sh:3: {message}")
+    assert "refused" not in ok(fleet, "get", "bundles", "-o", "json")
+
+
+def test_srun_outside_a_job_runs_one_command_and_run_warns_of_directives(fleet):
+    assert fleet.rmctl("srun", "-c2", "sh", "-c", "cat; exit 4", stdin="input")[:2] == (4, "input")
+
+    (fleet.cwd / "job.sh").write_text("#!/bin/sh\n#SBATCH --array=0-3\n")
+    result = fleet.rmctl("run", "--send", ".", "--", "sh", "job.sh")
+    assert (result.code, "the #SBATCH lines of job.sh are ignored" in result.err) == (0, True)
+
+
+def test_the_commands_and_the_launcher_import_little(fleet):
+    def modules(*args):
+        code = "import sys; from rmctl.cli.main import main; main(sys.argv[1:]); print(*sys.modules)"
+        options = {"env": fleet.environment, "cwd": fleet.cwd, "capture_output": True, "text": True, "check": True}
+        names = subprocess.run([sys.executable, "-c", code, *args], **options).stdout.splitlines()[-1].split()  # noqa: PLW1510
+        return {name.partition(".")[0] for name in names}
+
+    allowed = modules("get", "jobs") | {"importlib", "pwd", "zlib"}
+    assert modules("sbatch", "--wrap", "true") | modules("squeue") <= allowed
+    assert not modules("slurm-run") & {"typing", "http", "subprocess", "threading", "pathlib"}
