@@ -118,7 +118,8 @@ def list_jobs(session: Session, query: Mapping[str, str]) -> list[Job]:
     gangs: dict[object, list[Row]] = {}
     for position, row in enumerate(response["items"]):
         entry = row["name"].removesuffix(f"-{row['rank'] + 1}") if row["rank"] else row["name"]
-        gangs.setdefault((row["project"], entry) if row["gangSize"] and entry else position, []).append(row)
+        key = (row["project"], entry or row["createdAt"]) if row["gangSize"] else position  # it may be anonymous
+        gangs.setdefault(key, []).append(row)
     return [job for rows in gangs.values() for job in _jobs_of(rows, response["now"])]
 
 
