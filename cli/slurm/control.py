@@ -23,7 +23,7 @@ SCANCEL = Syntax(
 SCONTROL = Syntax(
     "scontrol",
     "show hostnames [LIST] | show job [ID] | show config | requeue ID... | update JobId=ID TimeLimit=[+|-]TIME",
-    "o,oneliner",
+    "",
 )
 FILTERS = {"me", "name", "partition", "state", "user"}
 
@@ -89,14 +89,13 @@ def _parts(jobs: Sequence[Job], whole: set[int]) -> Iterator[tuple[Job, int | No
 
 
 def scontrol(session: Session, words: Sequence[str]) -> int:
-    options, arguments = SCONTROL.read(words)
+    _, arguments = SCONTROL.read(words)
     match [word.lower() for word in arguments[:2]], arguments[2:]:
         case ["show", "hostname" | "hostnames"], [] | [_] as rest:
             _show_hostnames(rest[0] if rest else os.environ.get("SLURM_JOB_NODELIST", ""))
         case ["show", "job" | "jobs" | "jobid"], ids:
             for job in _get_jobs(session, ids) if ids else reports.select_jobs(session, {}, ACTIVE_STATES):
-                lines = list(map(safe, _describe(job)))
-                out_lines([" ".join(lines)] if "oneliner" in options else ["\n   ".join(lines), ""])
+                out_lines(["\n   ".join(map(safe, _describe(job))), ""])
         case ["show", "config"], []:
             age = f"{BATCH_KEEP_SECONDS:.0f} sec"
             settings = {"ClusterName": CLUSTER_NAME, "MaxArraySize": MAX_TASKS, "MinJobAge": age}
@@ -161,8 +160,7 @@ def _requeue(session: Session, ids: Sequence[str]) -> None:
 
 
 def _update(session: Session, words: Sequence[str]) -> None:
-    pairs = (word.partition("=") for word in (f"job={' '.join(words[1:2])}", *words[2:]) if words[0].lower() == "job")
-    settings = {key.lower(): value for key, _, value in list(pairs) or (word.partition("=") for word in words)}
+    settings = {key.lower(): value for key, _, value in (word.partition("=") for word in words)}
     number, limit = settings.pop("jobid", "") or settings.pop("job", ""), settings.pop("timelimit", "")
     if settings or not (number and limit):
         raise CliError("only `update JobId=ID TimeLimit=[+|-]TIME` is supported")

@@ -20,6 +20,7 @@ SBATCH = Syntax(
 MAGIC = "#SBATCH"
 OTHER_SCHEDULERS = ("#PBS", "#BSUB", "#SLURM ")
 """Slurm also reads the lines that start like this."""
+QUOTED = r"""\\.|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'"""
 MAX_SCRIPT_BYTES = 60 * 1024
 RENAMED_VARIABLES = {"ARRAY_INX": "array", "MEM_PER_NODE": "mem", "TIMELIMIT": "time"}
 VARIABLES = RENAMED_VARIABLES | {
@@ -99,23 +100,15 @@ def _parse_directive(text: str, file: str, line: int) -> list[Option]:
 
 def _split(text: str) -> Iterator[str]:
     """Split words at unquoted spaces. Unlike in a shell, an unquoted `#` starts a comment even within a word."""
-    word, quote, characters = None, "", iter(text)
-    for character in characters:
-        if character == "\\":
-            word = (word or "") + next(characters, "")
-        elif character == quote or (not quote and character in "'\""):
-            word, quote = word or "", "" if quote else character
-        elif quote or character not in "# \t\v\f\r":
-            word = (word or "") + character
-        elif character == "#":
-            break
-        elif word is not None:
-            yield word
-            word = None
-    if quote:
-        raise ValueError(f"the quote {quote} is not closed")
-    if word is not None:
-        yield word
+    for word, quote in re.findall(rf"""((?:{QUOTED}|[^\s#"'])+)|(["'])|#.*""", text, re.ASCII):
+        if quote:
+            raise ValueError(f"the quote {quote} is not closed")
+        if word:
+            yield re.sub(QUOTED, lambda part: re.sub(r"\\(.)", r"\1", _unquoted(part[0])), word)
+
+
+def _unquoted(part: str) -> str:
+    return part if part.startswith("\\") else part[1:-1]
 
 
 def read_variables(environment: Mapping[str, str]) -> Iterator[Option]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import os
-import pwd
 import signal
 import socket
 import sys
@@ -142,12 +141,8 @@ def job_variables(plan: Plan, nodes: list[str]) -> dict[str, str]:
     """Return the variables that Slurm sets for a batch script."""
     number = int(os.environ["RM_JOB"].partition("/")[0].removeprefix(allocation.NAME_PREFIX))
     cpus = plan["cpus"] or len(os.sched_getaffinity(0))
-    try:
-        user = pwd.getpwuid(os.getuid()).pw_name
-    except KeyError:
-        user = str(os.getuid())
     values: dict[str, object] = {
-        "JOB_USER": user,
+        "JOB_USER": allocation.user_name(),
         "JOB_UID": os.getuid(),
         "JOB_GID": os.getgid(),
         "CPUS_ON_NODE": cpus,

@@ -50,7 +50,7 @@ class Syntax:
         self._short: dict[str, str] = {}
         self._suffixes: dict[str, str] = {}
         self.ignored = {word.rpartition(",")[2].rstrip("=?") for word in ignored.split()}
-        for word in f"{names} {ignored} help V,version".split():
+        for word in f"{names} {ignored} help".split():
             short, _, long = word.rpartition(",")
             name = long.rstrip("=?")
             self._suffixes[name] = long[len(name) :]
@@ -67,10 +67,10 @@ class Syntax:
             except ValueError as error:
                 hint = f"`rmctl {self.command} --help` lists the supported options"
                 raise CliError(located(source, line, str(error)), hint=hint) from None
-            if name in ("help", "version"):
+            if name == "help":
                 if source:
                     raise CliError(located(source, line, f"{word} is valid only on the command line"))
-                raise ShowHelp(self._help() if name == "help" else _version())
+                raise ShowHelp(self._help())
             options.append(Option(name, value, source, line))
         return options, rest
 
@@ -129,12 +129,6 @@ def _next(word: str, rest: list[str]) -> str:
     if not rest:
         raise ValueError(f"{word} requires a value")
     return rest.pop(0)
-
-
-def _version() -> str:
-    from rmctl.resources.version import VERSION
-
-    return f"slurm 22.05.0 (rmctl {VERSION})"
 
 
 def located(source: str, line: int, text: str) -> str:

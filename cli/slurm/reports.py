@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import pwd
 import re
 import time
 from collections import Counter
@@ -14,7 +12,7 @@ from typing import NamedTuple, TypeVar
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import CliError
 from rmctl.cli.output.terminal import out_lines, safe
-from rmctl.cli.slurm.allocation import format_hosts
+from rmctl.cli.slurm.allocation import format_hosts, user_name
 from rmctl.cli.slurm.jobs import ACTIVE_STATES, STATES, Job, find_jobs, list_jobs, parse_references, parse_states
 from rmctl.cli.slurm.options import Option, Syntax, value_of
 from rmctl.cli.slurm.partitions import Node, Partition, fetch_partitions
@@ -28,11 +26,9 @@ SACCT = Syntax(
     """X,allocations a,allusers M,clusters= E,endtime= o,format= j,jobs= name= n,noheader p,parsable P,parsable2
     r,partition= S,starttime= s,state= u,user=""",
 )
-SINFO = Syntax("sinfo", "", "N,Node o,format= h,noheader p,partition=")
+SINFO = Syntax("sinfo", "", "o,format= h,noheader p,partition=")
 SQUEUE_FORMAT = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R"
 SACCT_FORMAT = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode"
-SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
-LONG_NODE_STATES = {"mix": "mixed", "alloc": "allocated", "drain": "drained", "drng": "draining"}
 
 
 class NodeGroup(NamedTuple):
@@ -50,8 +46,8 @@ def duration(seconds: float | None, *, short: bool = False, unlimited: str = "UN
     return f"{hours:0{2 - short}}:{minute:02}:{second:02}" if hours or not short else f"{minute}:{second:02}"
 
 
-def instant(seconds: float | None, unknown: str = "Unknown") -> str:
-    return time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(seconds)) if seconds else unknown
+def instant(seconds: float | None) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(seconds)) if seconds else "Unknown"
 
 
 def exit_code(job: Job) -> str:
@@ -73,11 +69,6 @@ def ended_at(job: Job) -> float | None:
     return job.started_at + job.elapsed_seconds if job.started_at else job.row["endedAt"] or job.row["createdAt"]
 
 
-def _time_left(job: Job) -> str:
-    limit = job.row["timeLimitSeconds"]
-    return duration(limit and limit - job.elapsed_seconds, short=True)
-
-
 def _gres(node: Node) -> str:
     return (
         ",".join(f"gpu:{model}:{count}".replace("::", ":") for model, count in Counter(node.gpus).items()) or "(null)"
@@ -86,7 +77,6 @@ def _gres(node: Node) -> str:
 
 SQUEUE_FIELDS: dict[str, tuple[str, Callable[[Job], object]]] = {
     "i": ("JOBID", lambda job: job.id),
-    "A": ("JOBID", lambda job: job.raw_id),
     "j": ("NAME", lambda job: job.title),
     "u": ("USER", lambda job: job.row["user"] or "-"),
     "P": ("PARTITION", lambda job: job.row["pool"]),
@@ -94,13 +84,9 @@ SQUEUE_FIELDS: dict[str, tuple[str, Callable[[Job], object]]] = {
     "T": ("STATE", lambda job: job.state),
     "M": ("TIME", lambda job: duration(job.elapsed_seconds, short=True)),
     "l": ("TIME_LIMIT", lambda job: duration(job.row["timeLimitSeconds"], short=True)),
-    "L": ("TIME_LEFT", _time_left),
-    "S": ("START_TIME", lambda job: instant(job.started_at, "N/A")),
     "D": ("NODES", node_count),
     "C": ("CPUS", cpu_count),
-    "b": ("TRES_PER_NODE", lambda job: f"gres:gpu:{job.row['gpus']:g}" if job.row["gpus"] else "N/A"),
     "N": ("NODELIST", lambda job: format_hosts(job.nodes)),
-    "r": ("REASON", lambda job: job.reason),
     "R": ("NODELIST(REASON)", lambda job: format_hosts(job.nodes) or f"({job.reason})"),
 }
 SACCT_FIELDS: dict[str, tuple[int, Callable[[Job], object]]] = {
@@ -125,16 +111,13 @@ SACCT_FIELDS: dict[str, tuple[int, Callable[[Job], object]]] = {
 """Each field's default width, which is negative if it is left-aligned."""
 SINFO_FIELDS: dict[str, tuple[str, Callable[[NodeGroup], object]]] = {
     "P": ("PARTITION", lambda group: group.partition.name + "*" * group.partition.is_default),
-    "R": ("PARTITION", lambda group: group.partition.name),
     "a": ("AVAIL", lambda _group: "up"),
     "l": ("TIMELIMIT", lambda group: duration(group.partition.max_time_seconds, short=True, unlimited="infinite")),
     "D": ("NODES", lambda group: len(group.nodes)),
     "N": ("NODELIST", lambda group: format_hosts([node.name for node in group.nodes])),
 }
 NODE_FIELDS: dict[str, tuple[str, Callable[[Node], object]]] = {
-    "n": ("HOSTNAMES", lambda node: node.name),
     "t": ("STATE", lambda node: node.state),
-    "T": ("STATE", lambda node: LONG_NODE_STATES.get(node.state, node.state)),
     "c": ("CPUS", lambda node: node.cpus),
     "m": ("MEMORY", lambda node: node.memory_mib),
     "G": ("GRES", _gres),
@@ -162,8 +145,7 @@ def select_jobs(session: Session, options: Options, states: Collection[str]) -> 
     fields = {"user": "user", "partition": "pool", "name": "title"}
     wanted = {field: options[name].value.split(",") for name, field in fields.items() if name in options}
     if "me" in options:
-        wanted["user"] = [_user_name(str(os.getuid()))]
-    wanted |= {"user": list(map(_user_name, wanted["user"]))} if "user" in wanted else {}
+        wanted["user"] = [user_name()]
     if "jobs" in options:
         found = find_jobs(session, options["jobs"].parse(parse_references)).values()
         jobs = list({job.id: job for each in found for job in each}.values())
@@ -171,13 +153,6 @@ def select_jobs(session: Session, options: Options, states: Collection[str]) -> 
         query = {field: values[0] for field, values in wanted.items() if len(values) == 1}
         jobs = list_jobs(session, query | {"ended": "false" if set(states) <= set(ACTIVE_STATES) else "true"})
     return [job for job in jobs if job.state in states and all(job.row[key] in each for key, each in wanted.items())]
-
-
-def _user_name(word: str) -> str:
-    try:
-        return pwd.getpwuid(int(word)).pw_name
-    except (KeyError, ValueError, OverflowError):
-        return word
 
 
 def _read_options(syntax: Syntax, words: Sequence[str]) -> Options:
@@ -211,7 +186,9 @@ def _print_formatted(
 def sacct(session: Session, words: Sequence[str]) -> int:
     options = _read_options(SACCT, words)
     columns = value_of(options, "format", _parse_columns, _parse_columns(SACCT_FORMAT))
-    since = value_of(options, "starttime", _parse_time, 0 if "jobs" in options else _parse_time("today"))
+    since = value_of(
+        options, "starttime", _parse_time, 0 if "jobs" in options else _parse_time(time.strftime("%Y-%m-%d"))
+    )
     until = value_of(options, "endtime", _parse_time, float("inf"))
     if "jobs" in options:  # steps are not recorded
         options["jobs"] = options["jobs"]._replace(value=re.sub(r"[^,]*\.[^,]*", "", options["jobs"].value))
@@ -260,14 +237,10 @@ def _fixed_cell(text: str, width: int) -> str:
 
 
 def _parse_time(text: str) -> float:
-    today = time.strftime("%Y-%m-%d")
-    if match := re.fullmatch(r"now(?:([-+][0-9]{1,9})(?:(second|minute|hour|day|week)s?)?)?", text):
-        return time.time() + int(match[1] or 0) * SECONDS_PER_UNIT[(match[2] or "s")[0]]
     try:
-        full = today if text in ("today", "midnight") else f"{today}T{text}" if text[2:3] == ":" else text
-        return datetime.fromisoformat(full).timestamp()
+        return time.time() if text == "now" else datetime.fromisoformat(text).timestamp()
     except ValueError:
-        raise ValueError("expected YYYY-MM-DD[THH:MM[:SS]], HH:MM, today, now or a form such as now-2days") from None
+        raise ValueError("expected YYYY-MM-DD[THH:MM[:SS]] or now") from None
 
 
 def sinfo(session: Session, words: Sequence[str]) -> int:
@@ -276,16 +249,15 @@ def sinfo(session: Session, words: Sequence[str]) -> int:
     names = value_of(options, "partition", lambda text: text.split(","), [])
     partitions = [partition for partition in fetch_partitions(session) if not names or partition.name in names]
     width = max([9, *(len(partition.name) + 1 for partition in partitions)])
-    node_width = max([8, *(len(node.name) for partition in partitions for node in partition.nodes)])
-    default = f"%{node_width}N %.6D %.{width}P %6t" if "Node" in options else f"%{width}P %.5a %.10l %.6D %.6t %N"
+    default = f"%{width}P %.5a %.10l %.6D %.6t %N"
     layout = value_of(options, "format", lambda text: _check_format(text, fields), default)
-    letters = [match[3] for match in FIELD.finditer(layout) if match[3] in NODE_FIELDS] + ["n"] * ("Node" in options)
+    letters = [match[3] for match in FIELD.finditer(layout) if match[3] in NODE_FIELDS]
     groups: dict[tuple[object, ...], NodeGroup] = {}
     for partition in partitions:
         for node in partition.nodes:
             key = (partition.name, *(NODE_FIELDS[letter][1](node) for letter in letters))
             groups.setdefault(key, NodeGroup(partition, [])).nodes.append(node)
-        if not partition.nodes and "Node" not in options:
+        if not partition.nodes:
             groups[partition.name,] = NodeGroup(partition, [])
     _print_formatted(layout, fields, groups.values(), options)
     return 0

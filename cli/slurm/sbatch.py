@@ -38,24 +38,7 @@ MAX_PRIORITY = 1000
 PREEMPTIBLE_PRIORITY = -100
 GOALS = {"afterany": "ended", "afterok": "completed"}
 COMMENT_ANNOTATION = "comment"
-FIELD_OPTIONS = {
-    "timeLimitSeconds": "time",
-    "priority": "nice",
-    "warning": "signal",
-    "requiredCapabilities": "constraint",
-    "after": "dependency",
-    "tasks": "array",
-}
-"""The option to blame when the server rejects a field."""
-ECHOED = (
-    "cpus-per-task",
-    "cpus-per-gpu",
-    "gpus",
-    "gpus-per-node",
-    "gpus-per-task",
-    "ntasks-per-gpu",
-    "ntasks-per-node",
-)
+ECHOED = "cpus-per-task cpus-per-gpu gpus gpus-per-node gpus-per-task ntasks-per-gpu ntasks-per-node".split()
 
 
 def sbatch(session: Session, words: Sequence[str]) -> int:
@@ -84,10 +67,7 @@ def sbatch(session: Session, words: Sequence[str]) -> int:
     entry["files"] = {allocation.SCRIPT_FILE: script, allocation.PLAN_FILE: json.dumps(plan)}
     secrets = [{"document": 0, "name": secret, "values": {"environment": _pack_environment(session, options)}}]
     body = {"documents": [document], "project": session.project, "secrets": secrets}
-    try:
-        response = session.client.send("POST", paths.BATCH, body)
-    except ApiStatusError as error:
-        raise _blame(error, options) from None
+    response = session.client.send("POST", paths.BATCH, body)
     number = response["items"][0]["name"].removeprefix(allocation.NAME_PREFIX)
     out(number if "parsable" in options else f"Submitted batch job {number}")
     return 0
@@ -292,12 +272,3 @@ def select_variables(text: str, ambient: Mapping[str, str]) -> dict[str, str]:
         if equals or name in ambient:
             selected[name] = value if equals else ambient[name]
     return selected
-
-
-def _blame(error: ApiStatusError, options: Options) -> CliError:
-    """Restate the server's refusal in terms of the option that caused it."""
-    for text in [*map(str, error.causes), error.message]:
-        for field, name in FIELD_OPTIONS.items():
-            if name in options and re.search(rf"\b{field}[:.\[]", text):
-                return CliError(options[name].describe(text), hint=error.hint)
-    return error
