@@ -253,7 +253,8 @@ def _pack_environment(session: Session, options: Options) -> str:
     exported = value_of(options, "export", lambda text: select_variables(text, ambient), ambient)
     if value_of(options, "export", str.upper, "ALL") != "ALL":
         exported["SLURM_EXPORT_ENV"] = options["export"].value
-    exported |= {"RMCTL_SERVER": session.flags.server} if session.flags.server else {}
+    if session.flags.server or session.flags.context or "RM_DATA" in os.environ:  # the job would not find this server
+        exported["RMCTL_SERVER"] = str(session.address)
     packed = allocation.pack_secret(exported, os.urandom(32).hex())
     if len(packed) > MAX_SECRET_BYTES:
         problem = f"the environment exceeds {MAX_SECRET_BYTES // 1024} KiB, even when compressed"
