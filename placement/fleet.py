@@ -162,6 +162,11 @@ class FleetView:
         """Return the sorted names of the nodes on which this owner has a claim."""
         return tuple(sorted(self._owners.get(owner, _NO_NODES)))
 
+    def claims_of(self, owner: str) -> list[Claim]:
+        """Return the owner's claims, by node."""
+        held = (self._claims_by_node.get(name, _NO_CLAIMS) for name in self.nodes_of(owner))
+        return [claim for claims in held for claim in claims.values() if claim.owner == owner]
+
     def held_for(self, holders: Iterable[str]) -> tuple[Claim, ...]:
         """Return the reservation claims that any of these holders may use, sorted by allocation."""
         claims = {

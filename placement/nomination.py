@@ -5,7 +5,7 @@ Each function takes one request per member of a gang, or a single request, and l
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import accumulate
@@ -32,6 +32,8 @@ class Forecast(NamedTuple):
 
     start: float | None
     claims: tuple[Claim, ...]
+    victims: Mapping[str, str] | None = None
+    """The allocations to preempt, each with the name to show for its job."""
 
 
 def fits_when_empty(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> bool:
@@ -52,7 +54,7 @@ def forecast(
     longer fit there, or have no known start there but have one elsewhere.
     """
     policy = replace(policy, provisioning=False)
-    groups = [_with_its_group(request) for request in requests]
+    groups = [with_its_group(request) for request in requests]
     pinned = [replace(request, pin=request.pin or node) for request, node in zip(groups, current, strict=False)]
     searches = [pinned, groups] if len(pinned) == len(groups) else [groups]
     results = (find(search, fleet, policy) for find in (_at_earliest_end, _after_fewest_jobs) for search in searches)
@@ -79,7 +81,7 @@ def _unrelated_jobs(request: Request, node: NodeView) -> Iterator[Claim]:
     return (claim for claim in jobs if claim.owner not in related)
 
 
-def _with_its_group(request: Request) -> Request:
+def with_its_group(request: Request) -> Request:
     """Return a request for unreserved capacity that claims everything that the job's co-located group needs."""
     return replace(
         request,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from rmctl.placement.amounts import Amounts
 from rmctl.placement.devices.topology import WHOLE
@@ -14,6 +14,7 @@ from rmctl.resources.kinds.pool_queue import GPU, MEMORY, VCPU
 
 Demand = Counter[str]
 """Amounts in thousandths, keyed by resource as in a project's limits: vcpu, memoryMiB, a device class, and so on."""
+Exempt = Callable[[str], bool]
 SHARED_RESOURCES = (GPU, VCPU, MEMORY)
 """The resources that determine a project's share."""
 
@@ -44,16 +45,20 @@ class PoolUsage:
         self._refresh()
         return {project for claims in (self._jobs, self._reserved) for project in claims if claims[project]}
 
-    def holds(self, project: str, resource: str, now: float, *, start: float | None = None) -> list[Hold]:
+    def holds(
+        self, project: str, resource: str, now: float, *, start: float | None = None, exempt: Exempt | None = None
+    ) -> list[Hold]:
         """Return what the project holds of a resource over time, from `start` or from now on.
 
-        Jobs that are expected to end before a future `start` are left out. All other jobs count indefinitely.
+        Jobs that are expected to end before a future `start` are left out, as are `exempt` owners outside reservations.
+        All other jobs count indefinitely.
         """
         self._refresh()
         total = self._totals[project][resource]
-        if start is not None and start > now:
-            jobs = self._jobs[project].values()
-            total -= sum(demand[resource] for claim, demand in jobs if claim.end is not None and claim.end <= start)
+        horizon = start if start is not None and start > now else None
+        for claim, demand in self._jobs[project].values() if horizon or exempt else ():
+            if (horizon and claim.end is not None and claim.end <= horizon) or (exempt and exempt(claim.owner)):
+                total -= demand[resource]
         holds = [Hold(total)]
         for claim, demand in self._reserved[project].values():
             end = effective_end(claim.end, now) if claim.inside else claim.end
@@ -65,9 +70,9 @@ class PoolUsage:
         self._refresh()
         return sorted({claim.end for claim, _demand in self._jobs[project].values() if claim.end is not None})
 
-    def used(self, project: str, resource: str, now: float) -> int:
+    def used(self, project: str, resource: str, now: float, exempt: Exempt | None = None) -> int:
         """Return the amount in use now. A job inside a reservation counts once."""
-        return held_at(self.holds(project, resource, now), now)
+        return held_at(self.holds(project, resource, now, exempt=exempt), now)
 
     def share(self, project: str, weight: int, now: float, added: Demand | None = None) -> float:
         """Return the project's largest fraction of any shared resource, including `added`, divided by its weight."""

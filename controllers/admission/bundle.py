@@ -14,6 +14,7 @@ from rmctl.controllers.admission.expanded_jobs import (
     expected_jobs,
     job_warnings,
     list_references,
+    preemption_warnings,
 )
 from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
 from rmctl.controllers.admission.missing_references import check_own_pool, check_pool, not_found
@@ -46,7 +47,7 @@ def validate_bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> ErrorsAndWa
     except Invalid as invalid:
         return [*problems, *invalid.errors]
     warnings += _awaited_jobs(ref, jobs, lookups) + _bundle_warnings(jobs) + _volume_owners(spec, lookups.stored(ref))
-    return [*problems, *warnings, *check_claims(ref, spec, lookups)]
+    return [*problems, *warnings, *preemption_warnings(jobs, lookups), *check_claims(ref, spec, lookups)]
 
 
 def _service_name_conflict(ref: Ref, lookups: Lookups) -> list[FieldError]:

@@ -163,5 +163,16 @@ def check_fences(jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[FieldErr
     return list(errors.values())
 
 
+def preemption_warnings(jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[str]:
+    """Warn about preemptible jobs whose pool preempts nothing."""
+    pools = {job.spec.pool: job.entry for job in jobs if job.spec.preemptible}
+    return [
+        f"spec.jobs[{entry}].preemptible: pool {pool} has no queue.backfill, so the job will not be preempted, and "
+        "its project's limits apply to it"
+        for pool, entry in pools.items()
+        if not ((lookups.pool(pool) or {}).get("queue") or {}).get("backfill")
+    ]
+
+
 def _disconnect_settings(pool: str, lookups: Lookups) -> Disconnect:
     return Disconnect.model_validate((lookups.pool(pool) or {}).get("disconnect", {}))

@@ -318,6 +318,8 @@ class Fleet:
                 backlog.put(job)
             else:
                 backlog.drop(job.uid)
+            if isinstance(job, Job):
+                backlog.track_preemptible(job)
         if isinstance(job, Reservation):
             self.unbooked.pop(job.uid, None)
             if job.is_unbooked:
@@ -348,6 +350,8 @@ class Fleet:
                 self._update_service(resource)
             case Job() | Reservation():
                 self.backlog(resource.spec.pool).drop(resource.uid)
+                if isinstance(resource, Job):
+                    self.backlog(resource.spec.pool).track_preemptible(resource, exists=False)
                 self.unbooked.pop(resource.uid, None)
                 self._preempting.pop(resource.uid, None)
                 self.touched.add(("pool", resource.spec.pool))

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.scheduling.backlog import Backlog
-from rmctl.controllers.scheduling.queue_messages import describe_held, format_amount
+from rmctl.controllers.scheduling.queue_messages import (
+    describe_beyond_limit,
+    describe_held,
+    describe_victims,
+    format_amount,
+)
 from rmctl.controllers.scheduling.turn import Turn
 from rmctl.placement import Amounts, Claim, FleetView, PoolPolicy, Request
 from rmctl.placement.explain.suggestions import Suggestion
@@ -33,17 +38,22 @@ def describe_position(backlog: Backlog, job: Job, request: Request, now: float) 
         prospect = _describe_usage(turn, resource, demand[resource], request, fleet)
         if nomination is not None and not nomination.nodes and (start := turn.contender.window(now)[0]) is not None:
             prospect += f"; expected to be within the limit by {_format_start(start, now)}"
+    elif nomination is not None and nomination.victims:
+        prospect = describe_held(nomination) + describe_victims(job.status.queue)
     elif nomination is not None and nomination.nodes:
         prospect = f"{describe_held(nomination)}; {_describe_start(nomination, request, fleet, now)}"
     elif any(nominee.nodes for nominee in turn.ahead):
         prospect = "waiting for capacity that is not held for other jobs"
     else:
         prospect = "waiting for capacity to become free"
+    prospect += describe_beyond_limit(job.status.queue, job.project)
+    if (last := job.status.last_exit) is not None and last.cause == "preempted" and job.spec.preemptible:
+        prospect += f"; its last attempt {last.reason}"
     return f"{position[0]} of {position[1]}; {prospect}"
 
 
 def _describe_usage(turn: Turn, resource: str, needed: int, request: Request, fleet: FleetView) -> str:
-    used, limit = fleet.usage(request.pool).used(turn.project, resource, turn.now), turn.limits[resource]
+    used, limit = fleet.usage(request.pool).used(turn.project, resource, turn.now, turn.exempt), turn.limits[resource]
     text = f"project {turn.project} is using {format_milli(used)} of its {format_amount(resource, limit)}"
     if used + needed > milli(limit):
         return text

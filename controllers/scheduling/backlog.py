@@ -11,8 +11,8 @@ from functools import cache
 from itertools import count
 from typing import Any, NamedTuple
 
-from rmctl.controllers.scheduling.placement_requests import estimated_end, request_for
-from rmctl.controllers.scheduling.turn import Contender, Turn, family_of
+from rmctl.controllers.scheduling.placement_requests import estimated_end, owner_of, request_for
+from rmctl.controllers.scheduling.turn import Contender, Turn, family_of, is_exempt
 from rmctl.placement import FleetView, Request
 from rmctl.placement.filters import may_host, may_host_with_devices
 from rmctl.placement.usage import Demand
@@ -61,6 +61,8 @@ class Backlog:
         self.policy: QueuePolicy | None = None
         self.nominees: tuple[Contender, ...] = ()
         """The entries that have a nomination, by precedence."""
+        self.preemptible: dict[str, Job] = {}
+        """See `Turn.preemptible`."""
         self.view = view
         self._pool = pool
         self._by_name = by_name
@@ -85,6 +87,7 @@ class Backlog:
         other = Backlog(view, self._pool, by_name=self._by_name)
         other.job_count, other.policy, other.nominees = self.job_count, self.policy, self.nominees
         other._arrivals, other._entries = count(next(self._arrivals)), dict(self._entries)
+        other.preemptible = dict(self.preemptible)
         other._shapes = {shape: list(entries) for shape, entries in self._shapes.items()}
         if self._offering:
             other.unblock()
@@ -114,7 +117,8 @@ class Backlog:
             known = before.request if before is not None and before.resource.spec is resource.spec else None
             shape, request = shape_of(resource, self.view, by_name=self._by_name, request=known)
             if self.policy is not None and shape != resource.uid:
-                shape = (resource.project, shape) if self._contender(resource).nomination is None else resource.uid
+                contender = self._contender(resource)
+                shape = (resource.project, contender.is_exempt, shape) if contender.nomination is None else resource.uid
         arrival = next(self._arrivals) if before is None else before.arrival
         newly_queued = resource.status.queue is not None and (before is None or before.resource.status.queue is None)
         missed_its_turn = newly_queued and self._offering and self._may_be_nominated(resource)
@@ -122,6 +126,14 @@ class Backlog:
         self._insert(entry, unblocked=shape in self._unblocked or missed_its_turn)
         if self.policy is not None or self.nominees:
             self._set_nominee(resource.uid, self._contender(resource))
+
+    def track_preemptible(self, job: Job, *, exists: bool = True) -> None:
+        """Index the job if it may hold preemptible capacity. A gang's members get theirs while they are pending."""
+        is_joining = job.spec.preemptible and job.status.gang is not None and job.status.phase == "pending"
+        if exists and job.spec.pool == self._pool and (job.status.preemption is not None or is_joining):
+            self.preemptible[owner_of(job.ref)] = job
+        elif self.preemptible:
+            self.preemptible.pop(owner_of(job.ref), None)
 
     def _insert(self, entry: Entry, *, unblocked: bool) -> None:
         self._remove(entry.resource.uid)
@@ -192,10 +204,12 @@ class Backlog:
     def _contender(self, resource: Pending) -> Contender:
         queued, backfills = resource.status.queue, self.policy is not None and self.policy.backfill
         applies = queued is not None and backfills and _reason(resource) not in FROZEN_REASONS
-        family = family_of(resource.project, resource.spec) if isinstance(resource, Job) else resource.uid
         nomination = queued.nomination if queued is not None and applies else None
-        priority = resource.spec.priority if isinstance(resource, Job) else resource.status.priority
-        return Contender(resource.uid, resource.ref, priority, family, nomination)
+        if isinstance(resource, Reservation):
+            return Contender(resource.uid, resource.ref, resource.status.priority, resource.uid, nomination)
+        spec, family = resource.spec, family_of(resource.project, resource.spec)
+        exempt = self.policy is not None and is_exempt(spec, self.policy)
+        return Contender(resource.uid, resource.ref, spec.priority, family, nomination, exempt, spec.owner)
 
     def _may_be_nominated(self, resource: Pending) -> bool:
         queued = resource.status.queue
@@ -213,7 +227,8 @@ class Backlog:
             return None
         may_wait = in_order and self.policy.backfill and resource.status.phase == "pending"
         is_next = not (may_wait and self.is_behind_offers(resource, now))
-        return Turn.among(self.nominees, self._contender(resource), self.policy, now, is_next=is_next)
+        contender = self._contender(resource)
+        return Turn.among(self.nominees, contender, self.policy, now, is_next=is_next, preemptible=self.preemptible)
 
     def _rank_of(self, resource: Pending) -> Rank:
         """Return `_rank`. A pool with `queue` also breaks ties by stored fields, so that all servers agree."""
@@ -370,7 +385,9 @@ class Backlog:
         """Return True if the entry may now be within its limits, or may get a nomination or a better one."""
         if resource.project in self._freed_projects and policy.limits_of(resource.project):
             return True
-        return not freed_nodes.isdisjoint(self._contender(resource).nodes) or self._may_be_nominated(resource)
+        nodes = self._contender(resource).nodes
+        may_preempt = bool(nodes and self.preemptible)  # on any node, now that a job has left it
+        return may_preempt or not freed_nodes.isdisjoint(nodes) or self._may_be_nominated(resource)
 
 
 def _without_share(rank: Rank, _project: str) -> Rank:

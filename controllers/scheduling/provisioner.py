@@ -59,6 +59,10 @@ class Provisioner:
         closed = closed_tiers(job, status, self.pool, self.supply, now)
         return self if closed == self.closed else replace(self, closed=closed)
 
+    def without_launches(self, reason: str) -> Provisioner:
+        """Return a copy that uses only existing nodes."""
+        return replace(self, closed={tier.name: reason for tier in self.policy.tiers if tier.elastic})
+
     def after(self, *machines: LaunchRequest) -> Provisioner:
         """Return a copy with these launches deducted from the budget."""
         price = sum(machine.price or 0.0 for machine in machines)

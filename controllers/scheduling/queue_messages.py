@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool_queue import MEMORY, VCPU, Nomination, ProjectStatus, QueueStatus
 from rmctl.resources.quantities import format_milli
+from rmctl.resources.records.messages import abridged
 
 UNITS = {VCPU: "vCPU", MEMORY: "MiB of memory"}
 MAX_NAMED_NODES = 4
+MAX_NAMED_VICTIMS = 3
 
 
 def describe_queued(status: QueueStatus, project: str, limits: Mapping[str, float]) -> str:
@@ -20,10 +23,34 @@ def describe_queued(status: QueueStatus, project: str, limits: Mapping[str, floa
     if status.limit is not None:
         return describe_limit(project, status.limit, limits[status.limit])
     if status.nomination is None:
-        return "waiting for capacity to become free"
+        return f"waiting for capacity to become free{describe_beyond_limit(status, project)}"
     start = status.nomination.start
     expected = "" if start is None else f"; expected start by {rfc3339(float(-(-start // 1)))}"
-    return describe_held(status.nomination) + expected
+    return (
+        describe_held(status.nomination) + expected + describe_victims(status) + describe_beyond_limit(status, project)
+    )
+
+
+def describe_victims(status: QueueStatus | None) -> str:
+    """Return a suffix that names the jobs that are being preempted, if any."""
+    return f"; preempting {name_victims(victims)}" if (victims := victims_of(status)) else ""
+
+
+def victims_of(status: QueueStatus | None) -> Mapping[str, str]:
+    return {} if status is None or status.nomination is None else status.nomination.victims or {}
+
+
+def name_victims(victims: Mapping[str, str]) -> str:
+    counts = sorted(Counter(victims.values()).items())
+    return abridged(
+        [name if count == 1 else f"{name} ({count} instances)" for name, count in counts], MAX_NAMED_VICTIMS
+    )
+
+
+def describe_beyond_limit(status: QueueStatus | None, project: str) -> str:
+    if status is None or status.beyond_limit is None:
+        return ""
+    return f"; beyond the {status.beyond_limit} limit of project {project}, it launches no instance and takes no spare"
 
 
 def describe_limit(project: str, resource: str, limit: float) -> str:

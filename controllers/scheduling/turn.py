@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Hashable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from rmctl.controllers.scheduling.queue_messages import format_amount
 from rmctl.placement import Amounts, Claim, FleetView, PoolPolicy, Request
-from rmctl.placement.nomination import fits_when_empty, forecast
-from rmctl.placement.usage import Demand, demand_of, demand_of_claim
+from rmctl.placement.nomination import Forecast, fits_when_empty, forecast
+from rmctl.placement.usage import Demand, Exempt, demand_of, demand_of_claim
 from rmctl.resources.counted import counts_of
 from rmctl.resources.intervals import Hold, peak
-from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.pool_queue import NominatedNode, Nomination, QueuePolicy, QueueStatus
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.quantities import milli
 
 MAX_NOMINATIONS = 8
@@ -32,6 +33,10 @@ class Contender(NamedTuple):
     family: Hashable
     """Equal for interchangeable jobs, of which only one is nominated at a time."""
     nomination: Nomination | None = None
+    is_exempt: bool = False
+    """Whether its project's limits do not apply to it."""
+    user: str | None = None
+    """The owner of a personal project's job."""
 
     @property
     def precedence(self) -> tuple[int, float]:
@@ -41,6 +46,16 @@ class Contender(NamedTuple):
     @property
     def nodes(self) -> tuple[str, ...]:
         return () if self.nomination is None else tuple(held.node for held in self.nomination.nodes)
+
+    @property
+    def victims(self) -> Mapping[str, str]:
+        return (self.nomination and self.nomination.victims) or {}
+
+    def name_of(self, job: Ref, user: str | None) -> str:
+        """Name another job in this contender's messages. Members see each other's jobs, but other projects do not."""
+        if job.project == self.ref.project:
+            return job_display_name(job.name)
+        return f"{job_display_name(job.name)} of {user}" if user and self.user else "a job in another project"
 
     def claims(self, now: float) -> Iterator[Claim]:
         """Yield the nomination's claims. They have their own owner, so that the job does not appear to be placed."""
@@ -84,20 +99,24 @@ class Turn:
     now: float
     is_next: bool = True
     """False while an entry ahead is waiting for an offer, and therefore has the first right to a nomination."""
+    nominees: tuple[Contender, ...] = ()
+    preemptible: Mapping[str, Job] = field(default_factory=dict)
+    """The pool's preemptible jobs that hold capacity, by their name in the fleet view. Shared, like that view."""
 
     @classmethod
     def among(
         cls,
-        nominees: Iterable[Contender],
+        nominees: tuple[Contender, ...],
         contender: Contender,
         policy: QueuePolicy,
         now: float,
         *,
         is_next: bool = True,
+        preemptible: Mapping[str, Job] | None = None,
     ) -> Turn:
         others = (nominee for nominee in nominees if policy.backfill and nominee.uid != contender.uid)
         ahead = tuple(nominee for nominee in others if nominee.precedence < contender.precedence)
-        return cls(policy, contender, ahead, now, is_next)
+        return cls(policy, contender, ahead, now, is_next, nominees, preemptible or {})
 
     @property
     def project(self) -> str:
@@ -105,7 +124,24 @@ class Turn:
 
     @property
     def limits(self) -> dict[str, float]:
-        return self.policy.limits_of(self.project)
+        return {} if self.contender.is_exempt else self.policy.limits_of(self.project)
+
+    @property
+    def exempt(self) -> Exempt | None:
+        """Tells which jobs do not count against their project's limits."""
+        jobs = self.preemptible
+        return (lambda owner: owner in jobs and is_exempt(jobs[owner].spec, self.policy)) if jobs else None
+
+    def name_of(self, owner: str) -> str:
+        job = self.preemptible[owner]
+        return self.contender.name_of(job.ref, job.spec.owner)
+
+    def beyond_limit(self, requests: Sequence[Request], fleet: FleetView) -> str | None:
+        """Return a resource whose limit an exempt contender would exceed if all of its project's jobs counted."""
+        if not self.contender.is_exempt:
+            return None
+        counting_all = replace(self, contender=self.contender._replace(is_exempt=False), preemptible={})
+        return counting_all.exceeded_limit(requests[0], demand_of(requests), fleet)
 
     def held_claims(self) -> list[Claim]:
         """Return the claims to add to the fleet view while placing the contender."""
@@ -121,6 +157,7 @@ class Turn:
         inside: str | None = None,
         demand: Demand | None = None,
         replaced: Demand | None = None,
+        preempt: Callable[[], Forecast | None] = lambda: None,
     ) -> QueueStatus | TooLarge | None:
         """Decide whether the contender is queued, given whether the placer found capacity for its requests.
 
@@ -135,7 +172,12 @@ class Turn:
             return too_large
         if not fits and not fits_when_empty(requests, fleet, policy):
             return None
-        nomination = self._nominate(requests, demand, fleet, policy, at_limit=resource is not None)
+
+        def find_capacity() -> Forecast | None:
+            with fleet.with_claims(self.held_claims()):
+                return preempt() or forecast(requests, fleet, policy, self.contender.nodes)
+
+        nomination = self.nominate(requests, demand, fleet, None if resource else find_capacity)
         return QueueStatus(limit=resource, nomination=nomination)
 
     def exceeded_limit(
@@ -158,7 +200,7 @@ class Turn:
         for resource, limit in self.limits.items():
             if demand[resource] <= (replaced or Demand())[resource]:
                 continue
-            holds = fleet.usage(request.pool).holds(self.project, resource, self.now, start=start)
+            holds = fleet.usage(request.pool).holds(self.project, resource, self.now, start=start, exempt=self.exempt)
             holds += self._nominated_holds(resource)
             own = Hold(demand[resource], start, end, inside, inside is not None)
             if peak([*holds, own], start, end) > max(milli(limit), peak(holds, start, end)):
@@ -172,13 +214,13 @@ class Turn:
         else:
             rivals = [nominee for nominee in self.ahead if nominee.nodes]
         is_represented = self.contender.nomination is None and any(
-            nominee.family == self.contender.family for nominee in self.ahead
+            nominee.family == self.contender.family and not nominee.victims for nominee in self.ahead
         )
         return self.policy.backfill and len(rivals) < MAX_NOMINATIONS and not is_represented
 
     def _nominated_holds(self, resource: str) -> Iterator[Hold]:
         for nominee in self.ahead:
-            if nominee.nomination is not None and nominee.ref.project == self.project:
+            if nominee.nomination is not None and nominee.ref.project == self.project and not nominee.is_exempt:
                 yield Hold(milli(nominee.nomination.amounts.get(resource, 0.0)), *nominee.window(self.now))
 
     def find_too_large(self, demand: Demand) -> TooLarge | None:
@@ -188,23 +230,24 @@ class Turn:
                 return TooLarge(f"it needs {needed}, but project {self.project} is limited to {allowed}")
         return None
 
-    def _nominate(
-        self, requests: Sequence[Request], demand: Demand, fleet: FleetView, policy: PoolPolicy, *, at_limit: bool
+    def nominate(
+        self, requests: Sequence[Request], demand: Demand, fleet: FleetView, find: Callable[[], Forecast | None] | None
     ) -> Nomination | None:
-        """Make or refresh the nomination. At a limit, it keeps the project's later jobs from using up the limit."""
+        """Make or refresh the nomination, for the capacity that `find` returns.
+
+        At a limit, pass None: the nomination then keeps the project's later jobs from using up the limit.
+        """
         current, start, end = self.contender.nomination, requests[0].start or self.now, requests[0].end
-        if not requests[0].at_once or not (current or self.is_next) or not self.has_vacancy(at_limit=at_limit):
+        if not requests[0].at_once or not (current or self.is_next) or not self.has_vacancy(at_limit=find is None):
             return None
         latest = max((nominee.precedence[1] for nominee in self.ahead), default=0.0)
         since = round(max(self.now, latest + 0.001), 3) if current is None else current.since
         amounts = {resource: amount / 1000 for resource, amount in sorted(demand.items()) if amount}
         seconds = None if end is None else round(end - start, 3)
-        if at_limit:
+        if find is None:
             within_limits = self._find_start_within_limits(requests[0], demand, seconds, fleet)
             return Nomination(since=since, amounts=amounts, start=_rounded_up(within_limits), seconds=seconds)
-        with fleet.with_claims(self.held_claims()):
-            expected = forecast(requests, fleet, policy, self.contender.nodes)
-        if expected is None:
+        if (expected := find()) is None:
             return None
         return Nomination(
             since=since,
@@ -212,6 +255,7 @@ class Turn:
             nodes=tuple(map(_nominated_node, expected.claims)),
             start=_rounded_up(expected.start),
             seconds=seconds,
+            victims=None if expected.victims is None else dict(expected.victims),
         )
 
     def _find_start_within_limits(
@@ -231,6 +275,11 @@ class Turn:
 
         index = bisect_left(ends, True, key=is_within_limits)
         return ends[index] if index < len(ends) else None
+
+
+def is_exempt(spec: JobSpec, policy: QueuePolicy) -> bool:
+    """Return True if project limits do not apply to the job, because any job of default priority can preempt it."""
+    return policy.backfill and spec.preemptible and spec.priority <= PREEMPTIBLE_PRIORITY
 
 
 def family_of(project: str, spec: JobSpec) -> Hashable:

@@ -20,6 +20,7 @@ from rmctl.resources.commands import Name, quoted
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import DisruptionCause, Job
+from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import job_display_name
@@ -104,6 +105,17 @@ def may_disrupt(job: Job, siblings: Sequence[Job], request: Request, budget: Bud
     others = [sibling for sibling in siblings if sibling.uid not in moving]
     verdicts = [_evaluate(member, others, request, budget) for member in (job, *group) if not _is_ahead(member, job)]
     return next((verdict for verdict in verdicts if isinstance(verdict, Wait)), verdicts[0])
+
+
+def may_preempt(job: Job, priority: int) -> bool:
+    """Decide whether a queued job of this priority may evict the job. By opting in, the job has waived its budget."""
+    terms, own = job.status.preemption, job.spec.priority
+    if terms is not None and terms.exempt:
+        own = min(own, PREEMPTIBLE_PRIORITY)
+    elif not job.spec.preemptible:
+        return False
+    is_moving = job.status.move is not None and not job.status.move.is_finished
+    return own < priority and not is_moving
 
 
 def _is_ahead(member: Job, job: Job) -> bool:

@@ -26,6 +26,7 @@ from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_dependencies import EntryKey
 from rmctl.resources.kinds.job_entry import EXPECTED_ENV_NAME, GivenWork, JobEntry, host_port, member_name
 from rmctl.resources.kinds.job_files import JobFile, each_field, filled_texts, nesting_problem, to_job_file
+from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.job_references import READY, JobReference, job_references, reference_of
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.labels import (
@@ -53,7 +54,6 @@ ROLE_LABEL = "rmctl/role"
 JOB_LABEL = "rmctl/job"
 TEMPLATE_LABEL = "rmctl/template"
 RUN_KEEP_MIB = 2048
-PREEMPTIBLE_PRIORITY = -100
 ENTRY_ONLY_FIELDS = (
     "jobName",
     "template",

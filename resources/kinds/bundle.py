@@ -118,7 +118,7 @@ class BundleSpec(Spec):
     """Keep the jobs' volumes until they are deleted by name. Otherwise, a volume's data is retired when its job, its
     name in `volumes` or the bundle is removed."""
     priority: Annotated[Int, Field(ge=-1000, le=1000)] = 0
-    """Pending jobs with a higher priority are scheduled first. Priority never preempts running jobs. A smaller job
+    """Pending jobs with a higher priority are scheduled first. Only `preemptible` jobs are preempted. A smaller job
     that fits is scheduled ahead of one that does not, unless the pool has `queue.backfill`."""
     update: UpdateRule = UpdateRule()
     """How a change is rolled out."""

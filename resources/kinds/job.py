@@ -15,6 +15,7 @@ from rmctl.resources.kinds.job_dependencies import After
 from rmctl.resources.kinds.job_entry import Names, Requirements, Schedule, SecretKey, TimeLimit, Work
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.kinds.job_gang import GangProgress
+from rmctl.resources.kinds.job_preemption import PreemptionStatus
 from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress, Tasks
 from rmctl.resources.kinds.job_warning import StopWarning
@@ -743,6 +744,8 @@ class JobStatus(Status):
     """When the job started waiting for a node."""
     queue: QueueStatus | None = None
     """Set while the job is queued in a pool with `queue`."""
+    preemption: PreemptionStatus | None = None
+    """Set while a preemptible job holds capacity."""
     gang: GangProgress | None = None
     """The job's progress within its gang's attempt."""
     dependencies_met: bool = False

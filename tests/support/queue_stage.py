@@ -38,7 +38,7 @@ class QueueStage:
     def join(self, name: str, gpus: int = 4, **counted: int) -> None:
         fleet, devices = self.fleet, tuple(Device(f"{name}-{index}", "gpu") for index in range(gpus))
         inventory = Inventory(32_000, 32, 65_536, capabilities=("devices.limits",), drivers=DRIVERS, devices=devices)
-        inventory = replace(inventory, counted=counted)
+        inventory = replace(inventory, counted=counted, address=f"{name}.test")
         fleet.write(lambda tx: node_credentials.issue_join(tx, f"join-{name}", name, pool="local", ttl=60))
         fleet._connect(Agent(fleet, name, f"join-{name}", inventory))
         fleet.write(lambda _tx: None)

@@ -18,6 +18,7 @@ from rmctl.controllers.kinds.job import (
     launches,
     permits,
     placement,
+    preemption,
     ready_lists,
     reloading,
     running,
@@ -147,6 +148,7 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 CHOOSE_INSTANCE: tuple[Step, ...] = (
+    preemption.give_way,
     updates.advance,
     gang.follow,
     after.follow,
@@ -182,6 +184,7 @@ CONVERGE: tuple[Step, ...] = (
     updates.report,
     delisting.report,
     permits.settle,
+    preemption.record_terms,
     gang.notify_members,
 )
 """Steps that start the desired instance, stop all others, and then fill in the status."""

@@ -15,7 +15,7 @@ KILL_GRACE_SECONDS = 5.0
 
 def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
     """Replace the desired instance with a new attempt once its reservation has ended."""
-    allocation = _live_allocation(builder)
+    allocation = live_allocation(builder)
     if allocation is None or not allocation.must_vacate(builder.now):
         return builder
     reservation = builder.status.reservation
@@ -28,7 +28,7 @@ def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
 
 def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:
     """Reschedule the job, without counting a restart, if the machine it is waiting for will not be ready in time."""
-    allocation = _live_allocation(builder)
+    allocation = live_allocation(builder)
     problem = "" if allocation is None else builder.view.node(allocation.node).failed_machine
     if allocation is None or not problem or not isinstance(builder.wanted_state, NotStarted | StartSent | StartUnknown):
         return builder
@@ -41,7 +41,7 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
     A running job is evicted when a forced drain times out. Before that, a job leaves only if it is stopped or has not
     started yet. Leaving does not count as a restart. A node service stays until its machine is terminated.
     """
-    allocation = _live_allocation(builder)
+    allocation = live_allocation(builder)
     if allocation is None or allocation.service:
         return builder
     if allocation.node in builder.view.evicting:
@@ -71,7 +71,7 @@ def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
     return frozenset(allocation.instance for allocation in remaining)
 
 
-def _live_allocation(builder: DecisionBuilder) -> Allocation | None:
+def live_allocation(builder: DecisionBuilder) -> Allocation | None:
     allocation = builder.wanted_allocation
     return (
         None

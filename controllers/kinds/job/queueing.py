@@ -2,36 +2,75 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import cache, partial
+from typing import NamedTuple
 
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.scheduling.conversions import claim_of
-from rmctl.controllers.scheduling.queue_messages import describe_limit, describe_queued
+from rmctl.controllers.scheduling.preemption import plan_preemption
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.queue_messages import describe_limit, describe_queued, describe_victims, victims_of
 from rmctl.controllers.scheduling.turn import TooLarge, total_demand
-from rmctl.placement import Claim, FleetView, Placed, PoolPolicy, Request
+from rmctl.placement import Claim, FleetView, Placed, Request
 from rmctl.placement.usage import demand_of
 from rmctl.resources.conditions import condition
-from rmctl.resources.kinds.pool_queue import QueueStatus
+from rmctl.resources.kinds.pool_queue import Nomination, QueueStatus
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.progress import QUEUED
+
+MAX_PREEMPTING_SLOTS = 16
+"""For how many further slots an array preempts at a time."""
+
+
+class Confinement(NamedTuple):
+    """What a job may use. `resource` is set for a preemptible job that is beyond that limit of its project."""
+
+    provisioner: Provisioner
+    excluded: dict[str, str]
+    resource: str | None = None
+
+
+def confine(
+    builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, provisioner: Provisioner
+) -> Confinement:
+    """Keep a preemptible job that is beyond its project's limit from launching instances and taking spares."""
+    turn = builder.view.turn
+    if turn is None or not turn.contender.is_exempt:
+        return Confinement(provisioner, {})
+    with fleet.without(allocation.id for allocation in builder.view.allocations):
+        resource = turn.beyond_limit(requests, fleet)
+    spares = [node.name for node in fleet.pool(provisioner.pool.name) if node.unconsumed_spare] if resource else []
+    if resource is None or not (spares or provisioner.pool.spec.elastic_tier):
+        return Confinement(provisioner, {})
+    reason = f"the job is preemptible, and beyond the {resource} limit of project {turn.project}"
+    return Confinement(provisioner.without_launches(reason), dict.fromkeys(spares, reason), resource)
 
 
 def held_claims(builder: DecisionBuilder) -> list[Claim]:
     """Return the claims of the nominations that the job must respect.
 
-    A job that is restarting bypasses them, and so does a job whose co-located group has already started.
+    A job that is restarting bypasses them, and so does a job whose co-located group has already started. A preemptible
+    job never does, or it would take back the capacity that it was preempted for.
     """
     turn = builder.view.turn
     if turn is None or not turn.ahead:
         return []
+    if builder.job.spec.preemptible or builder.status.preemption is not None:
+        return turn.held_claims()
     is_restarting = bool(builder.ended_allocations) and builder.job.status.waiting_since is None
     is_following = any(builder.view.fleet.nodes_of(sibling.job.owner) for sibling in builder.colocated)
     return [] if is_restarting or is_following else turn.held_claims()
 
 
 def check(
-    builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, placed: Placed | None
+    builder: DecisionBuilder,
+    requests: Sequence[Request],
+    fleet: FleetView,
+    provisioner: Provisioner,
+    placed: Placed | None,
 ) -> QueueStatus | TooLarge | None:
     """Return None if the placer's result stands, and otherwise why the job waits."""
     turn = builder.view.turn
@@ -42,7 +81,34 @@ def check(
     if (start := builder.job.spec.start_date_time) is not None and start > builder.now:
         # Leave out the wait for the start time. It shrinks continuously, and the nomination would never settle.
         requests = [replace(request, start=start) for request in requests]
-    return turn.check(requests, fleet, policy, fits=placed is not None, inside=inside, replaced=replaced)
+    policy, preempt = provisioner.policy, partial(plan_preemption, requests, fleet, provisioner, turn)
+    return turn.check(
+        requests, fleet, policy, fits=placed is not None, inside=inside, replaced=replaced, preempt=preempt
+    )
+
+
+def preempt_for_slots(
+    builder: DecisionBuilder, request: Request, wanted: int, fleet: FleetView, provisioner: Provisioner
+) -> DecisionBuilder:
+    """Nominate a running array for as many further slots as it can get by preemption. `fleet` has `held_claims`."""
+    turn = builder.view.turn
+    if turn is None or not turn.preemptible:
+        return builder
+
+    @cache
+    def nominate(slots: int) -> Nomination | None:
+        requests = [replace(request, owner=f"{request.owner}{number}") for number in range(slots)]
+        preempt = partial(plan_preemption, requests, fleet, provisioner, turn)
+        return turn.nominate(requests, demand_of(requests), fleet, preempt)
+
+    counts = range(1, min(wanted, MAX_PREEMPTING_SLOTS) + 1) if nominate(1) else ()
+    slots = bisect_left(counts, True, key=lambda count: nominate(count) is None)
+    return _with_queue(builder, QueueStatus(nomination=nominate(slots))) if slots else builder
+
+
+def if_preempting(status: QueueStatus | None) -> QueueStatus | None:
+    """Return what remains of the queue status of an array that has slots."""
+    return status if victims_of(status) else None
 
 
 def limit_problem(builder: DecisionBuilder, request: Request, fleet: FleetView, placed: Placed | None) -> str:
@@ -67,5 +133,15 @@ def report(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:
         event = Event("JobUpdated", f"is queued in pool {builder.job.spec.pool}")
         builder = builder.with_status(plans=builder.status.plans + 1, planned_at=builder.now).adding(events=(event,))
     ready = condition("Ready", False, QUEUED, f"is queued: {describe_queued(status, turn.project, turn.limits)}")
-    queued = builder.with_status(queue=status, next_start_at=None)
-    return queued.report(ready, needs_capacity=True)
+    return _with_queue(builder, status).with_status(next_start_at=None).report(ready, needs_capacity=True)
+
+
+def _with_queue(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:
+    """Store the queue status, and enqueue its victims. New victims get an event."""
+    turn, builder = builder.view.turn, builder.with_status(queue=status)
+    if turn is None or not (victims := victims_of(status)):
+        return builder
+    claims = filter(None, map(builder.view.fleet.claim, victims))
+    is_new = not victims.keys() <= turn.contender.victims.keys()
+    events = [Event("JobUpdated", f"is queued{describe_victims(status)}")] if is_new else []
+    return builder.adding(enqueue=(turn.preemptible[claim.owner].ref for claim in claims), events=events)

@@ -17,6 +17,7 @@ from rmctl.placement import Claim, FleetView, Request
 from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, random_candidates, summary
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool_queue import QueueStatus
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.values import changed
 from rmctl.resources.version import VERSION
@@ -49,14 +50,20 @@ def attempt(
     is_move: bool = False,
 ) -> Attempt:
     """Schedule the candidates on `fleet`, which lacks the allocations in `without`. A move bypasses the queue."""
-    builder, policy = candidates[0].builder, provisioner.policy
+    builder, policy, unconfined = candidates[0].builder, provisioner.policy, provisioner
     asks = [_ask(candidate, fleet, excluded, is_move=is_move) for candidate in candidates]
+    provisioner, spares, beyond_limit = queueing.confine(builder, [ask.request for ask in asks], fleet, provisioner)
+    if spares:
+        excluded = {**spares, **excluded}
+        asks = [_ask(candidate, fleet, excluded, is_move=is_move) for candidate in candidates]
     held = [] if is_move else queueing.held_claims(builder)
     seed = seed_of(builder.job.ref, builder.status.attempt)
     with fleet.with_claims(held):
         result = schedule(asks, fleet, provisioner, seed=seed, ranked=MAX_RANKED_IN_SUMMARY)
     requests = [ask.request for ask in asks]
-    verdict = None if is_move else queueing.check(builder, requests, fleet, policy, result.placed)
+    verdict = None if is_move else queueing.check(builder, requests, fleet, unconfined, result.placed)
+    if beyond_limit and isinstance(verdict, QueueStatus):
+        verdict = updated(verdict, beyond_limit=beyond_limit)
     if verdict is None and held and isinstance(result, NoFit):
         unheld = schedule(asks, fleet, provisioner, seed=seed, ranked=MAX_RANKED_IN_SUMMARY)
         if isinstance(unheld, NoFit):  # it never fits, so do not blame capacity that is held for others

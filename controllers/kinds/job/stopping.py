@@ -86,7 +86,9 @@ def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> 
         return
     if refused and builder.now < max(r.completed_at or r.created_at for r in refused) + RESTART_BACKOFF_SECONDS[0]:
         return
-    yield effects.stop(builder.job, key, node, previous_stops=len(refused))
+    terms = builder.status.preemption
+    warn = terms is not None and terms.preempted_for is not None
+    yield effects.stop(builder.job, key, node, previous_stops=len(refused), warn=warn)
 
 
 def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:

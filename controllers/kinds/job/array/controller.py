@@ -32,6 +32,7 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     endings.settle_effects(array)
     endings.interrupt_slots(array)
     control.follow_requests(array)
+    endings.preempt_slots(array)
     endings.release_slots(array)
     discard_results(array)
     retry_failed_tasks(array)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import launches, restart_policy
+from rmctl.controllers.kinds.job import launches, preemption, restart_policy
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.decision import is_draining_node
@@ -135,8 +135,22 @@ def interrupt_slots(array: ArrayState) -> None:
             array.builder = array.builder.requeue_at(kill_at if is_evicted else evicted_at)
 
 
-def stop_slot(array: ArrayState, slot: Slot, state: SlotState) -> None:
-    array.send(slot._replace(state=state), SlotCommand(slot.instance, kill=state == "killing"))
+def preempt_slots(array: ArrayState) -> None:
+    """Stop the slots that queued jobs have chosen as their victims. Their tasks run again."""
+    preemptors, preempted = preemption.find_preemptors(array.builder), Counter[str]()
+    for slot in [slot for slot in array.slots.values() if slot.instance in preemptors] if preemptors else ():
+        if slot.state == "placed":
+            array.put(slot._replace(state="ended"))
+        elif slot.state in ("open", "closing"):
+            stop_slot(array, slot, "evicting", warn=True)
+        preempted[preemptors[slot.instance]] += slot.state in ("placed", "open", "closing")
+    for name, number in sorted((+preempted).items()):
+        event = Event("JobUpdated", f"had {counted(number, 'slot')} preempted for {name}")
+        array.builder = array.builder.adding(events=(event,))
+
+
+def stop_slot(array: ArrayState, slot: Slot, state: SlotState, *, warn: bool = False) -> None:
+    array.send(slot._replace(state=state), SlotCommand(slot.instance, kill=state == "killing", warn=warn))
 
 
 def release_slots(array: ArrayState) -> None:

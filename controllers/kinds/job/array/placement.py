@@ -39,6 +39,7 @@ def place_slots(array: ArrayState) -> None:
         return
     array.needs_slots = _may_place(array)
     if array.has_released:
+        _keep_preempting(array)
         return
     before = len(slots)
     if not any(slot.version == array.version for slot in slots):
@@ -52,12 +53,19 @@ def place_slots(array: ArrayState) -> None:
     array.needs_slots = array.needs_slots and added < wanted
     if array.needs_slots:
         if allowance.outranked and added >= allowance.slots:
+            _keep_preempting(array)
             array.builder = array.builder.adding(changes=(AwaitOffer(array.job.spec.pool),))
         if added == MAX_SLOTS_PER_RECONCILE or array.builder.facts.conflicts or (added and _avoided(array)):
             array.requeue()
         else:
             array.wait("Capacity")
     array.builder = array.builder.requeue_at(_backoff_end(array))
+
+
+def _keep_preempting(array: ArrayState) -> None:
+    """Keep the victims' capacity through a reconcile that does not look for any."""
+    if array.needs_slots and (queue := queueing.if_preempting(array.job.status.queue)):
+        array.builder = array.builder.with_status(queue=queue)
 
 
 def _may_place(array: ArrayState) -> bool:
@@ -115,11 +123,14 @@ def _place_more(array: ArrayState, limit: int) -> None:
         excluded = {**dict.fromkeys(_avoided(array), IS_FAILING), **builder.facts.excluded}
         request = placement_request(job, builder.status, view, view.fleet, excluded, now=builder.now)
         request = further_slot_request(request)
-        for _ in range(limit):
+        for placed in range(limit):
             number = array.ledger.counts.last_slot + 1
+            confined, spares, _ = queueing.confine(builder, [request], view.fleet, trial.remaining(provisioner))
+            request = changed(request, excluded={**spares, **request.excluded}) if spares else request
             ask, seed = Ask(request, launches.identity(builder, number)), seed_of(job.ref, number)
-            result = schedule([ask], view.fleet, trial.remaining(provisioner), seed=seed)
+            result = schedule([ask], view.fleet, confined, seed=seed)
             if isinstance(result, NoFit):
+                builder = queueing.preempt_for_slots(builder, request, limit - placed, view.fleet, provisioner)
                 break
             if machine := result.assignments[0].machine:
                 trial.launch(machine)

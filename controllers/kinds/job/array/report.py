@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import addresses, launches, stopping
+from rmctl.controllers.kinds.job import addresses, launches, preemption, queueing, stopping
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.idle import decide_if_idle
 from rmctl.controllers.kinds.job.restart_policy import mark_failed
 from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.controllers.providers.slot_commands import START_SLOTS
+from rmctl.controllers.scheduling.queue_messages import describe_victims
 from rmctl.resources import deletion
 from rmctl.resources.conditions import COMPLETED, Condition, condition
 from rmctl.resources.instants import rfc3339
@@ -52,6 +53,7 @@ def report(array: ArrayState) -> None:
         tasks=progress if progress == stored.tasks else updated(progress, updated_at=builder.now),
         waiting_since=(stored.waiting_since or builder.now) if is_active else None,
     )
+    array.builder = preemption.record_terms(array.builder)
 
 
 def next_write_at(array: ArrayState) -> float | None:
@@ -121,7 +123,7 @@ def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
             note = f" (last retries are avoiding {abridged(failing, 3)}, where tasks have failed){note}"
         is_assigning = array.job.spec.active and not array.has_too_many_failures
         activity = "is running its tasks" if is_assigning else "is finishing its running tasks"
-        ready = condition("Ready", True, "Running", activity + note)
+        ready = condition("Ready", True, "Running", activity + note + describe_victims(builder.status.queue))
     elif silence:
         ready = condition("Ready", None, "NodeSilent", f"has tasks on {silence}")
     elif any(slot.state in ("placed", "open") for slot in slots):
@@ -129,7 +131,8 @@ def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
         phase = "scheduled" if ready.reason == "Scheduled" else phase
     else:
         phase, ready = "stopping", condition("Ready", False, "Stopping", "is stopping its slots")
-    builder = builder.with_status(phase=phase, queue=None, ever_ran=builder.status.ever_ran or bool(running))
+    queue = queueing.if_preempting(builder.status.queue)
+    builder = builder.with_status(phase=phase, queue=queue, ever_ran=builder.status.ever_ran or bool(running))
     return builder.report(ready, placed_on="has slots", cite=builder.cite)
 
 

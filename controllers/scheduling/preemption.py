@@ -1,0 +1,114 @@
+"""Chooses the preemptible jobs that a queued job evicts.
+
+1. The queued job's nomination holds the capacity that it will get, and lists the victims, which it enqueues.
+2. Each victim finds itself in the nomination, asks `may_preempt` again, and stops.
+3. The nomination keeps everything else, including the victims, off the capacity until the job starts.
+
+The job plans anew in every reconcile. Victims that are already leaving cost nothing, so they are chosen again.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from rmctl.controllers.runtime.pausing import was_paused
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
+from rmctl.controllers.scheduling.turn import Turn, total_demand
+from rmctl.controllers.workloads.disruption import may_preempt
+from rmctl.placement import Claim, FleetView, Request, claim_for
+from rmctl.placement.nomination import Forecast, with_its_group
+from rmctl.placement.rebooking import preempt
+from rmctl.placement.usage import demand_of
+from rmctl.resources.kinds.job import Job
+
+
+class Victim(NamedTuple):
+    """What is preempted as one: a job, a whole gang, or a slot of an array."""
+
+    job: Job
+    claims: tuple[Claim, ...]
+    is_leaving: bool
+
+
+def plan_preemption(
+    requests: Sequence[Request], fleet: FleetView, provisioner: Provisioner, turn: Turn
+) -> Forecast | None:
+    """Return the capacity that the requests get by evicting few jobs, or None if evicting all would not be enough.
+
+    `fleet` must contain the claims of the nominations ahead. The search spares victims in a given order. It runs once
+    sparing the oldest and once sparing the smallest, and the result with fewer new victims wins.
+    """
+    by_age = sorted(_candidates(requests[0], fleet, turn), key=_seniority)
+    if not by_age:
+        return None
+    contested = dict.fromkeys(_contested_nodes(requests[0], fleet, turn), "a job ahead would take what is freed there")
+    requests = [replace(with_its_group(request), excluded={**request.excluded, **contested}) for request in requests]
+    asks = [Ask(request, f"forecast/{number}") for number, request in enumerate(requests)]
+    provisioner, needed = provisioner.without_launches("it is preempting other jobs"), demand_of(requests)
+
+    def size(victim: Victim) -> tuple[bool, float]:
+        held = total_demand(victim.claims, fleet)
+        share = sum(min(held[resource] / amount, 1) for resource, amount in needed.items())
+        return victim.is_leaving, share / len(victim.claims)
+
+    def search(order: Sequence[Victim]) -> list[Victim]:
+        groups = {str(index): [claim.allocation for claim in victim.claims] for index, victim in enumerate(order)}
+        found = preempt(
+            lambda view: isinstance(schedule(asks, view, provisioner), Granted), fleet, groups, (), turn.now
+        )
+        return [] if found is None else [order[int(index)] for index in found.victims]
+
+    victims = search(by_age)
+    if _cost(victims) > 1:
+        victims = min(victims, search(sorted(by_age, key=size)), key=_cost)
+    if not victims:
+        return None
+    names = {claim.allocation: turn.name_of(claim.owner) for victim in victims for claim in victim.claims}
+    with fleet.without(names):
+        result = schedule(asks, fleet, provisioner)
+    if not isinstance(result, Granted):
+        return None
+    claims = (claim_for(request, placed.node, "", placed.devices) for request, _, placed, _ in result.assignments)
+    return Forecast(None, tuple(claims), names)
+
+
+def _candidates(request: Request, fleet: FleetView, turn: Turn) -> Iterator[Victim]:
+    entries: dict[object, dict[str, Job]] = {}
+    for owner, job in turn.preemptible.items():
+        is_member = job.spec.gang_size is not None
+        entries.setdefault((job.owner, job.spec.role, job.spec.entry) if is_member else owner, {})[owner] = job
+    chosen = {allocation for nominee in turn.nominees for allocation in nominee.victims}
+    for jobs in entries.values():
+        if not request.together.isdisjoint(jobs) or any(map(was_paused, jobs.values())):
+            continue
+        if not all(may_preempt(job, turn.contender.priority) for job in jobs.values()):
+            continue
+        job, claims = next(iter(jobs.values())), [claim for owner in jobs for claim in fleet.claims_of(owner)]
+        is_stopping = job.status.phase == "stopping"
+        for unit in [(claim,) for claim in claims] if job.spec.tasks else [tuple(claims)]:
+            if unit and not any(claim.inside for claim in unit):
+                yield Victim(job, unit, is_stopping or unit[0].allocation in chosen)
+
+
+def _contested_nodes(request: Request, fleet: FleetView, turn: Turn) -> Iterator[str]:
+    """Yield the nodes on which a nomination ahead would move to the victims' devices, or to an earlier start."""
+    for held in (claim for nominee in turn.ahead if not nominee.victims for claim in nominee.claims(turn.now)):
+        node = fleet.node(held.node)
+        jobs = [claim for claim in node.claims.values() if not claim.nominated] if node and request.devices else []
+        if held.start is not None or any(dict(claim.devices).keys() & dict(held.devices) for claim in jobs):
+            yield held.node
+
+
+def _seniority(victim: Victim) -> tuple[object, ...]:
+    """Sort the victims to spare first: those of higher priority, and then those that would lose the most work."""
+    job, allocation = victim.job, victim.claims[0].allocation
+    started = job.status.waiting_since if job.spec.tasks else job.status.started_at
+    return victim.is_leaving, -job.spec.priority, started or math.inf, job.created_at, len(allocation), allocation
+
+
+def _cost(victims: Sequence[Victim]) -> int:
+    return sum(len(victim.claims) for victim in victims if not victim.is_leaving)
