@@ -58,6 +58,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "scale": Verb("rmctl.cli.commands.changes.scale", "scale", "change the number of jobs of an entry"),
         "switch": Verb("rmctl.cli.commands.switch", "switch", "make a bundle's other replica the active one"),
         "promote": Verb("rmctl.cli.commands.promote", "promote", "continue a paused or halted rollout"),
+        "protect": Verb("rmctl.cli.commands.protect", "protect", "hold off drains, moves and updates for a time"),
         "migrate": Verb("rmctl.cli.commands.migrate", "migrate", "move a job or volume to another node"),
         "volume": Verb("rmctl.cli.commands.volume", "app", "back up, restore, export, import or adopt a volume"),
         "migration": Verb("rmctl.cli.commands.migrate", "app", "abort a job's migration"),

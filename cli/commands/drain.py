@@ -30,7 +30,7 @@ from rmctl.resources.names import JobKey
 
 STRATEGIES = ("stopThenStart", "overlap", "handover")
 CANCELLED = "Cancelled"
-SELF_EXPLANATORY = ("LastReady", "RunningToCompletion")
+SELF_EXPLANATORY = ("LastReady", "RunningToCompletion", "Protected")
 """Obstacles whose reason is a complete statement about the job and needs no status prefix."""
 Names = Annotated[list[str], typer.Argument(metavar="NODE...", help="nodes")]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="wait for the drain to finish, showing its progress")]

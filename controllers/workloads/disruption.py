@@ -17,10 +17,12 @@ from typing import Literal
 
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import DisruptionCause, Job
 from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
+from rmctl.resources.kinds.job_protection import Protection, protection_of
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import job_display_name
@@ -36,7 +38,7 @@ class Urgency(IntEnum):
 
     NORMAL = 0
     FORCED = 1
-    """May disrupt the last ready job. Used by `--force`."""
+    """May disrupt the last ready job, and a protected one. Used by `--force`."""
     IMMEDIATE = 2
     """Also skips waiting for permits. Used by `restart JOB`, and by a forced drain that is running out of time."""
     OVERRIDE = 3
@@ -58,13 +60,16 @@ class Budget:
     max_unavailable: int = 1
     all_at_once: bool = False
     timeout_seconds: float = PERMIT_TIMEOUT_SECONDS
+    protection: Protection | None = None
+    """The bundle's protection, which each job copies to its status while it lasts."""
 
     @classmethod
     def of(cls, owner: object) -> Budget:
         match owner:
             case Bundle():
                 update = owner.spec.update
-                return cls(update.max_unavailable, update.strategy == "allAtOnce", update.ready_timeout_seconds)
+                all_at_once = update.strategy == "allAtOnce"
+                return cls(update.max_unavailable, all_at_once, update.ready_timeout_seconds, protection_of(owner))
             case NodeService():
                 timeout = owner.spec.update.ready_timeout_seconds or PERMIT_TIMEOUT_SECONDS
                 return cls(owner.spec.update.max_unavailable, timeout_seconds=timeout)
@@ -83,9 +88,9 @@ class Proceed:
 
 @dataclass(frozen=True)
 class Wait:
-    reason: Literal["RunningToCompletion", "Busy", "LastReady", "Active"]
+    reason: Literal["RunningToCompletion", "Protected", "Busy", "LastReady", "Active"]
     job: Job
-    """The blocking job, which is still running, holds a permit, is not ready, or is about to take over."""
+    """The blocking job, which is still running, protected, holding a permit, not ready, or about to take over."""
 
     @property
     def is_brief(self) -> bool:
@@ -115,7 +120,14 @@ def may_preempt(job: Job, priority: int) -> bool:
     elif not job.spec.preemptible:
         return False
     is_moving = job.status.move is not None and not job.status.move.is_finished
-    return own < priority and not is_moving
+    is_protected = job.status.protection is not None and (terms is None or terms.preempted_for is None)
+    return own < priority and not (is_moving or is_protected)
+
+
+def protection_in_force(job: Job, budget: Budget, now: float) -> Protection | None:
+    """Return the job's or its bundle's protection, whichever ends later."""
+    current = [each for each in (protection_of(job), budget.protection) if each is not None and each.until > now]
+    return max(current, key=lambda protection: protection.until, default=None)
 
 
 def _is_ahead(member: Job, job: Job) -> bool:
@@ -131,6 +143,8 @@ def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget)
         return Wait("RunningToCompletion", job)
     if not is_serving(job):
         return Proceed(needs_permit=False)
+    if job.status.protection is not None and request.urgency < Urgency.FORCED and request.cause != "addresses":
+        return Wait("Protected", job)
     peers = peers_of(job, others, with_stopped=request.cause == "move")
     is_last = bool(peers) and not request.overlap and not any(map(is_available, peers))
     if request.urgency >= Urgency.IMMEDIATE or (budget.all_at_once and request.cause != "move"):
@@ -277,6 +291,12 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
     match wait.reason:
         case "RunningToCompletion":
             return f"{name} has not completed yet; run {quoted('stop', Name(wait.job.ref), '--now')} to stop it"
+        case "Protected":
+            protection = wait.job.status.protection
+            assert protection is not None
+            holder = wait.job.ref if protection.by == str(wait.job.ref) else wait.job.belongs_to
+            clear = quoted("protect", holder, "--clear")
+            return f"{name} is protected until {rfc3339(protection.until)}; run {clear} to proceed now"
         case "Busy":
             activity = cause if permit is None else permit.cause
             end = "exit" if activity in ("stop", "deletion") else "be ready again"

@@ -99,7 +99,8 @@ def _state(job: Job) -> State:
     status = job.status
     if status.deferred is not None and status.deferred.cause != "move":
         reason = status.deferred.reason
-        return "busy" if reason in ("Busy", "Active") else "lastReady" if reason == "LastReady" else "unready"
+        is_busy = reason in ("Busy", "Active", "Protected")
+        return "busy" if is_busy else "lastReady" if reason == "LastReady" else "unready"
     ready = conditions.find(status.conditions, "Ready")
     is_ready = ready is not None and ready.status == "True" and status.run_fingerprint == run_fingerprint(job.spec)
     return "ready" if is_ready or status.cancellation is not None else "unready"

@@ -19,6 +19,7 @@ ObstacleReason = Literal[
     "NoFit",
     "LastReady",
     "RunningToCompletion",
+    "Protected",
     "Pinned",
     "CoLocated",
     "NoSecret",
@@ -91,7 +92,7 @@ class DrainedJob(Frozen):
     ready. `RunningToCompletion`: its run has not finished. `Pinned`: its volumes or its `node` field tie it to this
     node. `CoLocated`: another job must share its node. `NoSecret`: a secret key is missing. `UpdateBlocked`: its own
     update is blocked. `OutsideWindow`: the pool's maintenance window is closed. `NodeSilent`: the node is not
-    responding. Unset after a failed move."""
+    responding. `Protected`: `rmctl protect` holds it. Unset after a failed move."""
 
 
 class StayingReservation(Frozen):

@@ -16,6 +16,7 @@ from rmctl.resources.kinds.job_entry import Names, Requirements, Schedule, Secre
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.job_preemption import PreemptionStatus
+from rmctl.resources.kinds.job_protection import Protection
 from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress, Tasks
 from rmctl.resources.kinds.job_warning import StopWarning
@@ -582,6 +583,7 @@ DeferralReason = Literal[
     "LastReady",
     "Active",
     "RunningToCompletion",
+    "Protected",
     "NoFit",
     "NoImage",
     "NoProgram",
@@ -640,7 +642,7 @@ class Deferral(Frozen):
     """The operation that is postponed."""
     reason: DeferralReason
     """Why it is postponed. `Busy`: another job holds the permit. `LastReady`: no other job of its entry is ready.
-    `Active`: its bundle is switching to the standby first.
+    `Active`: its bundle is switching to the standby first. `Protected`: see `protection`.
     `RunningToCompletion`: the current run has not finished. `NoFit`, `NoImage`, `NoProgram`, `NoSecret`: the new
     instance would be unable to start. `Pulling`, `Reloading`, `Replacing`, `Moving`: work is in progress.
     `FilesRefused`, `ReplacementFailed`: the change has failed. `WaitingForJob`, `DependencyFailed`: its `after` is not
@@ -784,6 +786,8 @@ class JobStatus(Status):
     """Whether the instance is ready but does not have the latest spec or files yet. See `deferred` for the reason."""
     disruption: Permit | None = None
     """Set while the job is deliberately being stopped, moved or reloaded, until it is ready again or has failed."""
+    protection: Protection | None = None
+    """Set while `rmctl protect` holds off the job's drains, moves, updates and preemption."""
     deferred: Deferral | None = None
     """Set while a change or move is postponed."""
     failed_replacement: FailedReplacement | None = None

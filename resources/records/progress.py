@@ -18,7 +18,7 @@ A partial drain is not finished, because its node stays cordoned until an operat
 interruption whose jobs have moved, because the instance still exists.
 """
 IN_PROGRESS: Mapping[str, frozenset[str]] = {
-    "job": frozenset({QUEUED, "WaitingForJob", "WaitingForGang", "WaitingForReservation"}),
+    "job": frozenset({QUEUED, "WaitingForJob", "WaitingForGang", "WaitingForReservation", "Protected"}),
     "bundle": frozenset({QUEUED, "WaitingForJob", "WaitingForReservation"}),
     "reservation": frozenset({"NotYet", QUEUED}),
     "migration": frozenset(

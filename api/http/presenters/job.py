@@ -97,6 +97,8 @@ class JobPresenter(Presenter[Job]):
             )
             address = f" ({status.address})" if status.address else ""
             yield Fact("Node", f"{status.node}{address}", Ref("node", status.node))
+        if status.protection is not None:
+            yield Fact("Protected", f"until {rfc3339(status.protection.until)}, by {status.protection.by}", wide=True)
         if status.devices:
             yield Fact("Devices", joined(*status.devices))
         yield from _instance_facts(job)

@@ -1,4 +1,4 @@
-"""Rules for writes to a job, which users can only start, stop, restart and pause."""
+"""Rules for writes to a job, which users can only start, stop, restart, pause and protect."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command, quoted
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
 from rmctl.resources.names import Ref, job_key
 from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED
@@ -18,7 +19,13 @@ from rmctl.store.pauses import PAUSED
 VERBS_MANAGER = "rmctl-verbs"
 """The field manager for the start, stop, restart and cordon commands."""
 WRITABLE_JOB_FIELDS = frozenset(
-    {("spec", "active"), ("spec", "restartedAt"), ("annotations", PAUSED), ("annotations",)}
+    {
+        ("spec", "active"),
+        ("spec", "restartedAt"),
+        ("annotations", PAUSED),
+        ("annotations", PROTECTED_UNTIL),
+        ("annotations",),
+    }
 )
 WRITABLE_ARRAY_FIELDS = WRITABLE_JOB_FIELDS | {("spec", "retriedAt"), ("spec", "rerunAt")}
 

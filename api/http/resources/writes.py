@@ -328,7 +328,7 @@ def _store(
     if live is not None and live.deletion_timestamp is not None and not (moved and hooks_of(ref.kind).revivable):
         raise deletion_checks.still_deleting(tx, live, options.caller)
     checked = _ValidatedSpec(spec)
-    errors = validation.system_label_errors(live, labels)
+    errors = validation.system_label_errors(live, labels) + validation.protection_errors(ref, live, annotations, tx.now)
     if moved:
         check = partial(_check_spec, ref, live, spec, options)
         inputs = (spec, None if live is None else live.document)

@@ -89,6 +89,7 @@ class JobController:
     watches = (
         Watches(Migration, _migrated_job, on=("spec", "metadata")),
         *after.WATCHES,
+        *permits.PROTECTION_WATCHES,
         volumes.WATCH,
         *TABLE_WATCHES,
     )

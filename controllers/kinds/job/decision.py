@@ -17,6 +17,7 @@ from rmctl.controllers.kinds.job.restart_policy import (
 from rmctl.controllers.kinds.job.view import JobView, Sibling
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.workloads.disruption import protection_in_force
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.conditions import Condition, complete_condition, condition, find
 from rmctl.resources.durations import HOUR
@@ -81,7 +82,11 @@ class DecisionBuilder(Builder[JobStatus]):
         status = after_clock_change(job.status, facts.clock_set_at, now)
         if status.wait or status.deferred or status.blocker or status.queue:  # recomputed by every reconcile
             status = updated(status, wait=None, deferred=None, blocker=None, queue=None)
-        return cls(job, view, facts, states, now=now, status=status)
+        protection = protection_in_force(job, view.budget, now)
+        if protection != status.protection:
+            status = updated(status, protection=protection)
+        ends_at = None if protection is None else protection.until
+        return cls(job, view, facts, states, now=now, status=status, next_reconcile=ends_at)
 
     @property
     def wanted(self) -> str:

@@ -5,13 +5,33 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, may_have_started
+from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads import disruption, move_phases
 from rmctl.controllers.workloads.disruption import Proceed, Request, Urgency, Wait
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import DisruptionCause, Job, Permit
+from rmctl.resources.kinds.job_protection import protection_of
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+
+
+def _jobs_of(tx: Tx, bundle: Bundle) -> list[Ref]:
+    return [child.ref for child in resources.children(tx, bundle.uid) if isinstance(child, Job)]
+
+
+def _is_protection_changed(before: Bundle, after: Bundle) -> bool:
+    return protection_of(before) != protection_of(after)
+
+
+PROTECTION_WATCHES = (
+    Watches(Bundle, _jobs_of, on=("metadata",), when=_is_protection_changed),
+    Watches(Bundle, lambda tx, bundle: _jobs_of(tx, bundle) if protection_of(bundle) else (), on=("spec",)),
+)
+"""The second is for a write that also changes the spec. Every creation passes `when`, so it cannot use that."""
 
 
 def acquire(builder: DecisionBuilder, request: Request) -> tuple[DecisionBuilder, bool]:

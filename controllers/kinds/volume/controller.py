@@ -31,7 +31,8 @@ def _volumes_of_job(tx: Tx, job: Job) -> list[Ref]:
 
 
 def _use_of(job: Job) -> tuple[object, ...]:
-    return job.generation, job.deleting, job.status.phase, job.status.node, is_serving(job), job.status.volumes
+    status = job.status
+    return job.generation, job.deleting, status.phase, status.node, is_serving(job), status.volumes, status.protection
 
 
 def _volumes_of_bundle(_tx: Tx, bundle: Bundle) -> list[Ref]:

@@ -10,6 +10,7 @@ from rmctl.controllers.fleet.volumes import Site, list_neighbors, list_users
 from rmctl.controllers.kinds.volume.targets import Target, choose_target
 from rmctl.controllers.workloads import disruption
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS, Pool
@@ -118,7 +119,13 @@ def _disruption_wait(users: Sequence[Job], reader: FleetReader) -> str:
     for job in users:
         siblings = [other for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.uid != job.uid]
         budget = disruption.Budget.of(reader.by_name(Bundle, job.spec.bundle, job.project))
-        verdict = disruption.may_disrupt(job, siblings, disruption.Request("move", disruption.Urgency.FORCED), budget)
+        urgency = disruption.Urgency.FORCED
+        if job.status.protection is not None:  # only a forced drain overrides it
+            drain = reader.by_name(Drain, job.status.node or "")
+            urgency = (
+                min(urgency, disruption.urgency_of_drain(drain, reader.now)) if drain else disruption.Urgency.NORMAL
+            )
+        verdict = disruption.may_disrupt(job, siblings, disruption.Request("move", urgency), budget)
         if isinstance(verdict, disruption.Wait):
             return disruption.explain(verdict, "move")
     return ""

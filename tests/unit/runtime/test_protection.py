@@ -1,0 +1,104 @@
+"""`rmctl protect`: what waits for a protected job, and what goes ahead."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.store import resources
+from tests.support.array_fleet import array_fleet
+from tests.support.cloud_stage import clouds_in
+from tests.support.queue_stage import QueueStage, a_gpu_bundle
+
+pytestmark = pytest.mark.slow
+
+JOB = "tv.primary.j"
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory):
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
+
+
+@pytest.fixture
+def stage(tmp_path, clouds) -> Iterator[QueueStage]:
+    with array_fleet(tmp_path, clouds) as fleet:
+        fleet.hold_tasks()
+        yield QueueStage(fleet, {"backfill": True})
+
+
+def protect(stage: QueueStage, seconds: float | None, kind: str = "bundle", name: str = "tv", **spec) -> str:
+    resource, until = stage.get(kind, name), rfc3339(stage.fleet.clock.time + (seconds or 0))
+    annotations, document = {PROTECTED_UNTIL: until} if seconds else {}, {**resource.document, **spec} if spec else None
+    stage.fleet.write(lambda tx: resources.replace(tx, resource, document=document, annotations=annotations))
+    return until
+
+
+@pytest.mark.parametrize(("kind", "name", "shown"), [("bundle", "tv", "bundle/tv"), ("job", JOB, "job/tv/primary/j")])
+def test_a_drain_ends_partial_and_an_interruption_moves_the_job(stage, kind, name, shown):
+    stage.submit("tv")
+    stage.join("n2")
+    until = protect(stage, 3600, kind, name)
+    stage.fleet.apply("drain/n1", {"node": "n1", "timeoutMs": 20_000})
+    stage.fleet.advance(25, step=5)
+    status = stage.fleet.get("drain/n1").status
+    assert (status.phase, [job.obstacle for job in status.jobs], stage.states("tv")) == (
+        "partial",
+        ["Protected"],
+        ["n1"],
+    )
+    assert f"tv/primary/j is protected until {until}; run `rmctl protect {shown} --clear`" in status.jobs[0].reason
+    stage.fleet.apply("interruption/n1", {"node": "n1"})
+    stage.fleet.advance(3)
+    assert stage.states("tv") == ["n2"]
+
+
+def test_a_drain_continues_when_the_protection_is_cleared(stage):
+    stage.submit("tv")
+    stage.join("n2")
+    protect(stage, 3600)
+    stage.fleet.apply("drain/n1", {"node": "n1"})
+    protect(stage, None)
+    stage.fleet.advance(3)
+    assert stage.states("tv") == ["n2"]
+
+
+@pytest.mark.parametrize("update", [{"readyTimeoutSeconds": 20}, {"strategy": "allAtOnce"}])
+def test_an_update_starts_when_the_protection_ends_and_does_not_time_out(stage, update):
+    stage.submit("tv", count=2)
+    before = [job.status.instance_id for job in stage.jobs("tv")]
+    until = protect(stage, 100, update=update, jobs=a_gpu_bundle(count=2, env={"NEW": "1"})["jobs"])
+    stage.fleet.advance(50, step=10)
+    stage.fleet.restart_server()
+    stage.fleet.advance(40, step=10)
+    assert [job.status.instance_id for job in stage.jobs("tv")] == before
+    assert f"is protected until {until}" in stage.why("tv")
+    assert f"is protected until {until}" in stage.fleet.condition("bundle/tv")[1]
+    stage.fleet.advance(20, step=5)
+    assert {job.status.instance_id for job in stage.jobs("tv")}.isdisjoint(before)
+    assert (stage.running("tv"), stage.job("tv").status.protection) == (2, None)
+
+
+def test_a_protected_job_can_be_restarted_by_name_and_deleted(stage):
+    stage.submit("tv")
+    protect(stage, 3600)
+    before = stage.job("tv").status.instance_id
+    stage.fleet.request(f"job/{JOB}", "restartedAt")
+    assert stage.job("tv").status.instance_id not in (None, before)
+    stage.delete("tv")
+    assert stage.fleet.list("job") == ()
+
+
+@pytest.mark.parametrize("fields", [{}, {"tasks": {"total": 1}}], ids=["job", "array"])
+def test_a_protected_job_is_preempted_only_afterwards(stage, fields):
+    stage.submit("tv", 4, preemptible=True, priority=-100, **fields)
+    protect(stage, 40)
+    stage.submit("ben")
+    stage.fleet.advance(35, step=5)
+    assert stage.states("ben") == ["Queued"]
+    stage.fleet.advance(35, step=5)
+    assert stage.states("ben") == ["n1"]
