@@ -110,8 +110,8 @@ def test_tasks_run_as_the_owner_and_fall_back_to_the_jobs_directory(lab: Lab) ->
 
 
 def test_a_terminal_session_belongs_to_the_owner(lab: Lab) -> None:
-    command = "rmctl run --node n2 -t -- sh -c 'stat -c %U $(tty); id -un; echo $RM_NODE'"
-    assert lab.ok("ana", f'script -qec "{command}" /dev/null').split()[-3:] == ["ana", "ana", "n2"]
+    lab.write("ana", "session", "rmctl run --node n2 -t -- sh -c 'stat -c %U $(tty); id -un; echo $RM_NODE'")
+    assert lab.ok("ana", "script -qec ./session /dev/null").split()[-3:] == ["ana", "ana", "n2"]
     until(lambda: scopes(lab), lambda left: not left)
 
 
