@@ -62,13 +62,14 @@ def prepare_node(group: str, data: Path) -> None:
     for path in (*reversed(data.parents), *reversed(data.resolve().parents), data, work):
         if not os.path.lexists(path):
             path.mkdir()
-            path.chmod(PRIVATE_DIRECTORY if path == data else PUBLIC_DIRECTORY)
+            path.chmod(PUBLIC_DIRECTORY)
         status = path.stat()
         is_protected = not status.st_mode & 0o022 or (status.st_mode & stat.S_ISVTX and path not in (data, work))
         if status.st_uid or path.lstat().st_uid or not is_protected:
             raise InvalidSettings(f"{FLAG}: users other than root can change {path}; {advice}")
         if path in (*work.parents, work) and not status.st_mode & stat.S_IXOTH:
             raise InvalidSettings(f"{FLAG}: owners cannot enter {path} to reach their jobs' directories; {advice}")
+    data.chmod(PRIVATE_DIRECTORY)
 
 
 def with_account(request: StartRequest, group: str, node: str) -> StartRequest:

@@ -49,7 +49,8 @@ class Slot:
     def start(self) -> None:
         """Set up the process state that tasks inherit, and record that the slot may have run some."""
         signal.signal(signal.SIGUSR1, lambda *_: None)
-        os.fchdir(self._request["cwd"])
+        if self._account is None:  # otherwise each task does this, once it has dropped root
+            os.fchdir(self._request["cwd"])
         os.umask(self._request["umask"])
         if self._request["cpus"]:
             os.sched_setaffinity(0, self._request["cpus"])
