@@ -13,9 +13,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
-SYSTEM_CALLS = {"x86_64": (116, 119, 117), "aarch64": (159, 149, 147), "riscv64": (159, 149, 147)}.get(
-    os.uname().machine if ctypes.sizeof(ctypes.c_long) == 8 else "", ()
-)
+_BY_MACHINE = {"x86_64": [116, 119, 117], "aarch64": [159, 149, 147], "riscv64": [159, 149, 147]}
+SYSTEM_CALLS = _BY_MACHINE.get(os.uname().machine, []) if ctypes.sizeof(ctypes.c_long) == 8 else []
 """The numbers of setgroups, setresgid and setresuid. The C library's wrappers would change every thread."""
 UNCHANGED = -1
 
