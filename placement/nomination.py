@@ -5,7 +5,7 @@ Each function takes one request per member of a gang, or a single request, and l
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import accumulate
@@ -121,10 +121,10 @@ def _place_after_fewest_jobs(request: Request, fleet: FleetView, policy: PoolPol
     """Choose the node with the fewest jobs to wait for, and on it the devices that are free or become free first."""
     for node in _by_fewest_waits(request, _candidates(request, fleet)):
         jobs = [claim.allocation for claim in jobs_in_the_way(request, node)]
-        if not may_host_with_devices(request, _without(node, jobs)):
+        if not may_host_with_devices(request, without_claims(node, jobs)):
             continue
         for count in range(len(jobs) + 1):
-            if may_host_with_devices(request, _without(node, jobs[:count])):
+            if may_host_with_devices(request, without_claims(node, jobs[:count])):
                 with fleet.without(jobs[:count]):
                     outcome = _place_now(replace(request, pin=node.name), fleet, policy)
                 if isinstance(outcome, Placed):
@@ -163,9 +163,8 @@ def _free_devices(node: NodeView) -> tuple[tuple[str, int], ...]:
     return tuple((device, units) for device, units in zip(ids, node.free_units, strict=True) if units > 0)
 
 
-def _without(node: NodeView, allocations: Sequence[str]) -> NodeView:
-    dropped = set(allocations)
-    return node.with_claims({key: claim for key, claim in node.claims.items() if key not in dropped})
+def without_claims(node: NodeView, allocations: Collection[str]) -> NodeView:
+    return node.with_claims({key: claim for key, claim in node.claims.items() if key not in allocations})
 
 
 def _candidates(request: Request, fleet: FleetView) -> Sequence[NodeView]:

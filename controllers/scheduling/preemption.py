@@ -10,7 +10,7 @@ The job plans anew in every reconcile. Victims that are already leaving cost not
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -20,10 +20,13 @@ from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
 from rmctl.controllers.scheduling.turn import Turn, total_demand
 from rmctl.controllers.workloads.disruption import may_preempt
 from rmctl.placement import Claim, FleetView, Request, claim_for
-from rmctl.placement.nomination import Forecast, with_its_group
+from rmctl.placement.filters import may_host_with_devices
+from rmctl.placement.nomination import Forecast, with_its_group, without_claims
 from rmctl.placement.rebooking import preempt
 from rmctl.placement.usage import demand_of
 from rmctl.resources.kinds.job import Job
+
+FIRST_TRY = 32
 
 
 class Victim(NamedTuple):
@@ -42,7 +45,7 @@ def plan_preemption(
     `fleet` must contain the claims of the nominations ahead. The search spares victims in a given order. It runs once
     sparing the oldest and once sparing the smallest, and the result with fewer new victims wins.
     """
-    by_age = sorted(_candidates(requests[0], fleet, turn), key=_seniority)
+    by_age = sorted(_on_suitable_nodes(list(_candidates(requests[0], fleet, turn)), requests, fleet), key=_seniority)
     if not by_age:
         return None
     contested = dict.fromkeys(_contested_nodes(requests[0], fleet, turn), "a job ahead would take what is freed there")
@@ -55,16 +58,12 @@ def plan_preemption(
         share = sum(min(held[resource] / amount, 1) for resource, amount in needed.items())
         return victim.is_leaving, share / len(victim.claims)
 
-    def search(order: Sequence[Victim]) -> list[Victim]:
-        groups = {str(index): [claim.allocation for claim in victim.claims] for index, victim in enumerate(order)}
-        found = preempt(
-            lambda view: isinstance(schedule(asks, view, provisioner), Granted), fleet, groups, (), turn.now
-        )
-        return [] if found is None else [order[int(index)] for index in found.victims]
+    def fits(view: FleetView) -> bool:
+        return isinstance(schedule(asks, view, provisioner), Granted)
 
-    victims = search(by_age)
-    if _cost(victims) > 1:
-        victims = min(victims, search(sorted(by_age, key=size)), key=_cost)
+    victims = _search(fits, fleet, by_age, turn.now)
+    if _cost(victims) > 1 and (by_size := sorted(by_age, key=size)) != by_age:
+        victims = min(victims, _search(fits, fleet, by_size, turn.now), key=_cost)
     if not victims:
         return None
     names = {claim.allocation: turn.name_of(claim.owner) for victim in victims for claim in victim.claims}
@@ -92,6 +91,24 @@ def _candidates(request: Request, fleet: FleetView, turn: Turn) -> Iterator[Vict
         for unit in [(claim,) for claim in claims] if job.spec.tasks else [tuple(claims)]:
             if unit and not any(claim.inside for claim in unit):
                 yield Victim(job, unit, is_stopping or unit[0].allocation in chosen)
+
+
+def _on_suitable_nodes(victims: Sequence[Victim], requests: Sequence[Request], fleet: FleetView) -> list[Victim]:
+    """Leave out the victims on nodes that could not host a request even without any of them."""
+    leaving = {claim.allocation for victim in victims for claim in victim.claims}
+    nodes = filter(None, map(fleet.node, {claim.node for victim in victims for claim in victim.claims}))
+    emptied = (without_claims(node, leaving) for node in nodes)
+    suitable = {node.name for node in emptied if any(may_host_with_devices(request, node) for request in requests)}
+    return [victim for victim in victims if any(claim.node in suitable for claim in victim.claims)]
+
+
+def _search(fits: Callable[[FleetView], bool], fleet: FleetView, order: Sequence[Victim], now: float) -> list[Victim]:
+    """Spare the earliest victims in `order`. The last few are tried first, which is faster and has the same result."""
+    for tail in [order[-FIRST_TRY:], order] if len(order) > FIRST_TRY else [order]:
+        groups = {str(index): [claim.allocation for claim in victim.claims] for index, victim in enumerate(tail)}
+        if (found := preempt(fits, fleet, groups, (), now)) is not None:
+            return [tail[int(index)] for index in found.victims]
+    return []
 
 
 def _contested_nodes(request: Request, fleet: FleetView, turn: Turn) -> Iterator[str]:

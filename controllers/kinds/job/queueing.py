@@ -101,9 +101,12 @@ def preempt_for_slots(
         preempt = partial(plan_preemption, requests, fleet, provisioner, turn)
         return turn.nominate(requests, demand_of(requests), fleet, preempt)
 
-    counts = range(1, min(wanted, MAX_PREEMPTING_SLOTS) + 1) if nominate(1) else ()
-    slots = bisect_left(counts, True, key=lambda count: nominate(count) is None)
-    return _with_queue(builder, QueueStatus(nomination=nominate(slots))) if slots else builder
+    if nominate(1) is None:
+        return builder
+    slots = min(wanted, MAX_PREEMPTING_SLOTS)
+    if nominate(slots) is None:
+        slots = bisect_left(range(1, slots), True, key=lambda count: nominate(count) is None)
+    return _with_queue(builder, QueueStatus(nomination=nominate(slots)))
 
 
 def if_preempting(status: QueueStatus | None) -> QueueStatus | None:

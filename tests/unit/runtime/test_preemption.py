@@ -227,6 +227,15 @@ def test_an_array_preempts_for_as_many_slots_as_it_can_use(pool, fleet, stops):
     assert stage.job("sweep").status.queue is None
 
 
+def test_an_array_takes_every_preemptible_slot_that_there_is(pool, fleet):
+    stage = pool(BACKFILL, gpus=5)
+    stage.submit("firm")
+    stage.submit("spot", tasks={"total": 9}, **SPOT)
+    stage.submit("sweep", tasks={"total": 9})
+    fleet.advance(3)
+    assert [stage.job(name).status.tasks.slots for name in ("spot", "sweep")] == [0, 4]
+
+
 def test_other_projects_jobs_are_not_named(pool, fleet, stops):
     stage = pool(BACKFILL)
     stage.submit("other/secret", 4, **SPOT)
