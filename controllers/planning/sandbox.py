@@ -42,6 +42,8 @@ from rmctl.store.resource_rows import AnyResource
 T = TypeVar("T")
 HORIZON_SECONDS = HOUR
 TICK_SECONDS = 0.001
+RECONCILE_SECONDS = 0.000_001
+"""The clock must advance as a real one does, because the backlog and the work queue are ordered by time."""
 MAX_RECONCILES_PER_STEP = 64
 NEVER_RUN = frozenset({"alert", "schedule", "webhook"})
 """Custom kinds and workflows do not run either, because their lanes have no workers here."""
@@ -200,6 +202,7 @@ class _Watched:
         return None if is_skipped else (reader, self._controller.observe(resource, reader))
 
     def decide(self, resource: AnyResource, observed: tuple[FleetReader, Any] | None, facts: Facts) -> Decision:
+        self._sandbox.clock.time += RECONCILE_SECONDS
         if observed is None:
             return Decision(postponed=True)
         sandbox, decision = self._sandbox, self._controller.decide(resource, observed[1], facts)

@@ -11,12 +11,14 @@ from tests.simulation.scheduler import Scheduler, SimSignal, SimTask
 class Simulated:
     """Killing the process kills every task spawned through its environment."""
 
-    def __init__(self, scheduler: Scheduler, name: str) -> None:
-        self.scheduler = scheduler
+    def __init__(self, scheduler: Scheduler, name: str, *, tick_seconds: float = 0.0) -> None:
+        """With `tick_seconds`, no two reconciles happen at the same time, as on a real machine."""
+        self.scheduler, self._tick_seconds = scheduler, tick_seconds
         self.name = name
         self._random = Random(scheduler.random.getrandbits(64))
 
     def now(self) -> float:
+        self.scheduler.monotonic += self._tick_seconds * self.scheduler.forbidden
         return self.scheduler.now
 
     def monotonic(self) -> float:

@@ -51,7 +51,7 @@ class PredictionLaws:
     def run(self) -> None:
         if self._is_quiet():
             refs = (Ref("bundle", f"p{number}", "default") for number in range(self._pick(1, 2, 3, 4)))
-            self._check_apply({ref: self._draw_bundle() for ref in refs})
+            self._check_apply({ref: draw_bundle(self._pick) for ref in refs})
             if not any(job.status.deferred for job in self._jobs().values()):  # a loss can resume a stalled update
                 self._check_promise()
             self._pick(self._check_loss, self._check_loss, self._check_drain)()
@@ -59,28 +59,6 @@ class PredictionLaws:
     def _is_quiet(self) -> bool:
         """No job is about to end or start by itself, which a preview does not foresee."""
         return not any(always_exits(job.spec) and job.status.phase != "completed" for job in self._jobs().values())
-
-    def _draw_bundle(self) -> Document:
-        pick = self._pick
-        entries = [
-            a_job_entry(
-                name,
-                requirements={
-                    "requiredCapacity": pick(0.5, 1, 1, 2, 3),
-                    "essential": pick(True, False),
-                    "maxRestartsPerHour": pick(6, 6, 6, 0),
-                    "requiredHostPorts": pick([], [], [], ["7000/tcp"]),
-                },
-                onDisconnect=pick("replace", "replace", "replace", "stop", "hold"),
-                **pick({}, {}, {"count": 2}, {"migrationStrategy": "overlap"}),
-            )
-            for name in pick("a", "a", "ab")
-        ]
-        if len(entries) == 2 and all("count" not in entry for entry in entries):
-            entries[1] |= pick({}, {"coLocateWith": ["a"]})
-            entries[1]["requirements"]["requiredHostPorts"] = []
-        backup = pick({}, {}, {}, {"resiliencePolicy": {"sameNode": pick("forbid", "allow")}})
-        return {"pool": "local", "priority": pick(0, 0, 5), "jobs": entries, **backup}
 
     def _check_apply(self, documents: dict[Ref, Document]) -> None:
         def read(sandbox: Sandbox) -> list[Any]:  # an instance's name is derived from a random UID
@@ -202,6 +180,28 @@ class PredictionLaws:
         if predicted != actual:
             self._world.fail(f"{subject}: predicted {predicted}, but found {actual}")
             self._world.scheduler.pause()  # the run ends here
+
+
+def draw_bundle(pick: Callable[..., Any]) -> Document:
+    entries = [
+        a_job_entry(
+            name,
+            requirements={
+                "requiredCapacity": pick(0.5, 1, 1, 2, 3),
+                "essential": pick(True, False),
+                "maxRestartsPerHour": pick(6, 6, 6, 0),
+                "requiredHostPorts": pick([], [], [], ["7000/tcp"]),
+            },
+            onDisconnect=pick("replace", "replace", "replace", "stop", "hold"),
+            **pick({}, {}, {"count": 2}, {"migrationStrategy": "overlap"}),
+        )
+        for name in pick("a", "a", "ab")
+    ]
+    if len(entries) == 2 and all("count" not in entry for entry in entries):
+        entries[1] |= pick({}, {"coLocateWith": ["a"]})
+        entries[1]["requirements"]["requiredHostPorts"] = []
+    backup = pick({}, {}, {}, {"resiliencePolicy": {"sameNode": pick("forbid", "allow")}})
+    return {"pool": "local", "priority": pick(0, 0, 5), "jobs": entries, **backup}
 
 
 def _among(node: str | None, existing: set[str]) -> str | None:

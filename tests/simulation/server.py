@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
 HELLO_SECONDS = 10.0
 QUIET_HEARTBEATS = 6
+TICK_SECONDS = (0.000_001, 0.000_05, 0.000_2)
+"""How far the clock advances when a transaction reads it. No prediction may depend on that."""
 LOST = object()
 """No response arrived, so the call may or may not have taken effect."""
 
@@ -63,7 +65,8 @@ class SimServer:
 
     def __init__(self, world: World, life: int) -> None:
         self.world = world
-        self.environment = Simulated(world.scheduler, f"server{life}")
+        tick_seconds = TICK_SECONDS[world.seed % len(TICK_SECONDS)] if world.profile.predictions else 0.0
+        self.environment = Simulated(world.scheduler, f"server{life}", tick_seconds=tick_seconds)
         self.callers: list[SimSignal] = []
         self.membership: Membership | None = None
         if world.cluster is None:

@@ -198,13 +198,13 @@ def _wait_for_volume(builder: DecisionBuilder) -> DecisionBuilder | None:
 def _primaries_to_retry(builder: DecisionBuilder) -> tuple[Ref, ...]:
     """Return the pending primaries that should retry placement before this backup takes the capacity that it found.
 
-    A backup yields only once. If it were placed first, the primary could be scheduled next to it, because placement
-    keeps a backup away from its primary but not the reverse.
+    A backup yields once, and only capacity that is new since its last attempt. If it were placed first, the primary
+    could be scheduled next to it, because placement keeps a backup away from its primary but not the reverse.
     """
-    primaries, before = _primaries_to_avoid(builder), builder.job.status.wait
-    if before is not None and before.reason == "Primary" and builder.status.planned_at is not None:
+    before = builder.job.status.wait
+    if not builder.status.plans or (before is not None and before.reason == "Primary"):
         return ()
-    return tuple(job.ref for job in primaries if job.is_pending and job.planned_at not in (None, builder.now))
+    return tuple(job.ref for job in _primaries_to_avoid(builder) if job.is_pending and not job.untried)
 
 
 def _primaries_to_avoid(builder: DecisionBuilder) -> list[Sibling]:

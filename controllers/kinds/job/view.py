@@ -101,7 +101,6 @@ class Sibling:
     untried: bool = False
     is_pending: bool = False
     """The job is pending and may be scheduled."""
-    planned_at: float | None = None
     serves: bool = True
     """True if the job is ready or is not expected to become ready soon. Either way, there is no need to wait for it."""
     node: str | None = None
@@ -503,7 +502,6 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
         SiblingSpec.of(job),
         untried=untried,
         is_pending=is_pending,
-        planned_at=status.planned_at,
         serves=not is_expected_soon or (ready is not None and ready.status == "True"),
         node=status.node,
         is_moving=moves,
