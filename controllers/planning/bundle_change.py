@@ -10,9 +10,9 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.bundle.jobs import desired_document
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView
-from rmctl.controllers.kinds.job.array.view import is_new
 from rmctl.controllers.workloads.expansion import ExpectedJob, expand, needs_new_instance, template_names
 from rmctl.controllers.workloads.one_offs import jobs_in_force
+from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.template import Template

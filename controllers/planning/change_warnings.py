@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-from rmctl.controllers.kinds.job.array.view import is_new
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.controllers.workloads.dependencies import entries_of
@@ -14,6 +13,7 @@ from rmctl.controllers.workloads.expansion import KeptJob
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import without
 from rmctl.resources.commands import Name, quoted
+from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_dependencies import EntryKey
 from rmctl.resources.names import job_display_name
