@@ -17,7 +17,7 @@ from rmctl.controllers.planning.explanation import advice_of, explain, members_o
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
 from rmctl.controllers.scheduling.conversions import node_of
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
-from rmctl.controllers.scheduling.queue_messages import describe_queued
+from rmctl.controllers.scheduling.queue_messages import describe_queued, name_victims, victims_of
 from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, schedule
 from rmctl.controllers.workloads.dependencies import awaits_dependencies
 from rmctl.controllers.workloads.disruption import is_serving
@@ -125,6 +125,8 @@ class JobPreviews:
         """The latest advice, and the request or job that it is for."""
         self._reservations: dict[Ref, str] = {}
         """The reservation that each job has had to wait for."""
+        self._victims: dict[Ref, dict[str, str]] = {}
+        """The instances that each job has preempted, with their jobs' names."""
         sandbox.on_reconcile.append(self._note_decision)
         sandbox.read(self._answer_cron_jobs)
         sandbox.enqueue([*self._by_owner, *self._open])
@@ -145,6 +147,8 @@ class JobPreviews:
         wait = decision.status.wait if isinstance(decision.status, JobStatus) else None
         if wait is not None and wait.reason == "Reservation":
             self._reservations[reconcile.resource.ref] = wait.on[0]
+        if isinstance(decision.status, JobStatus) and (victims := victims_of(decision.status.queue)):
+            self._victims.setdefault(reconcile.resource.ref, {}).update(victims)
         if subject is not None and reserved:
             payload = next((event.payload for event in decision.events if event.type == "PlacementDecision"), {})
             for member in filter(None, map(self._open.get, dict.fromkeys(reserved))):
@@ -297,6 +301,8 @@ class JobPreviews:
         if reservation := self._reservations.get(subject.ref):
             waits.append(f"{reservation} to be booked")
         answer = self._answers[subject.ref]
+        if victims := self._victims.get(subject.ref):
+            answer = replace(answer, warnings=(*answer.warnings, f"would preempt {name_victims(victims)}"))
         return replace(answer, waits_for=", ".join(filter(None, (*waits, answer.waits_for))))
 
 

@@ -13,7 +13,7 @@ from rmctl.store import events
 from tests.support.array_fleet import ArrayFleet, SlotAgent, array_fleet
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import FIXED, a_tier
-from tests.support.queue_stage import QueueStage, ready
+from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
 
 pytestmark = pytest.mark.slow
 
@@ -315,3 +315,10 @@ def test_whatever_is_preempted_makes_room_for_a_job_of_higher_priority(pool, fle
             obey(fleet, stop)
         started = {name for instance, name in (seen | running()).items() if instance not in before}
         assert all(priorities[victim] < min(0, max(map(priorities.get, started))) for victim in victims)
+
+
+def test_a_plan_names_the_victims(pool):
+    stage = pool(BACKFILL)
+    fill(stage, "ab", 2)
+    (preview,) = stage.plan(ben=a_gpu_bundle())
+    assert (preview.node, preview.warnings, stage.states("b")) == ("n1", ("would preempt b/primary/j",), ["n1"])
