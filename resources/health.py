@@ -50,12 +50,19 @@ class Health(NamedTuple):
         return progress.is_finished(self.kind, self.reason)
 
     @property
+    def is_cancelled(self) -> bool:
+        """True for work that a user has given up. It is no problem, but unlike a finished resource it stays listed."""
+        return self.kind in ("job", "bundle") and self.reason == "Cancelled"
+
+    @property
     def is_queued(self) -> bool:
         return progress.is_queued(self.kind, self.reason)
 
     @property
     def is_unready(self) -> bool:
         """True if the resource should be ready and is not, unlike a queued job or a drain in progress."""
+        if self.is_cancelled:
+            return False
         return self.status != "True" and (self.stalled or not progress.is_in_progress(self.kind, self.reason))
 
     def needs_attention(self, seconds: float) -> bool:

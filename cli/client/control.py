@@ -60,8 +60,8 @@ def set_time_limit(session: Session, job: Target, seconds: float) -> None:
     bundle = paths.item(Target(BUNDLE, fields["bundle"]), job.project or session.project)
     session.client.send("PATCH", bundle, body, query={"fieldManager": "rmctl-verbs"}, content_type=STRATEGIC_PATCH)
     deadline = time.monotonic() + CONFIRM_SECONDS
-    while obstacle := _find_obstacle(document := session.client.get(_path(session, job)), seconds):
-        if time.monotonic() >= deadline or _has_ended(document):
+    while obstacle := _find_obstacle(_list_affected(session, job, fields), seconds):
+        if time.monotonic() >= deadline:
             problem = f"the time limit of {format_duration(seconds)} is stored, but is not in force for {job}"
             raise CliError(f"{problem}: {obstacle}", hint=session.command("describe", job))
         time.sleep(POLL_SECONDS)
@@ -72,12 +72,23 @@ def entry_of(fields: Document) -> str:
     return str(fields["jobName"].removesuffix(f"-{fields['member']}") if "member" in fields else fields["jobName"])
 
 
-def _find_obstacle(job: Document, seconds: float) -> str:
-    if status(job).get("verdict"):
-        return str(status(job)["verdict"]["message"])
-    if is_status_stale(job) or spec(job).get("timeLimitSeconds") != seconds:
-        return "the job has not received the change yet"
-    return status(job).get("timeLimitPending") or ""
+def _list_affected(session: Session, job: Target, fields: Document) -> list[Document]:
+    """Return the job, and the other jobs of its entry that have not ended. One rank that times out ends a gang."""
+    query = {"labelSelector": f"rmctl/bundle={fields['bundle']}"}
+    jobs = session.client.get(paths.collection(job.kind, job.project or session.project), query)["items"]
+    peers = (other for other in jobs if entry_of(spec(other)) == entry_of(fields))
+    return [other for other in peers if other["metadata"]["name"] == job.name or not _has_ended(other)]
+
+
+def _find_obstacle(jobs: list[Document], seconds: float) -> str:
+    for job in jobs:
+        if verdict := status(job).get("verdict"):
+            return str(verdict["message"])
+        if is_status_stale(job) or spec(job).get("timeLimitSeconds") != seconds:
+            return "the job has not received the change yet"
+        if pending := status(job).get("timeLimitPending"):
+            return str(pending)
+    return ""
 
 
 def _has_ended(job: Document) -> bool:

@@ -329,7 +329,7 @@ def entry_of(row: Any) -> StatusEntry:
         waiting_since=None if waiting_since is None else instant(waiting_since),
         moving=_is_moving(row, status),
         condition_keys=_condition_keys(kind, states),
-        alertable=_alertable(row, conditions, labels),
+        alertable=() if verdict.is_cancelled else _alertable(row, conditions, labels),
     )
 
 

@@ -58,10 +58,7 @@ def test_a_raised_limit_moves_the_warning_and_survives_an_agent_restart(fleet, c
     fleet.agents["n1"] = fleet.restart_agent("n1", "--capacity", "4")
     assert client.job(name).extend(1) == 602
     assert lines(log, 4) == [f"started {pid}", *[f"warned {pid}"] * 3]
-    entry = {"jobName": "run", "timeLimitSeconds": 1, "warning": None}
-    run(fleet, "patch", "bundle", name, "--type", "strategic", "-p", json.dumps({"spec": {"jobs": [entry]}}))
-    (failure,) = client.job(name).wait(60).failed
-    assert failure.reason.endswith("TimeLimit" if tasks else "exceeded its time limit of 1s")
+    client.job(name).delete()
 
 
 @pytest.mark.parametrize("tasks", [{}, {"tasks": 1}], ids=["job", "task"])

@@ -6,6 +6,7 @@ import os
 import signal
 from collections.abc import AsyncIterator, Iterator
 
+import anyio
 import pytest
 
 from rmctl.api.proto import agent_pb2 as wire
@@ -60,6 +61,16 @@ async def test_each_task_gets_a_new_container_with_the_shared_files(server: Scri
     ]
     await array.run(a_batch(3, [], last=True))
     assert ((await array.exit()).exit.code, site.podman("ps", "--all", "--quiet")) == (0, "")
+
+
+async def test_the_warning_reaches_the_containers_main_process(server: ScriptedServer, site: Site) -> None:
+    script = "trap 'exit 7' USR1; echo up; while :; do busybox sleep 0.1; done"
+    array = Array.of(server, script, image=f"{site.registry}/shell:1", warning_signal=10, warning_seconds=100)
+    await array.start_slots(a_batch(1, [0]))
+    while not (await array.output(0)).data:  # noqa: ASYNC110 - the agent does not report output
+        await anyio.sleep(0.1)
+    await array.command(stop=True, warn=True)
+    assert [result.exit.code for result in (await array.exit()).progress.results] == [7]
 
 
 async def test_a_container_cannot_see_the_mounts_of_another_version(server: ScriptedServer, site: Site) -> None:

@@ -124,6 +124,33 @@ async def test_the_time_limit_ends_a_plain_job(server: ScriptedServer) -> None:
     assert (ended.exit.cause, ended.reason) == ("timeLimit", "exceeded its time limit of 0.1s")
 
 
+async def test_a_stop_with_a_warning_delays_sigterm_until_another_stop_cuts_it_short(server: ScriptedServer) -> None:
+    script = "trap 'echo $$ >pid' USR1; echo >up; while :; do sleep 0.05; done"
+    brief, long = (Array.of(server, script, warning_signal=10, warning_seconds=seconds) for seconds in (0.2, 100))
+    await brief.start_slots(a_batch(1, [0]))
+    await long.start_plain()
+    for job in (brief, long):
+        await to_thread.run_sync(until, (job.directory / "up").exists)
+        await job.command(stop=True, warn=True)
+    assert [result.exit.signal for result in (await brief.exit()).progress.results] == [15]
+    os.kill(await long.blocked_pid(), 0)
+    await long.command(stop=True)
+    assert (await long.exit()).exit.signal == 15
+
+
+async def test_a_limit_can_be_raised_and_lowered_while_the_job_runs(server: ScriptedServer) -> None:
+    raised, clock = (Array.of(server, "sleep 1000", time_limit_seconds=3) for _ in range(2))
+    await raised.start_plain()
+    result = await server.send(set_time_limit=wire.SetTimeLimit(instance_id=raised.id(), seconds=1000))
+    assert result.outcome == wire.Result.APPLIED
+    await clock.start_plain()
+    await clock.exit()
+    await server.send(set_time_limit=wire.SetTimeLimit(instance_id=raised.id(), seconds=1))
+    assert (await raised.exit()).reason == "exceeded its time limit of 1s"
+    result = await server.send(set_time_limit=wire.SetTimeLimit(instance_id=raised.id(), seconds=1000))
+    assert result.outcome == wire.Result.REJECTED
+
+
 async def test_a_stop_gives_every_process_one_signal_and_the_whole_grace_period(server: ScriptedServer) -> None:
     """Each worker needs longer to save than the processes of a job that has exited by itself would get."""
     save = f"echo $0 >>signals; (sleep {STRAY_GRACE_SECONDS + 0.5} && touch $0.saved) &"

@@ -16,10 +16,12 @@ from rmctl.api.http.pages.calls import MERGE_PATCH, call
 from rmctl.api.http.pages.render import HOME, page_url
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT
+from rmctl.api.http.resources.patches import STRATEGIC
 from rmctl.api.http.services import Caller
 from rmctl.api.http.summary import condition, counted, runs_stopped
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, quoted
+from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref, display_ref, job_display_name
 from rmctl.resources.records.allocation import DRAINING
@@ -205,6 +207,50 @@ async def _start(request: Request, target: Target, _form: Form) -> str:
     return f"{target.title} is starting. To undo: {quoted('stop', Name(target.ref))}."
 
 
+def _control_action(action: str, done: str, question: str, applies_to: Callable[[Target], bool]) -> Action:
+    """Build the action that cancels or requeues a job, its gang or one task."""
+
+    async def confirm(_request: Request, target: Target) -> Confirmation:
+        task = Field("task", "Only the task with this index", required=action == "requeue")
+        gang = " This applies to its whole gang." if target.field("spec", "gangSize") else ""
+        return Confirmation(question + gang, fields=(task,) if target.field("spec", "tasks") else ())
+
+    async def run(request: Request, target: Target, form: Form) -> str:
+        task = {"task": _whole_number(form, "task")} if form.get("task") else {}
+        response = await call(request, "POST", f"{target.path}/control", {"action": action, **task})
+        subject = f"Task {task['task']} of {target.title}" if task else target.title
+        return f"{subject} {f'has been {done}' if response.body['outcome'] == 'requested' else 'is unchanged'}."
+
+    return Action(action.title(), "operator", applies_to, confirm, run, _attempt_of)
+
+
+def _attempt_of(target: Target) -> str:
+    """A running array's resource version changes every second."""
+    return f"{target.field('metadata', 'generation')}/{target.field('status', 'attempt')}"
+
+
+def _whole_number(form: Form, name: str) -> int:
+    text = form.get(name, "")
+    if not (text.isascii() and text.isdigit() and len(text) < 12):
+        raise bad_request(f'{name}: expected a whole number, got "{printable(text)}"')
+    return int(text)
+
+
+async def _confirm_extend(_request: Request, _target: Target) -> Confirmation:
+    message = "The time limit will be raised in the job's bundle. The job keeps running."
+    return Confirmation(message, fields=(Field("minutes", "Minutes to add", "number", required=True),))
+
+
+async def _extend(request: Request, target: Target, form: Form) -> str:
+    spec, status = target.document["spec"], target.document["status"]
+    seconds = (status.get("timeLimitSeconds") or spec["timeLimitSeconds"]) + 60 * _whole_number(form, "minutes")
+    entry = {"jobName": spec["jobName"].removesuffix(f"-{spec.get('member', '')}"), "timeLimitSeconds": seconds}
+    path = f"{ROOT}/namespaces/{quote(target.project)}/bundles/{spec['bundle']}"
+    query = {"fieldManager": FIELD_MANAGER}
+    await call(request, "PATCH", path, {"spec": {"jobs": [entry]}}, query=query, media=STRATEGIC.encode())
+    return f"The time limit of {target.title} is being changed to {format_duration(seconds)}."
+
+
 async def _confirm_cordon(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, {"spec": {"cordoned": True}}, dry_run=True)
     message = f"The node will stop accepting jobs. {counted(len(target.jobs), 'job', 'jobs')} will stay on it."
@@ -363,6 +409,17 @@ def _is_movable(target: Target) -> bool:
     return is_running and not target.field("status", "migration") and not is_pinned
 
 
+def _is_batch_work(target: Target) -> bool:
+    """Return True for a job that runs to completion, and is neither a cron job nor cancelled."""
+    is_finite = any(target.field("spec", name) for name in ("runToCompletion", "timeLimitSeconds", "tasks", "gangSize"))
+    is_excluded = target.field("spec", "schedule") or target.field("status", "cancellation")
+    return target.kind == "job" and is_finite and not is_excluded
+
+
+def _is_cancellable(target: Target) -> bool:
+    return _is_batch_work(target) and target.field("status", "phase") not in ("completed", "dropped")
+
+
 def _is_abortable(target: Target) -> bool:
     return target.kind == "migration" and condition(target.document, "Abortable").get("status") == "True"
 
@@ -396,6 +453,23 @@ ACTIONS: Mapping[str, Action] = {
     "stop-now": Action("Stop", "operator", lambda target: runs_stopped(target.document), _confirm_stop_now, _stop_now),
     "start": Action(
         "Start", "operator", lambda target: target.kind == "job" and not _is_active(target), _confirm_start, _start
+    ),
+    "cancel": _control_action(
+        "cancel", "cancelled", "The work will be stopped for good. Its logs and files are kept.", _is_cancellable
+    ),
+    "requeue": _control_action(
+        "requeue",
+        "requeued",
+        "The work will be stopped, and queued for one more attempt.",
+        lambda target: _is_batch_work(target) and target.field("status", "phase") == "running",
+    ),
+    "extend": Action(
+        "Extend",
+        "operator",
+        lambda target: _is_cancellable(target) and bool(target.field("spec", "timeLimitSeconds")),
+        _confirm_extend,
+        _extend,
+        _attempt_of,
     ),
     "migrate": Action("Migrate", "operator", _is_movable, _confirm_migrate, _migrate),
     "abort": Action("Abort", "operator", _is_abortable, _confirm_abort, _abort),

@@ -49,11 +49,12 @@ def _requeue(builder: DecisionBuilder, attempt: int) -> DecisionBuilder:
 
 
 def follow_cancellation(builder: DecisionBuilder) -> DecisionBuilder:
-    """Keep a cancelled job ended, whatever happens to its spec, until it or a member of its gang is restarted."""
+    """Keep a cancelled job ended, until it or a member of its gang is restarted, or it becomes a cron job."""
     job, cancellation = builder.job, builder.status.cancellation
     if cancellation is None:
         return builder
-    if job.spec.active and is_new(latest_rerun(job, builder.view.sibling_jobs), cancellation.restarted_at):
+    is_restarted = is_new(latest_rerun(job, builder.view.sibling_jobs), cancellation.restarted_at)
+    if (job.spec.active and is_restarted) or job.spec.schedule is not None:
         return changed(builder, status=updated(without_verdict(builder.status), cancellation=None))
     verdict = Verdict(reason="Cancelled", message=f"cancelled by {cancellation.by}")
     if builder.status.verdict != verdict:

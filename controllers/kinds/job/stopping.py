@@ -69,6 +69,8 @@ def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> Decision
         if row.id not in keep and view.node(row.node).connected:
             stops += _stop(builder, row.id, row.node, kill=row.id in kill)
     cancel += _stops_on_lost_nodes(builder)
+    signals = (r for r in view.effects.values() if r.kind == effects.SIGNAL and not (r.final or r.cancelled))
+    cancel += [record.key for record in signals if record.request["instance"] not in keep]
     return builder.adding(effects=stops, cancel=cancel) if stops or cancel else builder
 
 

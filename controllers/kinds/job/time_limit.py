@@ -84,6 +84,8 @@ def _follow(
         return builder, current, "it applies from the next run"
     if row is None or row.state not in ("running", "ready"):
         return builder, current, f"waiting for its process on {node} to be running"
+    if wanted < min(current, builder.now - (row.started_at or builder.now)):
+        return builder, current, "it has already run for longer, so this applies from its next attempt"
     started_at = builder.now if job.spec.tasks is not None else row.started_at or builder.now
     ends_at = started_at + (job.spec.max_run_seconds or MAX_TIME_LIMIT_SECONDS)
     if obstacle := _find_obstacle(builder, allocation, ends_at):

@@ -6,6 +6,8 @@ import pytest
 
 from rmctl.api.http.operations import job_control
 from rmctl.api.http.problems import Problem
+from rmctl.api.http.resources.extensions import check_extension
+from rmctl.api.http.services import Caller
 from rmctl.controllers.providers.agent_commands import SetTimeLimit, SignalJob, StopJob
 from rmctl.controllers.workloads.expansion import expand
 from rmctl.resources.instants import rfc3339
@@ -93,6 +95,9 @@ def test_a_cancelled_job_has_ended_for_its_dependents_and_its_deletion_timer(fle
     )
     assert fleet.condition("bundle/a", "Stalled") == ("Cancelled", "it was cancelled by ana")
     assert starts(fleet) == [("a.primary.run", 1), ("any.primary.run", 1)]
+    with fleet.store.read() as tx:
+        problems = fleet.manager.fleet.status_index.read(tx).alertable(None)
+    assert {problem.ref.name for problem in problems}.isdisjoint({"a", "a.primary.run"})
     fleet.advance(301, step=100)
     assert fleet.get("bundle/a").status.delete_at == pytest.approx(status.cancellation.at + 60)
 
@@ -312,6 +317,39 @@ def test_no_extension_overlaps_a_reservation(fleet, kind):
     fleet.delete("reservation/r")
     fleet.advance(30, step=10)
     assert set_limit(fleet, 1200, kind) == (1200, None)
+
+
+@pytest.mark.parametrize("kind", ["job", "array"])
+def test_a_limit_that_has_already_passed_does_not_stop_the_work(fleet, kind):
+    set_limit(fleet, 600, kind)
+    fleet.advance(20, step=10)
+    assert set_limit(fleet, 10, kind) == (600, "it has already run for longer, so this applies from its next attempt")
+
+
+def test_only_a_member_is_kept_from_delaying_a_nomination(fleet):
+    fleet.apply("pool/local", {"queue": {"backfill": True}})
+    submit(fleet, "long", timeLimitSeconds=900, requirements={"requiredCapacity": 1})
+    submit(fleet, timeLimitSeconds=600, requirements={"requiredCapacity": 1})
+    submit(fleet, "queued")
+
+    def extend(role, seconds):
+        spec = parse(BundleSpec, a_bundle(a_job_entry("run", timeLimitSeconds=seconds)))
+        with fleet.store.read() as tx:
+            check_extension(tx, Caller("ana", role), fleet.get("bundle/a"), spec)
+
+    extend("member", 890)
+    extend("operator", 1000)
+    with pytest.raises(Problem, match="a queued job is due to start on n1 at"):
+        extend("member", 1000)
+
+
+def test_a_signal_for_a_lost_node_does_not_block_deletion(fleet):
+    submit(fleet)
+    fleet.disconnect("n1")
+    control(fleet, "signal", signal="USR1")
+    fleet.delete("bundle/a")
+    fleet.advance(400, step=20)
+    assert fleet.get("bundle/a") is None
 
 
 def test_a_job_with_a_warning_waits_for_an_agent_that_sends_it(fleet):

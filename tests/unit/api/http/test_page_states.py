@@ -18,7 +18,7 @@ from rmctl.resources.records.effect import Applied
 from rmctl.store import nodes, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
-from tests.support.builders import a_job_spec
+from tests.support.builders import a_bundle, a_job_entry, a_job_spec
 from tests.support.http_serving import ApiServer, a_document, serving
 from tests.support.page_fleet import put
 
@@ -64,8 +64,8 @@ def available_actions(served: ApiServer, path: str) -> list[str]:
     return re.findall(rf'href="{path}/([a-z-]+)">[^<]+…', text(served, path))
 
 
-def act(served: ApiServer, path: str) -> str:
-    form = {"token": re.findall(r'name="token" value="([^"]+)"', text(served, path))[0]}
+def act(served: ApiServer, path: str, **fields: str) -> str:
+    form = {"token": re.findall(r'name="token" value="([^"]+)"', text(served, path))[0], **fields}
     return served.client.post(path, data=form, headers=HTML, follow_redirects=True).raise_for_status().text
 
 
@@ -83,6 +83,17 @@ def test_a_process_still_running_after_a_stop_can_be_stopped_immediately(served)
     act(served, f"{WEB}/stop-now")
     spec = served.get("jobs/ch-1.primary.web")["spec"]
     assert (spec["active"], "restartedAt" in spec) == (False, True)
+
+
+def test_batch_work_can_be_extended_and_cancelled(served):
+    spec, page = {**a_job_spec("fit", bundle="lab"), "timeLimitSeconds": 600}, "/ui/job/lab.primary.fit"
+    served.apply(a_document(name="lab", spec=a_bundle(a_job_entry("fit", timeLimitSeconds=600)))).raise_for_status()
+    served.store.write(lambda tx: put(tx, Ref("job", "lab.primary.fit", "default"), spec, phase="running"))
+    assert {"cancel", "requeue", "extend"} <= set(available_actions(served, page))
+    assert "is being changed to 15m" in act(served, f"{page}/extend", minutes="5")
+    assert served.get("bundles/lab")["spec"]["jobs"][0]["timeLimitSeconds"] == 900
+    assert "has been cancelled" in act(served, f"{page}/cancel")
+    assert {"cancel", "requeue", "extend"}.isdisjoint(available_actions(served, page))
 
 
 def test_an_attempt_from_before_a_restart_does_not_link_to_a_later_attempts_log(served):

@@ -1,0 +1,48 @@
+"""Keeps a member from extending a running job into the time that backfill has promised to a queued job."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from rmctl.api.http import personal
+from rmctl.api.http.services import Caller
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.pool_queue import Nomination
+from rmctl.resources.records.allocation import Allocation
+from rmctl.store import resources
+from rmctl.store.capacity import ledger
+from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
+
+
+def check_extension(tx: Tx, caller: Caller, live: AnyResource, spec: object) -> None:
+    """Raise Denied if a member raises a time limit past the start of a nomination on one of the job's nodes."""
+    if not (caller.is_member and isinstance(spec, BundleSpec)):
+        return
+    extended = list(_extended_allocations(tx, live, spec))
+    for nomination in _list_nominations(tx) if extended else ():
+        nodes, start = {held.node for held in nomination.nodes}, nomination.start
+        for allocation, ends_at in extended:
+            if allocation.node in nodes and ends_at > (start or 0):
+                when = "next" if start is None else f"at {rfc3339(start)}"
+                problem = f"a queued job is due to start on {allocation.node} {when}; ask an operator"
+                raise personal.denied(caller, f"extend the time limit of {allocation.owner}: {problem}")
+
+
+def _extended_allocations(tx: Tx, bundle: AnyResource, spec: BundleSpec) -> Iterator[tuple[Allocation, float]]:
+    """Yield the allocations that would last longer, each with its new end."""
+    before = {entry.job_name: entry.time_limit_seconds or math.inf for entry in bundle.spec.jobs}
+    limits = {entry.job_name: entry.time_limit_seconds or math.inf for entry in spec.jobs}
+    for job in resources.children(tx, bundle.uid):
+        if isinstance(job, Job) and (limit := limits.get(job.spec.entry, 0)) > before.get(job.spec.entry, math.inf):
+            added = limit - (job.status.time_limit_seconds or before[job.spec.entry])
+            allocations = (each for each in ledger.list_allocations(tx, uid=job.uid) if each.end_is_estimate)
+            yield from ((each, (each.ends_at or 0) + added) for each in allocations)
+
+
+def _list_nominations(tx: Tx) -> list[Nomination]:
+    queues = (each.status.queue for kind in ("job", "reservation") for each in resources.list_all(tx, kind))
+    return [queue.nomination for queue in queues if queue is not None and queue.nomination is not None]
