@@ -58,14 +58,20 @@ def start(context: typer.Context, names: Jobs) -> int:
     output_format = session.output("json", "yaml", "name")
     targets = find_jobs(session, names, manual=False)
     jobs = [patch(session, target, {"active": True}) for target in targets]
-    completed = [target for target, job in zip(targets, jobs, strict=True) if status(job).get("phase") == "completed"]
-    advice = "" if completed else session.command("get", *targets[:1], "-w")
-    code = print_changed(output_format, targets, jobs, "started", advice, unchanged=completed)
+    ended = {target: end for target, job in zip(targets, jobs, strict=True) if (end := _describe_end(job))}
+    advice = "" if ended else session.command("get", *targets[:1], "-w")
+    code = print_changed(output_format, targets, jobs, "started", advice, unchanged=ended)
     for target, job in () if output_format else zip(targets, jobs, strict=True):
-        if target in completed:
+        if target in ended:
             restart = session.command("restart", target, "--all" if spec(job).get("tasks") else "")
-            print_info(f"{target} has completed; run it again with {restart}")
+            print_info(f"{target} {ended[target]}; run it again with {restart}")
     return code
+
+
+def _describe_end(job: Document) -> str:
+    if status(job).get("cancellation"):
+        return "was cancelled"
+    return "has completed" if status(job).get("phase") == "completed" else ""
 
 
 def stop(

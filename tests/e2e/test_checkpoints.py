@@ -77,6 +77,7 @@ def test_a_cancelled_job_keeps_its_log_and_ends_the_wait(fleet, client):
     until(lambda: fleet.rmctl("logs", "doomed").out)
     assert run(fleet, "cancel", "doomed") == "job/doomed/primary/run cancelled\n"
     assert "was cancelled by" in run(fleet, "wait", "bundle/doomed", "--for=completed", code=8)
+    assert run(fleet, "start", "doomed") == "job/doomed/primary/run unchanged\n"
     (failure,) = job.wait(60).failed
     assert (failure.reason.startswith("was cancelled by"), job.logs()[:6], job.cancel()) == (True, "hello\n", False)
 

@@ -25,6 +25,7 @@ from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import caller_limits, deletion_checks, field_ownership, generated_names, validation
 from rmctl.api.http.resources.affected_jobs import UNINTERRUPTED, Interrupted
 from rmctl.api.http.resources.attached_secrets import SecretChange
+from rmctl.api.http.resources.extensions import check_extension
 from rmctl.api.http.resources.hooks import admit, hooks_of
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.volumes import describe_retention, warn_of_lost_volumes
@@ -359,6 +360,8 @@ def _store(
             spec=checked.parsed,
         )
         return created, warnings
+    if options.caller is not None:
+        check_extension(tx, options.caller, live, checked.parsed)
     if live.deletion_timestamp is not None:
         live = resources.cancel_deletion(tx, live, spec)
     if live.user is not None:

@@ -150,6 +150,7 @@ def test_the_inventory_is_stored_and_shown_in_the_node_status(tmp_path: Path):
         ("process", VERSION, ["command"]),
         ("edge", VERSION, []),
         ("batch", VERSION, []),
+        ("control", VERSION, []),
         ("container-options", VERSION, []),
         ("env-references", VERSION, []),
         ("streams", VERSION, []),
