@@ -53,7 +53,7 @@ def sbatch(session: Session, words: Sequence[str]) -> int:
     options = merge(in_script, list(directives.read_variables(os.environ)), flags)
     SBATCH.warn_of_ignored(options.values())
     default_name = "wrap" if wrapped else Path(file).name if arguments else "sbatch"
-    options.setdefault("job-name", Option("job-name", default_name))
+    options["job-name"] = Option("job-name", value_of(options, "job-name", str, "") or default_name)
 
     request = read_request(options)
     partition = choose_partition(options, fetch_partitions(session))

@@ -139,7 +139,7 @@ def test_a_job_requeues_itself_under_the_same_id(fleet):
 
 
 def test_a_job_whose_output_cannot_be_opened_says_why(fleet):
-    result = fleet.rmctl("sbatch", "--parsable", "-o", "logs/out", "--wrap", "touch ran")
+    result = fleet.rmctl("sbatch", "--parsable", "-J", "", "-o", "logs/out", "--wrap", "touch ran")
     job = result.out.strip()
 
     assert f"the directory {fleet.cwd}/logs does not exist" in result.err
