@@ -8,7 +8,6 @@ from __future__ import annotations
 import binascii
 import json
 import os
-import pwd
 import re
 import zlib
 
@@ -24,7 +23,7 @@ INDEXES_NOTE = "indexes"
 """Holds an array's task IDs, such as `1-9:2`. Its own indexes count up from the first of them without gaps."""
 NODE_VARIABLES = ("RM_", "NORSK_", "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES")
 """The prefixes of the variables that describe one node's share of a job, and are therefore never exported."""
-SIGNALS = ("HUP", "INT", "QUIT", "ABRT", "USR1", "USR2", "ALRM", "TERM", "CONT", "URG", "XCPU", "WINCH")
+SIGNALS = {1: "HUP", 2: "INT", 3: "QUIT", 10: "USR1", 12: "USR2", 14: "ALRM", 15: "TERM", 18: "CONT", 23: "URG"}
 """The launcher passes these to the steps. When it receives RTMIN+N, it sends the Nth of them to the script."""
 
 if TYPE_CHECKING:
@@ -43,7 +42,6 @@ if TYPE_CHECKING:
         array: str
         tasks: list[int]
         cpus: int
-        gpus_per_task: int
         variables: dict[str, str]
 
 
@@ -67,20 +65,13 @@ def with_node_variables(environment: Mapping[str, str]) -> dict[str, str]:
     return without_node_variables(environment) | own
 
 
-def user_name() -> str:
-    try:
-        return pwd.getpwuid(os.getuid()).pw_name
-    except KeyError:
-        return str(os.getuid())
-
-
 def parse_ranges(text: str) -> list[range]:
     """Parse `1-9:2,12`. Raises ValueError."""
     ranges = []
     for part in text.split(","):
         match = re.fullmatch(r"([0-9]{1,9})(?:-([0-9]{1,9})(?::([1-9][0-9]{0,8}))?)?", part)
         if match is None or int(match[2] or match[1]) < int(match[1]):
-            raise ValueError("expected indexes such as 0-15, 1,3,7 or 1-9:2, optionally followed by a limit such as %4")
+            raise ValueError(f'"{part}" is not a number or an ascending range, such as 7, 0-15 or 1-9:2')
         ranges.append(range(int(match[1]), int(match[2] or match[1]) + 1, int(match[3] or 1)))
     return ranges
 
@@ -116,6 +107,10 @@ def format_counts(counts: Sequence[int]) -> str:
     """Format per-node counts, which never increase, as `2(x3),1`."""
     repeats = {count: counts.count(count) for count in counts}
     return ",".join(f"{count}(x{times})" if times > 1 else str(count) for count, times in repeats.items())
+
+
+def ceil_div(amount: int, divisor: int) -> int:
+    return -(-amount // divisor)
 
 
 def spread(tasks: int, nodes: int) -> list[int]:

@@ -6,16 +6,30 @@ import re
 from collections.abc import Iterator, Mapping
 
 from rmctl.cli.errors import BadManifest, CliError, Problem
-from rmctl.cli.slurm.options import Option, Syntax, located
+from rmctl.cli.slurm import values
+from rmctl.cli.slurm.options import Option, Syntax, ignored, located
 
 SBATCH = Syntax(
     "sbatch",
     "[SCRIPT [ARGUMENT]...]",
-    """a,array= D,chdir= comment= C,constraint= cpus-per-gpu= c,cpus-per-task= d,dependency= e,error= exclusive? export=
-    G,gpus= gpus-per-node= gpus-per-task= gres= J,job-name= mem= mem-per-cpu= mem-per-gpu= nice? no-requeue w,nodelist=
-    N,nodes= n,ntasks= ntasks-per-gpu= ntasks-per-node= open-mode= o,output= parsable p,partition= q,qos= requeue
-    signal= tasks-per-node= t,time= wrap=""",
-    ignored="A,account= x,exclude= L,licenses= mail-type= mail-user= wckey=",
+    {
+        str: """J,job-name= comment= D,chdir= export= wrap= o,output= e,error= p,partition= q,qos= parsable exclusive
+            requeue no-requeue""",
+        values.positive: "n,ntasks= ntasks-per-node= ntasks-per-gpu= c,cpus-per-task= cpus-per-gpu=",
+        values.node_count: "N,nodes=",
+        values.hosts: "w,nodelist=",
+        values.features: "C,constraint=",
+        values.mebibytes: "mem= mem-per-cpu= mem-per-gpu=",
+        values.gpus: "G,gpus= gpus-per-node= gpus-per-task=",
+        values.gres: "gres=",
+        values.time_limit: "t,time=",
+        values.warning: "signal=",
+        values.indexes: "a,array=",
+        values.dependencies: "d,dependency=",
+        values.nice: "nice?",
+        values.open_mode: "open-mode=",
+        ignored: "A,account= x,exclude= L,licenses= mail-type= mail-user= wckey=",
+    },
 )
 MAGIC = "#SBATCH"
 OTHER_SCHEDULERS = ("#PBS", "#BSUB", "#SLURM ")
@@ -60,11 +74,11 @@ def read_directives(script: str, file: str) -> list[Option]:
     """Raises CliError with every invalid line. Warns about lines that look like directives, but are not."""
     options, problems, first_command = list[Option](), list[Problem](), 0
     for number, line in enumerate(script.split("\n"), 1):
-        text, ignored = line.lstrip(), ""
+        text, cause = line.lstrip(), ""
         if text and not text.startswith("#"):
             first_command = first_command or number
         elif re.match(rf"{MAGIC}\s*-", text, re.IGNORECASE) and first_command:
-            ignored = f"it comes after the first command, on line {first_command}"
+            cause = f"it comes after the first command, on line {first_command}"
         elif first_command:
             continue
         elif line.startswith(MAGIC):
@@ -73,11 +87,11 @@ def read_directives(script: str, file: str) -> list[Option]:
             except CliError as error:
                 problems.append(Problem("", error.message))
         elif re.match(rf"{MAGIC}\s*-", text, re.IGNORECASE) or line.startswith(OTHER_SCHEDULERS):
-            ignored = f"a directive must start with {MAGIC}, in the first column"
-        if ignored:
-            SBATCH.warn(located(file, number, f"{text}: ignored, because {ignored}"))
+            cause = f"a directive must start with {MAGIC}, in the first column"
+        if cause:
+            SBATCH.warn(located(file, number, f"{text}: ignored, because {cause}"))
     if problems:
-        raise BadManifest(problems, hint="`rmctl sbatch --help` lists the supported options")
+        raise BadManifest(problems, hint=SBATCH.hint)
     return options
 
 
@@ -88,9 +102,7 @@ def _parse_directive(text: str, file: str, line: int) -> list[Option]:
         raise CliError(located(file, line, str(error))) from None
     if rest:
         advice = "start a comment with #, and put no spaces around ="
-        if rest[0] in ("hetjob", "packjob", ":"):
-            advice = "heterogeneous jobs are not supported"
-        elif not rest[0][:1].isascii():
+        if not rest[0][:1].isascii():
             advice = f"it starts with U+{ord(rest[0][0]):04X} instead of a hyphen"
         raise CliError(located(file, line, f'"{rest[0]}" is not an option; {advice}'))
     if any(option.name == "wrap" for option in options):
@@ -115,7 +127,6 @@ def read_variables(environment: Mapping[str, str]) -> Iterator[Option]:
     for variable, value in environment.items():
         if variable.startswith("SBATCH_"):
             if name := VARIABLES.get(variable.removeprefix("SBATCH_")):
-                is_flag = name in ("requeue", "no-requeue") or (name == "exclusive" and value in ("1", "exclusive"))
-                yield Option(name, "" if is_flag else value, variable)
+                yield SBATCH.option(name, value, variable)
             else:
                 SBATCH.warn(f"{variable}: ignored, because this variable is not supported")

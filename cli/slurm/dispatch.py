@@ -19,6 +19,11 @@ def call(name: str, args: list[str], session: Session) -> int:
     except ShowHelp as shown:
         out(str(shown))
         return 0
+    except BrokenPipeError:
+        raise
+    except (OSError, ValueError) as error:  # a file that cannot be opened, or an argument that does not parse
+        print_info(f"{name}: error: {error}")
+        return FAILED
     except CliError as error:
         for line in error.lines():
             print_info(f"{name}: error: {line}")

@@ -50,7 +50,6 @@ class Job(NamedTuple):
     row: Row
     state: str
     nodes: Sequence[str] = ()
-    started_at: float | None = None
     elapsed_seconds: float = 0
     attempt: int = 0
     exit: Row | None = None
@@ -64,13 +63,9 @@ class Job(NamedTuple):
         return str(self.row["id"] or self.row["name"].partition(".")[0] or "-")
 
     @property
-    def task_ids(self) -> str:
-        limit = self.is_group and self.row["tasks"]["concurrency"]
-        return format_ranges(self.tasks) + (f"%{limit}" if limit else "")
-
-    @property
     def id(self) -> str:
-        tasks = f"[{self.task_ids}]" if self.is_group else self.task_ids
+        limit = f"%{self.row['tasks']['concurrency']}" if self.is_group and self.row["tasks"]["concurrency"] else ""
+        tasks = f"[{format_ranges(self.tasks)}{limit}]" if self.is_group else format_ranges(self.tasks)
         return f"{self.base_id}_{tasks}" if tasks else self.base_id
 
     @property
@@ -81,8 +76,9 @@ class Job(NamedTuple):
         return str(self.row["id"] + 1 + min(self.tasks.values()) - self.row["tasks"]["first"])
 
     @property
-    def title(self) -> str:
-        return str(self.row["title"] or self.row["name"].rpartition(".")[2] or "-")
+    def exit_code(self) -> str:
+        end = self.exit if self.exit and self.state in ("FAILED", "OUT_OF_MEMORY") else {}
+        return f"{end.get('code') or 0}:{end.get('signal') or 0}"
 
     @property
     def target(self) -> Target:
@@ -108,9 +104,9 @@ def parse_references(text: str) -> list[Reference]:
 def parse_states(text: str) -> set[str]:
     names = {code: state for state, code in STATES.items()} | {state: state for state in STATES}
     words = set(text.upper().split(","))
-    if unknown := words - names.keys() - {"ALL", "S", "SUSPENDED", "CF", "CONFIGURING"}:
+    if unknown := words - names.keys() - {"ALL"}:
         raise ValueError(f"{min(unknown)} is not one of all, {', '.join(STATES)}")
-    return set(STATES) if "ALL" in words else {names[word] for word in words if word in names}
+    return set(STATES) if "ALL" in words else {names[word] for word in words}
 
 
 def list_jobs(session: Session, query: Mapping[str, str]) -> list[Job]:
@@ -123,28 +119,22 @@ def list_jobs(session: Session, query: Mapping[str, str]) -> list[Job]:
     return [job for rows in gangs.values() for job in _jobs_of(rows, response["now"])]
 
 
-def find_jobs(session: Session, references: Sequence[Reference]) -> dict[int, list[Job]]:
-    """Return the jobs of each reference, by its position. A number may also be the SLURM_JOB_ID of a task."""
-    numbers = {reference.number for reference in references}
-    jobs = _list_numbered(session, numbers)
-    if missing := numbers - {job.row["id"] for job in jobs}:
-        arrays = [row for row in session.client.get(WORKLOAD)["items"] if row["id"] and row["tasks"]]
-        parents = {row["id"] for row in arrays for each in missing if 0 < each - row["id"] <= row["tasks"]["total"]}
-        numbers |= parents
-        jobs = _list_numbered(session, numbers)
-    deadline = time.monotonic() + CREATION_SECONDS
-    while new := [each for each in numbers - {job.row["id"] for job in jobs} if _is_submitted(session, each)]:
+def find_jobs(session: Session, references: Sequence[Reference]) -> list[list[Job]]:
+    """Return the jobs of each reference. A number may also be the SLURM_JOB_ID of a task."""
+    numbers, deadline = {reference.number for reference in references}, time.monotonic() + CREATION_SECONDS
+    while True:
+        jobs = list_jobs(session, {"id": ",".join(map(str, numbers))}) if numbers else []
+        missing = numbers - {job.row["id"] for job in jobs}
+        if not (new := [number for number in missing if _is_submitted(session, number)]):
+            break
         if time.monotonic() > deadline:
-            raise CliError(
-                f"the server has not created job {new[0]} yet", hint=f"rmctl why bundle/{NAME_PREFIX}{new[0]}"
-            )
+            raise CliError(f"job {new[0]} has not been created yet", hint=f"rmctl why bundle/{NAME_PREFIX}{new[0]}")
         time.sleep(POLL_SECONDS)
-        jobs = _list_numbered(session, numbers)
-    return {position: list(_select(jobs, reference)) for position, reference in enumerate(references)}
-
-
-def _list_numbered(session: Session, numbers: set[int]) -> list[Job]:
-    return list_jobs(session, {"id": ",".join(map(str, numbers))}) if numbers else []
+    for row in session.client.get(WORKLOAD)["items"] if missing else ():
+        is_new_array = row["id"] and row["tasks"] and row["id"] not in numbers
+        if is_new_array and any(0 < number - row["id"] <= row["tasks"]["total"] for number in missing):
+            jobs += list_jobs(session, {"id": str(row["id"])})
+    return [list(_select(jobs, reference)) for reference in references]
 
 
 def _is_submitted(session: Session, number: int) -> bool:
@@ -158,20 +148,15 @@ def _is_submitted(session: Session, number: int) -> bool:
 
 def _select(jobs: Sequence[Job], reference: Reference) -> Iterator[Job]:
     for job in jobs:
-        offset = reference.number - (job.row["id"] or 0)
-        if not offset and not reference.tasks:
-            yield job
-            continue
-        if not offset:
-            chosen = {task: index for task, index in job.tasks.items() if any(task in each for each in reference.tasks)}
-        elif job.tasks and 0 < offset <= job.row["tasks"]["total"] and not reference.tasks:
-            chosen = {
-                task: index for task, index in job.tasks.items() if index - job.row["tasks"]["first"] + 1 == offset
-            }
+        if job.row["id"] == reference.number:
+            chosen = [task for task in job.tasks if any(task in each for each in reference.tasks)]
         else:
-            continue
-        if chosen:
-            yield job._replace(tasks=chosen, is_group=len(chosen) > 1)
+            offset = reference.number - job.row["id"] - 1
+            chosen = [task for task, index in job.tasks.items() if index - job.row["tasks"]["first"] == offset]
+        if job.row["id"] == reference.number and not reference.tasks:
+            yield job
+        elif chosen and bool(reference.tasks) == (job.row["id"] == reference.number):
+            yield job._replace(tasks={task: job.tasks[task] for task in chosen}, is_group=len(chosen) > 1)
 
 
 def _jobs_of(rows: list[Row], now: float) -> Iterator[Job]:
@@ -192,7 +177,7 @@ def _jobs_of(rows: list[Row], now: float) -> Iterator[Job]:
     else:
         started_at, nodes = row["startedAt"], [node for each in rows for node in each["nodes"]]
         elapsed = (row["endedAt"] or now) - started_at if started_at else 0
-        yield Job(row, state, nodes, started_at, elapsed, row["attempt"], decisive["exit"])
+        yield Job(row, state, nodes, elapsed, row["attempt"], decisive["exit"])
 
 
 def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[Job]:
@@ -210,7 +195,7 @@ def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[J
         unstarted.pop(index, None)
         elapsed = now - started_at if state == "RUNNING" and started_at else task["ranSeconds"] or 0
         tasks = {ids[index - indexes[0]]: index}
-        yield Job(row, state, [task["node"] or ""], started_at, elapsed, task["attempt"], task["exit"], tasks)
+        yield Job(row, state, [task["node"] or ""], elapsed, task["attempt"], task["exit"], tasks)
     if array["running"]:
         reason = "JobArrayTaskLimit" if array["running"] >= (array["concurrency"] or len(indexes)) else "Resources"
     for state in sorted(set(unstarted.values())):

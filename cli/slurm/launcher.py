@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import os
+import pwd
 import signal
 import socket
 import sys
@@ -82,10 +83,9 @@ class Launcher:
 
         def to_script(number: int, _frame: object) -> None:
             if self._script_pid:
-                os.kill(self._script_pid, numbers[number - signal.SIGRTMIN])
+                os.kill(self._script_pid, list(SIGNALS)[number - signal.SIGRTMIN])
 
-        numbers = [getattr(signal, f"SIG{name}") for name in SIGNALS]
-        for position, number in enumerate(numbers):
+        for position, number in enumerate(SIGNALS):
             signal.signal(signal.SIGRTMIN + position, to_script)
             if number != but:
                 signal.signal(number, to_steps)
@@ -131,10 +131,10 @@ class Launcher:
         self, listener: socket.socket, nodes: list[str], peers: list[Peer], variables: dict[str, str]
     ) -> None:
         first, _ = listener.accept()
-        from rmctl.cli.slurm.ranks import Switchboard
+        from rmctl.cli.slurm import ranks
 
         job = {"plan": self._plan, "nodes": nodes, "variables": variables}
-        Switchboard(job, peers, self._load_steps()).serve(first, listener)
+        ranks.serve_srun(first, listener, job, peers, self._load_steps())
 
 
 def job_variables(plan: Plan, nodes: list[str]) -> dict[str, str]:
@@ -142,7 +142,7 @@ def job_variables(plan: Plan, nodes: list[str]) -> dict[str, str]:
     number = int(os.environ["RM_JOB"].partition("/")[0].removeprefix(allocation.NAME_PREFIX))
     cpus = plan["cpus"] or len(os.sched_getaffinity(0))
     values: dict[str, object] = {
-        "JOB_USER": allocation.user_name(),
+        "JOB_USER": _user_name(),
         "JOB_UID": os.getuid(),
         "JOB_GID": os.getgid(),
         "CPUS_ON_NODE": cpus,
@@ -164,6 +164,13 @@ def job_variables(plan: Plan, nodes: list[str]) -> dict[str, str]:
         values["JOB_GPUS"] = os.environ["CUDA_VISIBLE_DEVICES"]
     others = {"SLURMD_NODENAME": nodes[0], "HOSTNAME": nodes[0], "ENVIRONMENT": "BATCH"}
     return plan["variables"] | others | {f"SLURM_{name}": str(value) for name, value in values.items()}
+
+
+def _user_name() -> str:
+    try:
+        return pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        return str(os.getuid())
 
 
 def _index_at(ranges: list[range], position: int) -> int:

@@ -1,69 +1,97 @@
-"""Pools and their nodes, as Slurm's partitions."""
+"""Pools as Slurm's partitions: which one a job waits in, and whether it can ever fit there."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from rmctl.cli.client.fetching import fetch_all
+from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import NODE, POOL
 from rmctl.cli.client.session import Session
+from rmctl.cli.errors import CliError
+from rmctl.cli.slurm.directives import SBATCH
+from rmctl.cli.slurm.options import Option, Options
+from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, Request
 from rmctl.cli.views.wire import Document, metadata, name, spec, status
 
 OWNER_LABEL = "rmctl/driver.owner"
-
-
-class Node(NamedTuple):
-    """`state` is Slurm's, and `gpus` holds the model of each GPU."""
-
-    name: str
-    state: str
-    cpus: int
-    memory_mib: int
-    gpus: list[str]
-    features: Sequence[str]
-    runs_owners: bool = False
+PERSONAL_PREFIX = "user--"
+"""As in `resources.owners`, which takes too long to import."""
 
 
 class Partition(NamedTuple):
     name: str
     is_default: bool
-    is_elastic: bool
-    max_time_seconds: float | None
-    nodes: list[Node]
+    spec: Document
+    nodes: list[Document]
 
 
 def fetch_partitions(session: Session) -> list[Partition]:
-    pools, nodes = fetch_all(session, POOL).items, sorted(fetch_all(session, NODE).items, key=_natural_order)
+    pools, nodes = (session.client.get(paths.collection(kind, ""))["items"] for kind in (POOL, NODE))
+    nodes.sort(key=lambda node: (len(name(node)), name(node)))
+    default = name(pools[0]) if len(pools) == 1 else "default"
     return [
-        Partition(
-            name(pool),
-            len(pools) == 1 or name(pool) == "default",
-            any(tier.get("scaleOut") == "elastic" for tier in spec(pool).get("tiers", ())),
-            (spec(pool).get("queue") or {}).get("maxTimeSeconds"),
-            [_node(node) for node in nodes if spec(node)["pool"] == name(pool)],
-        )
+        Partition(name(pool), name(pool) == default, spec(pool), [n for n in nodes if spec(n)["pool"] == name(pool)])
         for pool in pools
     ]
 
 
-def _natural_order(node: Document) -> tuple[str, int, str]:
-    return name(node).rstrip("0123456789"), len(name(node)), name(node)
+def choose_partition(options: Options, partitions: Sequence[Partition]) -> Partition:
+    """Raises CliError if a partition does not exist."""
+    by_name = {partition.name: partition for partition in partitions}
+    option = options.get("partition") or Option("partition", "", None)
+    names = (option.text or next((each.name for each in partitions if each.is_default), "default")).split(",")
+    if unknown := [each for each in names if each not in by_name]:
+        raise CliError(
+            option.describe(f'there is no partition "{unknown[0]}"; the partitions are: {", ".join(by_name)}')
+        )
+    if len(names) > 1:
+        SBATCH.warn(option.describe(f"only {names[0]} is used, because a job waits in one partition"))
+    return by_name[names[0]]
 
 
-def _node(node: Document) -> Node:
-    cores, vcpu, memory = (status(node).get("capacity", {}).get(key, {}) for key in ("cores", "vcpu", "memory"))
-    state = "idle" if not vcpu.get("reserved") else "mix" if vcpu.get("free", 0) >= 1 else "alloc"
-    if status(node).get("phase") != "running":
-        state = "down"
-    elif spec(node).get("cordoned") or status(node).get("noSchedule"):
-        state = "drain" if state == "idle" else "drng"
-    return Node(
-        name(node),
-        state,
-        int(min(cores.get("cap", 0), vcpu.get("cap", 0))),
-        int(memory.get("cap", 0)),
-        [gpu.get("model") or "" for gpu in status(node).get("gpus", ())],
-        status(node).get("capabilities", ()),
-        OWNER_LABEL in metadata(node).get("labels", {}),
-    )
+def fit(request: Request, options: Options, partition: Partition, project: str) -> Request:
+    """Spell the GPU model as the nodes do, and resolve `--mem=0`. Raises CliError if too few nodes are large enough."""
+    nodes, features = partition.nodes, options.value("constraint", [])
+    is_personal = project.startswith(PERSONAL_PREFIX) and any(map(_runs_owners, nodes))
+    models = sorted({model for node in nodes for model in _gpus(node) if model})
+    model = next((each for each in models if each.lower() == request.gpu_model.lower()), request.gpu_model)
+    gpus = f"{model} GPUs (its models: {', '.join(models) or 'none'})" if model else "GPUs"
+    _, cpus, memory, count, _, named = request
+    checks: list[tuple[Sequence[str], str, Callable[[Document], bool]]] = [
+        (["nodes"], "that can run this project's jobs", lambda node: _runs_owners(node) == is_personal),
+        (["nodelist"], f"named {named}", lambda node: named in ("", name(node))),
+        (
+            ["constraint"],
+            "with these capabilities",
+            lambda node: {*features} <= {*status(node).get("capabilities", ())},
+        ),
+        (GPUS, f"with {count} {gpus}", lambda node: sum(model in ("", each) for each in _gpus(node)) >= count),
+        ((*CPUS, "ntasks-per-node", "ntasks"), f"with {cpus} CPUs", lambda node: amount(node, "vcpu") >= cpus),
+        (MEMORY, f"with {memory} MiB of memory", lambda node: amount(node, "memory") >= memory),
+    ]
+    is_elastic = any(tier.get("scaleOut") == "elastic" for tier in partition.spec.get("tiers", ()))
+    for names, description, is_met in checks:
+        nodes = list(filter(is_met, nodes))
+        if len(nodes) < len(request.tasks) and not is_elastic:
+            problem = (
+                f'partition "{partition.name}" has {len(nodes) or "no"} node{"s" * (len(nodes) != 1)} {description}'
+            )
+            cause = next((options[each] for each in names if each in options), None)
+            hint = "tasks share one node unless you set --nodes" if len(request.tasks) == 1 < request.tasks[0] else ""
+            raise CliError(cause.describe(problem) if cause else problem, hint=hint)
+    if options.value("mem") == 0:
+        memory = min((int(amount(node, "memory")) for node in nodes), default=0)
+    return request._replace(gpu_model=model, memory_mib=memory)
+
+
+def amount(node: Document, resource: str, field: str = "cap") -> float:
+    return float(status(node).get("capacity", {}).get(resource, {}).get(field, 0))
+
+
+def _gpus(node: Document) -> list[str]:
+    return [gpu.get("model") or "" for gpu in status(node).get("gpus", ())]
+
+
+def _runs_owners(node: Document) -> bool:
+    return OWNER_LABEL in metadata(node).get("labels", {})

@@ -11,8 +11,7 @@ import queue
 import socket
 import struct
 import time
-from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 
 from rmctl.cli.slurm.channel import Channel, Message, in_background
 from rmctl.cli.slurm.steps import Steps
@@ -115,51 +114,22 @@ def _authenticate(channel: Channel, key: str, own_role: str, other_role: str) ->
     channel.socket.settimeout(None)
 
 
-class Switchboard:
-    """Answers `srun` on rank 0, one caller at a time, so that each sees the tasks of the steps before it."""
-
-    def __init__(self, job: Message, peers: list[Peer], steps: Steps) -> None:
-        self._job = job
-        self._peers = peers
-        self._steps = steps
-        self._running: dict[int, list[Message]] = {}
-        self._next_step = 0
-
-    def serve(self, first: socket.socket, listener: socket.socket) -> None:
-        for connection in _callers(first, listener):
-            try:
-                self._start_step(Channel(connection))
-            except OSError:
-                connection.close()
-
-    def _start_step(self, caller: Channel) -> None:
-        step, others = self._next_step, [task for tasks in self._running.copy().values() for task in tasks]
-        caller.send({**self._job, "step": step, "running": others})
-        tasks = caller.receive()[0]["tasks"]
-        self._next_step += 1
-        for node in dict.fromkeys(task["node"] for task in tasks):
-            with self._peers[node - 1].connect() if node else self._connect_locally() as connection:
-                socket.send_fds(caller.socket, [b"."], [connection.fileno()])
-        self._running[step] = tasks
-        in_background(self._await_end, step, caller)
-
-    def _connect_locally(self) -> socket.socket:
-        ours, theirs = socket.socketpair()
-        in_background(self._steps.serve, Channel(ours))
-        return theirs
-
-    def _await_end(self, step: int, caller: Channel) -> None:
-        with closing(caller):
-            list(caller)
-        del self._running[step]
-
-
-def _callers(connection: socket.socket, listener: socket.socket) -> Iterator[socket.socket]:
-    """Yield the connections of this user's processes. An abstract socket has no permissions of its own."""
+def serve_srun(caller: socket.socket, listener: socket.socket, job: Message, peers: list[Peer], steps: Steps) -> None:
+    """Describe the job to each `srun`, starting with `caller`, and connect it to the nodes that it asks for."""
+    step = 0
     while True:
-        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
-        if PEER_CREDENTIALS.unpack(credentials)[1] == os.getuid():
-            yield connection
-        else:
-            connection.close()
-        connection, _ = listener.accept()
+        with caller, suppress(OSError):
+            credentials = caller.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
+            if PEER_CREDENTIALS.unpack(credentials)[1] == os.getuid():  # an abstract socket has no permissions
+                Channel(caller).send(job | {"step": step})
+                for node in Channel(caller).receive()[0]["nodes"]:
+                    with peers[node - 1].connect() if node else _connect_locally(steps) as connection:
+                        socket.send_fds(caller, [b"."], [connection.fileno()])
+                step += 1
+        caller, _ = listener.accept()
+
+
+def _connect_locally(steps: Steps) -> socket.socket:
+    ours, theirs = socket.socketpair()
+    in_background(steps.serve, Channel(ours))
+    return theirs

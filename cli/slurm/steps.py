@@ -12,13 +12,12 @@ import time
 from contextlib import closing, suppress
 
 from rmctl.cli.slurm.allocation import with_node_variables
-from rmctl.cli.slurm.channel import CHUNK_BYTES, Channel, Message, in_background
+from rmctl.cli.slurm.channel import CHUNK_BYTES, Channel, Message, in_background, write_all
 
 GRACE_SECONDS = 30.0
 SAME_STOP_SECONDS = 5.0
 """A stop reaches a task through both its launcher and `srun`, and a second SIGTERM could interrupt its checkpoint."""
 POLL_MILLISECONDS = 200
-CANNOT_EXECUTE = 2
 
 
 class Steps:
@@ -82,8 +81,7 @@ class Step:
         environment = with_node_variables(self._request["environment"]) | task["variables"]
         if visible := environment.get("CUDA_VISIBLE_DEVICES"):
             gpus = visible.split(",")
-            chosen = gpus if task["gpus"] is None else [gpus[index] for index in task["gpus"] if index < len(gpus)]
-            environment["CUDA_VISIBLE_DEVICES"] = ",".join(chosen)
+            environment["CUDA_VISIBLE_DEVICES"] = ",".join(gpus[index] for index in task["gpus"] if index < len(gpus))
         try:
             process = subprocess.Popen(
                 self._request["command"],
@@ -98,7 +96,7 @@ class Step:
         except OSError as error:
             problem = f"srun: error: cannot start task {task['id']}: {error.filename}: {error.strerror}\n"
             self._channel.send({"task": task["id"], "stream": 2}, os.fsencode(problem))
-            self._channel.send({"task": task["id"], "exit": error.errno or CANNOT_EXECUTE})
+            self._channel.send({"task": task["id"], "exit": error.errno})
             return None
         self._running.add(process.pid)
         self.relays.append(in_background(self._relay, task["id"], process))
@@ -145,8 +143,3 @@ class Step:
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
         return process.returncode is not None
-
-
-def write_all(descriptor: int, data: bytes) -> None:
-    while data:
-        data = data[os.write(descriptor, data) :]

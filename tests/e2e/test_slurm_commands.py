@@ -78,14 +78,14 @@ def test_steps_span_the_nodes_share_stdin_and_split_the_gpus(fleet):
         echo $SLURM_JOB_NUM_NODES $SLURM_TASKS_PER_NODE ${MASTER_PORT-unset} ${PET_NNODES-unset}
         echo input | srun bash -c 'echo $SLURM_PROCID $SLURM_LOCALID $SLURM_NODEID $(cat) ${CUDA_VISIBLE_DEVICES: -1}' |
             sort
-        head -c 1000000 /dev/zero | srun -n2 -l wc -c | sort
+        head -c 1000000 /dev/zero | srun -n2 wc -c
         srun -n1 missing-program 2>/dev/null; echo $?
         srun -o 'task-%t' bash -c 'printf $SLURM_STEP_ID; sleep 1000 & exit $SLURM_PROCID' 2>/dev/null"""
     job = submit(fleet, "-N2 --ntasks-per-node=2 --gpus-per-task=1 -o out", script)
 
     assert finish(fleet, job) == ["FAILED|3:0"]
     tasks = ["0 0 0 input 0", "1 1 0 input 1", "2 0 1 input 0", "3 1 1 input 1"]
-    assert read(fleet, "out").splitlines() == ["2 2(x2) unset unset", *tasks, "0: 1000000", "1: 1000000", "2"]
+    assert read(fleet, "out").splitlines() == ["2 2(x2) unset unset", *tasks, "1000000", "1000000", "2"]
     assert [read(fleet, f"task-{task}") for task in range(4)] == ["3"] * 4
 
 
@@ -181,6 +181,6 @@ def test_the_commands_and_the_launcher_import_little(fleet):
         names = subprocess.run([sys.executable, "-c", code, *args], **options).stdout.splitlines()[-1].split()  # noqa: PLW1510
         return {name.partition(".")[0] for name in names}
 
-    allowed = modules("get", "jobs") | {"importlib", "pwd", "zlib"}
+    allowed = modules("get", "jobs") | {"importlib", "zlib"}
     assert modules("sbatch", "--wrap", "true") | modules("squeue") <= allowed
     assert not modules("slurm-run") & {"typing", "http", "subprocess", "threading", "pathlib"}

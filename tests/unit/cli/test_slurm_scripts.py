@@ -8,18 +8,18 @@ from hypothesis import strategies as st
 
 from rmctl.cli.errors import CliError
 from rmctl.cli.main import main
-from rmctl.cli.slurm import options as values
+from rmctl.cli.slurm import values
 from rmctl.cli.slurm.allocation import expand_pattern, format_hosts
 from rmctl.cli.slurm.directives import SBATCH, decode_script, read_directives, read_variables
-from rmctl.cli.slurm.partitions import Node, Partition
-from rmctl.cli.slurm.request import fit, merge, read_request
-from rmctl.cli.slurm.sbatch import make_plan, select_variables
+from rmctl.cli.slurm.partitions import Partition, fit
+from rmctl.cli.slurm.request import merge, read_request
+from rmctl.cli.slurm.sbatch import select_variables
 from rmctl.cli.slurm.srun import SRUN, lay_out, one_off_flags
 
 
 def directives(text):
     script = decode_script(text.encode("latin-1"), "job.sh")
-    return {name: option.value for name, option in merge(read_directives(script, "job.sh")).items()}
+    return {name: option.text for name, option in merge(read_directives(script, "job.sh")).items()}
 
 
 def flags(text, syntax=SBATCH):
@@ -34,7 +34,7 @@ def flags(text, syntax=SBATCH):
         ('#SBATCH --job "a # b" -t5 # it\'s', {"job-name": "a # b", "time": "5"}),
         ("#SBATCH--out=a\\ b --comment ''", {"output": "a b", "comment": ""}),
         ("#SBATCH -Jfirst\n\n  # note\n#SBATCH\n#SBATCH -J ${USER}", {"job-name": "${USER}"}),
-        ("#SBATCH --tasks-per-node 2 --no-requeue --requeue", {"ntasks-per-node": "2", "requeue": ""}),
+        ("#SBATCH --ntasks-per-node 2 --no-requeue --requeue", {"ntasks-per-node": "2", "requeue": ""}),
         ("# SBATCH -J a\n##SBATCH -J b", {}),
     ],
 )
@@ -64,8 +64,8 @@ def test_a_line_that_only_looks_like_a_directive_draws_a_warning(lines, capsys):
         ("#!/bin/sh\n#SBATCH --time", "job.sh:2: --time requires a value"),
         ("#!/bin/sh\n#SBATCH --gpu=1", "job.sh:2: --gpu is ambiguous"),
         ("#!/bin/sh\n#SBATCH --requeue=0", "job.sh:2: --requeue takes no value"),
-        ("#!/bin/sh\n#SBATCH --help", "job.sh:2: --help is valid only"),
-        ("#!/bin/sh\n#SBATCH hetjob", "job.sh:2: .*heterogeneous"),
+        ("#!/bin/sh\n#SBATCH --help", "job.sh:2: --help is not supported"),
+        ("#!/bin/sh\n#SBATCH hetjob", "job.sh:2: .hetjob. is not an option"),
         ("#!/bin/sh\n#SBATCH --mem=1\n#SBATCH --mem-per-cpu=1", "job.sh:3: .* cannot be combined with --mem"),
     ],
     ids=lambda text: text[:30],
@@ -81,7 +81,7 @@ def test_a_flag_overrides_a_variable_which_overrides_the_script(capsys):
     merged = merge(script, variables, SBATCH.parse(["-t3", "--mem-per-cpu=5"])[0])
 
     expected = {"job-name": "variable", "time": "3", "partition": "a", "mem-per-cpu": "5"}
-    assert {name: option.value for name, option in merged.items()} == expected
+    assert {name: option.text for name, option in merged.items()} == expected
     assert "SBATCH_SWITCHES: ignored" in capsys.readouterr().err
 
 
@@ -91,6 +91,8 @@ def test_a_flag_overrides_a_variable_which_overrides_the_script(capsys):
         ("-n4 -c2 --mem-per-cpu=1gb", ([4], 8, 8192, 0, "")),
         ("-N2-4 -n3 --mem=1500K", ([2, 1], 2, 2, 0, "")),
         ("-n4 --ntasks-per-node=2 --gres=gpu", ([2, 2], 2, 0, 1, "")),
+        ("--gres=gpu:2", ([1], 1, 0, 2, "")),
+        ("--gres=gpu:2080ti:3", ([1], 1, 0, 3, "2080ti")),
         ("--gres=gpu:a40 --cpus-per-gpu=6 --mem-per-gpu=2G", ([1], 6, 2048, 1, "a40")),
         ("-N2 --gpus=h100:4 --gpus-per-task=1", ([2, 2], 2, 0, 2, "h100")),
         ("-G2 --ntasks-per-gpu=2", ([4], 4, 0, 2, "")),
@@ -102,25 +104,32 @@ def test_options_become_each_nodes_request(text, expected):
 
 @pytest.mark.parametrize(
     "text",
-    """-c0 -n٣ -N4-2 -N65 --mem=1.5G --gres=mps:1 --gres=gpu:1,mps:1 -G:1 --mem-per-gpu=1 -wn[1-2] -wn[1 -Ca|b
-    -a5-1 -a1-9:0 -a1%x -a0-999999999 --open-mode=x""".split(),
+    """-c0 -n٣ -N65 --mem=1.5G --gres=mps:1 --gres=gpu:1,mps:1 -G:1 --mem-per-gpu=1 -wn[1-2] -wn[1 -Ca|b
+    -a5-1 -a1-9:0 -a1%x -a0-999999999 -dafterok:1_2 -dafterok:1?afterok:2 --signal=KILL -t1h --open-mode=x""".split(),
 )
 def test_an_invalid_value_is_refused_with_its_option(text):
-    options = flags(f"{text} -Ja")
-    with pytest.raises(CliError) as raised:
-        make_plan(options, read_request(options), "default", [])
-    assert raised.value.message.startswith(next(iter(options.values())).describe(""))
+    with pytest.raises(CliError, match=r"^--[-a-z]+=\S+: "):
+        read_request(flags(text))
 
 
 def test_a_request_must_fit_one_node_in_every_respect():
-    nodes = [Node("a", "idle", 2, 100, ["A40"], ()), Node("b", "down", 8, 200, [], ())]
-    partition = Partition("p", is_default=True, is_elastic=False, max_time_seconds=None, nodes=nodes)
-    fitted = lambda text, partition=partition: fit(read_request(flags(text)), flags(text), partition)
+    def node(cpus, memory, gpus):
+        capacity = {"vcpu": {"cap": cpus}, "memory": {"cap": memory}}
+        return {"metadata": {"name": "n"}, "status": {"capacity": capacity, "gpus": [{"model": each} for each in gpus]}}
+
+    def fitted(text, scale_out="fixed"):
+        nodes = [node(2, 100, ["A40"]), node(8, 200, [])]
+        partition = Partition("p", is_default=True, spec={"tiers": [{"scaleOut": scale_out}]}, nodes=nodes)
+        return fit(read_request(flags(text)), flags(text), partition, "default")
 
     assert fitted("--gres=gpu:a40:1 --mem=0")[2:5] == (100, 1, "A40")
-    assert fitted("-c9", partition._replace(is_elastic=True)).cpus == 9
+    assert fitted("-c9", "elastic").cpus == 9
     with pytest.raises(CliError, match='--cpus-per-task=8: partition "p" has no nodes with 8 CPUs'):
         fitted("-G1 -c8")
+
+
+def test_afterok_outranks_afterany_for_the_same_job():
+    assert values.dependencies("afterok:1:2,afterany:2:3") == {1: "completed", 2: "completed", 3: "ended"}
 
 
 def test_time_limits_are_rounded_up_to_minutes():
@@ -146,9 +155,9 @@ def test_file_name_patterns():
     assert expand_pattern("\\%j", variables) == "%j"
 
 
-def layout(text, running=()):
-    plan, variables = {"tasks": [2, 2], "cpus": 2, "gpus_per_task": 0}, {"SLURM_GPUS_ON_NODE": "2"}
-    job = {"plan": plan, "nodes": ["n1", "n2"], "variables": variables, "running": running}
+def layout(text, **variables):
+    variables = {f"SLURM_{name}": value for name, value in {"GPUS_ON_NODE": "2", **variables}.items()}
+    job = {"plan": {"tasks": [2, 2], "cpus": 2}, "nodes": ["n1", "n2"], "variables": variables}
     return lay_out(flags(text, SRUN), job)
 
 
@@ -160,14 +169,20 @@ def test_a_steps_tasks_are_spread_in_blocks(text, nodes):
     assert "".join(str(task["node"]) for task in layout(text)) == nodes
 
 
-def test_concurrent_steps_get_different_gpus():
-    running = []
-    for _ in range(4):
-        running += layout("-n1 --gpus=1", running)
-    assert [(task["node"], task["gpus"]) for task in running] == [(0, [0]), (1, [0]), (0, [1]), (1, [1])]
+@pytest.mark.parametrize(
+    ("text", "variables", "gpus"),
+    [
+        ("-N1", {}, [[0, 1], [0, 1]]),
+        ("-N1", {"GPUS_PER_TASK": "a40:1"}, [[0], [1]]),
+        ("-N1", {"NTASKS_PER_GPU": "2"}, [[0], [0]]),
+        ("-n1 --gpus=2", {"NTASKS_PER_GPU": "1"}, [[0, 1]]),
+    ],
+)
+def test_tasks_share_or_split_the_gpus(text, variables, gpus):
+    assert [task["gpus"] for task in layout(text, **variables)] == gpus
 
 
-@pytest.mark.parametrize("text", ["-n5", "-N3", "-c2", "-wn3", "--gpus-per-task=2"])
+@pytest.mark.parametrize("text", ["-n5", "-N3", "-c2", "-wn3", "-n1 -G3"])
 def test_a_step_cannot_exceed_its_job(text):
     with pytest.raises(CliError, match="job"):
         layout(text)
@@ -176,9 +191,8 @@ def test_a_step_cannot_exceed_its_job(text):
 def test_srun_outside_a_job_becomes_a_one_off_command():
     expected = ["-it", "--cpu=4", "--cores=4", "--memory=1024", "--gpus=h100:1", "--pool=gpu", "--time=3600s"]
     assert one_off_flags(flags("--pty -c4 --mem=1G --gres=gpu:h100:1 -p gpu -t60", SRUN)) == expected
-    for text in ("-n2", "-o out"):
-        with pytest.raises(CliError, match="a job"):
-            one_off_flags(flags(text, SRUN))
+    with pytest.raises(CliError, match="only one task"):
+        one_off_flags(flags("-n2", SRUN))
 
 
 def test_links_replace_no_file(tmp_path):

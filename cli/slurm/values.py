@@ -1,0 +1,139 @@
+"""Parsers for the values of Slurm's options. Each raises ValueError with what it expects."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from rmctl.cli.slurm.allocation import MAX_TASKS, SIGNALS, format_ranges, parse_ranges
+
+MAX_TIME_SECONDS = 365 * 86400
+MAX_CONCURRENCY = 10_000
+MAX_HOSTS = 100_000
+GOALS = {"afterany": "ended", "afterok": "completed"}
+
+
+class Gpus(NamedTuple):
+    model: str = ""
+    number: int = 0
+
+
+class Indexes(NamedTuple):
+    """`text` lists an array's task IDs in ascending order, each once."""
+
+    text: str
+    ids: list[int]
+    step: int
+    concurrency: int | None
+
+
+def _match(pattern: str, text: str, expected: str) -> re.Match[str]:
+    if not (match := re.fullmatch(pattern, text, re.ASCII | re.IGNORECASE)):
+        raise ValueError(f"expected {expected}")
+    return match
+
+
+def positive(text: str) -> int:
+    return int(_match("0*[1-9][0-9]{0,5}", text, "a whole number from 1 to 999999")[0])
+
+
+def node_count(text: str) -> int:
+    """Return the minimum of `MIN-MAX`."""
+    return min(map(positive, text.split("-", 1)))
+
+
+def nice(text: str) -> int:
+    return int(_match("[-+]?[0-9]{1,10}", text or "100", "a whole number")[0])
+
+
+def open_mode(text: str) -> str:
+    return _match("append|truncate", text, "append or truncate")[0].lower()
+
+
+def words(text: str) -> list[str]:
+    return text.split(",")
+
+
+def features(text: str) -> list[str]:
+    _match(r"[^|\[\]*()]*", text, "node capabilities joined by &; alternatives and counts are not supported")
+    return sorted(set(re.findall("[^&,]+", text.lower())))
+
+
+def gpus(text: str) -> Gpus:
+    match = _match(r"(?:(\w[-\w.]*):)?([0-9]{1,4})", text, "N or MODEL:N, such as 2 or h100:2")
+    return Gpus(match[1] or "", int(match[2]))
+
+
+def gres(text: str) -> Gpus:
+    expected = "gpu, gpu:N or gpu:MODEL:N; other resources are not supported"
+    match = _match(r"gpu(?::(\w[-\w.]*))??(?::([0-9]{1,4}))?", text, expected)
+    return Gpus(match[1] or "", int(match[2] or 1))
+
+
+def mebibytes(text: str) -> int:
+    match = _match("([0-9]{1,10})(?:([KMGT])B?)?", text, "a whole number with an optional unit, such as 500M or 16G")
+    return -(-(int(match[1]) << 10 * "KMGT".index((match[2] or "M").upper())) // 1024)
+
+
+def time_limit(text: str) -> int:
+    """Return seconds, rounded up to whole minutes as in Slurm, or 0 for no limit."""
+    expected = "MINUTES, MINUTES:SECONDS, HOURS:MINUTES:SECONDS or DAYS-HOURS[:MINUTES[:SECONDS]]"
+    match = _match(r"infinite|unlimited|(?:([0-9]{1,9})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})", text, expected)
+    parts = [int(part) for part in (match[2] or "0").split(":")]
+    units = (3600, 60, 1) if match[1] or len(parts) == 3 else (60, 1)
+    seconds = int(match[1] or 0) * 86400 + sum(part * unit for part, unit in zip(parts, units, strict=False))
+    if seconds > MAX_TIME_SECONDS:
+        raise ValueError("must be at most 365 days")
+    return -(-seconds // 60) * 60
+
+
+def signal_name(text: str) -> str:
+    name = SIGNALS.get(int(text)) if text.isdecimal() else text.upper().removeprefix("SIG")
+    if name not in SIGNALS.values():
+        raise ValueError(f"expected one of the signals {', '.join(SIGNALS.values())}")
+    return str(name)
+
+
+def for_script(name: str) -> str:
+    """Return the signal that makes the launcher send this one to the script."""
+    return f"RTMIN+{list(SIGNALS.values()).index(name)}".removesuffix("+0")
+
+
+def warning(text: str) -> tuple[str, int]:
+    """Return the signal for the launcher, and how many seconds before the time limit it is sent."""
+    match = _match(r"(B:)?([^:@]+)(?:@([0-9]{1,5}))?", text, "[B:]SIGNAL[@SECONDS], such as B:USR1@120")
+    return for_script(signal_name(match[2])) if match[1] else signal_name(match[2]), max(int(match[3] or 60), 1)
+
+
+def indexes(text: str) -> Indexes:
+    text, percent, limit = text.partition("%")
+    ranges = parse_ranges(text)
+    if sum(map(len, ranges)) > MAX_TASKS:
+        raise ValueError(f"an array can have {MAX_TASKS} tasks at most")
+    ids, concurrency = sorted(set().union(*ranges)), min(positive(limit), MAX_CONCURRENCY) if percent else None
+    return (
+        Indexes(format_ranges(ids), ids, 1, concurrency)
+        if ranges[1:]
+        else Indexes(text, ids, ranges[0].step, concurrency)
+    )
+
+
+def dependencies(text: str) -> dict[int, str]:
+    """Return the goal for each job's number."""
+    expected = "afterok:ID or afterany:ID; other types, ? and single tasks are not supported"
+    parts = [_match("after(ok|any)(:[0-9]{1,18})+", part, expected)[0].lower() for part in text.split(",") if text]
+    return {int(number): GOALS[part.partition(":")[0]] for part in sorted(parts) for number in part.split(":")[1:]}
+
+
+def hosts(text: str) -> list[str]:
+    """Expand `n[01-03,07],head`."""
+    names = []
+    for group in re.findall(r"(?:[^,\s\[]|\[[^\]]*\]?)+", text):
+        match = _match(r"([^\[\]]*)(?:\[([-0-9,]+)\])?", group, "node names such as n[1-3],head")
+        names += [] if match[2] else [group]
+        for part in match[2].split(",") if match[2] else ():
+            (numbers,) = parse_ranges(part)
+            if len(names) + len(numbers) > MAX_HOSTS:
+                raise ValueError(f"expected at most {MAX_HOSTS} names")
+            names += [f"{match[1]}{number:0{len(part.partition('-')[0])}}" for number in numbers]
+    return names
