@@ -12,6 +12,7 @@ from tests.support.fleet import a_fleet
 from tests.support.waiting import until
 
 WAIT = "while :; do sleep 0.05; done"
+JOB_AND_TASK = [pytest.param({}, id="job"), pytest.param({"tasks": 1}, id="task", marks=pytest.mark.night)]
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +45,7 @@ def lines(path, count):
     return until(lambda: path.read_text().splitlines() if path.exists() else [], lambda found: len(found) >= count)
 
 
-@pytest.mark.parametrize("tasks", [{}, {"tasks": 1}], ids=["job", "task"])
+@pytest.mark.parametrize("tasks", JOB_AND_TASK)
 def test_a_raised_limit_moves_the_warning_and_survives_an_agent_restart(fleet, client, tmp_path, tasks):
     """The first warning is due as the job starts. A second one shows that the shim has moved it."""
     name, log = f"longer{len(tasks)}", tmp_path / "log"
@@ -61,7 +62,7 @@ def test_a_raised_limit_moves_the_warning_and_survives_an_agent_restart(fleet, c
     client.job(name).delete()
 
 
-@pytest.mark.parametrize("tasks", [{}, {"tasks": 1}], ids=["job", "task"])
+@pytest.mark.parametrize("tasks", JOB_AND_TASK)
 def test_a_job_requeues_itself_on_its_warning(fleet, tmp_path, tasks):
     name, log = f"again{len(tasks)}", tmp_path / "log"
     server = f"unix:{fleet.directory}/rmctl.sock"

@@ -193,7 +193,7 @@ def test_a_gang_is_signalled_cancelled_and_restarted_as_a_whole(fleet):
     fleet.wait(fleet.is_running, 5)
 
 
-@pytest.mark.parametrize("field", ["requeue", "preemptible"])
+@pytest.mark.parametrize("field", [pytest.param("requeue", marks=pytest.mark.night), "preemptible"])
 @pytest.mark.parametrize("end", ["drain", "loss", "error"])
 def test_requeue_reruns_a_job_after_an_eviction_or_node_loss_but_not_an_error(fleet, field, end):
     fleet.apply("bundle/a", {"pool": "local", "jobs": [{"jobName": "run", "command": ["x"], field: True}]})
