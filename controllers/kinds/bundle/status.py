@@ -87,7 +87,7 @@ def has_failed(bundle: Bundle, job: Job) -> bool:
 def _describe_cancelled(jobs: Sequence[Job]) -> str:
     """Name the cancelled jobs once every job has ended, and otherwise return an empty string."""
     cancelled = [job for job in jobs if job.status.cancellation is not None]
-    if not cancelled or not all(map(_has_ended, jobs)):
+    if not (cancelled and all(map(_has_ended, jobs))):
         return ""
     subject = "" if len(cancelled) == len(jobs) else f"has ended: {counted(len(cancelled), 'job')} of {len(jobs)} "
     return f"{subject or 'was '}{cancelled[0].blocker_for('Cancelled')}"
