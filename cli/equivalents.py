@@ -34,9 +34,7 @@ VERBS: dict[str, str] = {
     **dict.fromkeys(("attach", "ssh", "shell", "debug"), SHELL),
     **dict.fromkeys(("port", "proxy", "tunnel", "forward"), TUNNEL),
     **dict.fromkeys(("api-versions", "cluster-info"), VERSION),
-    **dict.fromkeys(
-        ("auth", "login", "whoami"), "`rmctl config --help` lists the commands for users, tokens and contexts"
-    ),
+    **dict.fromkeys(("auth", "whoami"), "`rmctl config --help` lists the commands for users, tokens and contexts"),
     **dict.fromkeys(("log", "tail", "journal"), "`rmctl logs JOB` prints the output of a job"),
     **dict.fromkeys(("inspect", "cat"), "`rmctl describe KIND/NAME` shows the details of a resource"),
 }

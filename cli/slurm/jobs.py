@@ -128,7 +128,8 @@ def find_jobs(session: Session, references: Sequence[Reference]) -> list[list[Jo
         if not (new := [number for number in missing if _is_submitted(session, number)]):
             break
         if time.monotonic() > deadline:
-            raise CliError(f"job {new[0]} has not been created yet", hint=f"rmctl why bundle/{NAME_PREFIX}{new[0]}")
+            hint = session.command("why", Target(BUNDLE, f"{NAME_PREFIX}{new[0]}"))
+            raise CliError(f"job {new[0]} has not been created yet", hint=hint)
         time.sleep(POLL_SECONDS)
     for row in session.client.get(WORKLOAD)["items"] if missing else ():
         is_new_array = row["id"] and row["tasks"] and row["id"] not in numbers

@@ -166,15 +166,15 @@ class Step:
         for node, channel in self.channels.items():
             channel.send(request | {"tasks": [task for task in self._tasks if task["node"] == node]})
         for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
-            signal.signal(number, lambda received, _frame: self._broadcast({"signal": received}))
+            signal.signal(number, lambda received, _stack: self._broadcast({"signal": received}))
         in_background(self._feed)
         for thread in [in_background(self._receive, node) for node in self.channels]:
             thread.join()
         return max(self._codes.get(task["id"], 1) for task in self._tasks)
 
-    def _broadcast(self, message: Message, data: bytes = b"") -> None:
+    def _broadcast(self, frame: Message, data: bytes = b"") -> None:
         for channel in self.channels.values():
-            channel.send(message, data)
+            channel.send(frame, data)
 
     def _feed(self) -> None:
         with suppress(OSError):
@@ -187,17 +187,17 @@ class Step:
     def _receive(self, node: int) -> None:
         name, partial = self._job["nodes"][node], dict[tuple[int, int], bytes]()
         running = {task["id"] for task in self._tasks if task["node"] == node}
-        for message, data in self.channels[node]:
-            if "fed" in message:
+        for frame, data in self.channels[node]:
+            if "fed" in frame:
                 self._fed[node].release()
-            elif "stream" in message:
-                key = message["task"], message["stream"]
+            elif "stream" in frame:
+                key = frame["task"], frame["stream"]
                 text = partial.pop(key, b"") + data
                 end = text.rfind(b"\n") + 1 if self._is_by_line and len(text) < 2 * CHUNK_BYTES else len(text)
                 partial[key] = text[end:]
                 self._write(*key, text[:end])
             else:
-                task, code = message["task"], message["exit"]
+                task, code = frame["task"], frame["exit"]
                 for stream in (1, 2):
                     self._write(task, stream, partial.pop((task, stream), b""))
                 self._codes[task] = code if code >= 0 else 128 - code

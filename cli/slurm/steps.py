@@ -61,9 +61,9 @@ class Step:
         started = [self._start(task) for task in self._request["tasks"]]
         chunks = queue.SimpleQueue[bytes]()
         in_background(self._feed, [process for process in started if process is not None], chunks)
-        for message, data in self._channel:
-            if "signal" in message:
-                self.signal(message["signal"])
+        for frame, data in self._channel:
+            if "signal" in frame:
+                self.signal(frame["signal"])
             else:
                 chunks.put(data)
         chunks.put(b"")

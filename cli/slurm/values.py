@@ -1,4 +1,4 @@
-"""Parsers for the values of Slurm's options. Each raises ValueError with what it expects."""
+"""Parsers for the values of Slurm's options, which raise ValueError with what they expect."""
 
 from __future__ import annotations
 

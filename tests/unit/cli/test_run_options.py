@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -315,3 +316,23 @@ def test_top_shows_requested_devices(api: FakeApi, rmctl: Rmctl) -> None:
     devices = [{"class": "gpu", "count": 2, "units": None}, {"class": "fpga", "units": 250}]
     api.lists("jobs", {**job, "spec": {**job["spec"], "requirements": {"requiredCapacity": 1, "devices": devices}}})
     assert "1 vCPU, 2 gpu, 0.25 fpga" in rmctl("top", "jobs").out
+
+
+def test_checkpoint_options_become_job_fields(api: FakeApi, rmctl: Rmctl) -> None:
+    options = "--pool=a --time=8h --warn=sigusr1@2m --requeue --preemptible -- train"
+    (job,) = bundle_of(api, rmctl, *options.split())["jobs"]
+    assert (job["warning"], job["requeue"], job["preemptible"]) == ({"signal": "USR1", "seconds": 120}, True, True)
+
+
+@pytest.mark.parametrize("options", ["--warn=NOPE", "--warn=USR1@", "--warn=USR1@1h --time=1h", "-i --requeue"])
+def test_an_unusable_checkpoint_option_is_a_usage_error(rmctl: Rmctl, options: str) -> None:
+    result = rmctl("run", *options.split(), "--", "train")
+    assert (result.code, options.split()[0].partition("=")[0] in result.err) == (2, True)
+
+
+def test_only_a_personal_projects_command_starts_in_the_current_directory(api: FakeApi, rmctl: Rmctl) -> None:
+    api.on("POST namespaces/user--ana/bundles", Response({}))
+    assert rmctl("-n", "user--ana", "run", "--detach", "--pool=a", "--", "train").code == 0
+    (personal,) = api.sent("POST", "namespaces/user--ana/bundles")[-1].body["spec"]["jobs"]
+    (other,) = bundle_of(api, rmctl, "--pool=a", "--", "train")["jobs"]
+    assert (personal["submitDir"], other.get("submitDir")) == (str(Path.cwd()), None)
