@@ -38,7 +38,7 @@ FAILURE_STATES = {
     "outOfMemory": "OUT_OF_MEMORY",
 }
 """By verdict, or else by exit cause."""
-REASONS = {"WaitingForJob": "Dependency", "NoFit": "Resources", "Queued": "Priority", "": "None"}
+REASONS = {"WaitingForJob": "Dependency", "NoFit": "Resources", "Queued": "Resources", "": "None"}
 """The other reasons of the Ready condition are shown unchanged."""
 CREATION_SECONDS = 10.0
 POLL_SECONDS = 0.1

@@ -13,8 +13,8 @@ import pwd
 import signal
 import socket
 import sys
+import threading
 import time
-from _thread import start_new_thread
 from contextlib import suppress
 
 from rmctl.cli.slurm import allocation
@@ -116,7 +116,7 @@ class Launcher:
         os.environ[SOCKET_VARIABLE] = f"rmctl-steps-{os.urandom(16).hex()}"
         listener.bind(f"\0{os.environ[SOCKET_VARIABLE]}")
         listener.listen(socket.SOMAXCONN)
-        start_new_thread(self._serve_srun, (listener, nodes, peers, variables))
+        threading.Thread(target=self._serve_srun, args=(listener, nodes, peers, variables), daemon=True).start()
 
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(GANG_VARIABLES)}
         environment = allocation.with_node_variables(inherited | self._exported | variables | {"PWD": os.getcwd()})

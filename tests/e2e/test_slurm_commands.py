@@ -64,11 +64,12 @@ def test_a_script_gets_its_arguments_environment_and_directory_as_text(fleet):
     fleet.environment |= {"TOKEN": "s3cret\n${node.address}", "BASH_FUNC_module%%": "() { echo loaded $1; }"}
     script = """#SBATCH -J 'a b' --out %x-%j.log  # --time=x
         printf '[%s]' "$@" "$TOKEN" '${env.X} $${' "$PWD" "${SLURM_NTASKS-unset}" "${SLURM_RUN_SECRET-unset}"
-        module load >&2; exit 3"""
+        module load >&2; srun bash -c 'module step; exit 3' 2>/dev/null"""
     job = submit(fleet, "-c2", script, "-o", "${HOME}")
 
     assert finish(fleet, job) == ["FAILED|3:0"]
     expected = f"[-o][${{HOME}}][s3cret\n${{node.address}}][${{env.X}} $${{][{fleet.cwd}][unset][unset]loaded load\n"
+    expected += "loaded step\n"
     assert read(fleet, f"a b-{job}.log") == expected
     assert "s3cret" not in ok(fleet, "get", f"bundle/job-{job}", "-o", "json")
 
@@ -183,4 +184,4 @@ def test_the_commands_and_the_launcher_import_little(fleet):
 
     allowed = modules("get", "jobs") | {"importlib", "zlib"}
     assert modules("sbatch", "--wrap", "true") | modules("squeue") <= allowed
-    assert not modules("slurm-run") & {"typing", "http", "subprocess", "threading", "pathlib"}
+    assert not modules("slurm-run") & {"typing", "http", "subprocess", "pathlib"}

@@ -327,7 +327,7 @@ def test_checkpoint_options_become_job_fields(api: FakeApi, rmctl: Rmctl) -> Non
 @pytest.mark.parametrize("options", ["--warn=NOPE", "--warn=USR1@", "--warn=USR1@1h --time=1h", "-i --requeue"])
 def test_an_unusable_checkpoint_option_is_a_usage_error(rmctl: Rmctl, options: str) -> None:
     result = rmctl("run", *options.split(), "--", "train")
-    assert (result.code, options.split()[0].partition("=")[0] in result.err) == (2, True)
+    assert (result.code, options.split(maxsplit=1)[0].partition("=")[0] in result.err) == (2, True)
 
 
 def test_only_a_personal_projects_command_starts_in_the_current_directory(api: FakeApi, rmctl: Rmctl) -> None:
