@@ -19,6 +19,8 @@ from rmctl.controllers.providers.agent_commands import (
     PullImage,
     RunTasks,
     SetRank,
+    SetTimeLimit,
+    SignalJob,
     StartJob,
     StartPrepared,
     StartSlots,
@@ -83,6 +85,8 @@ class SimAgent:
             drivers = (*drivers, Driver("edge"), Driver("traffic"), Driver(address_driver(IP), "1"))
             labels = {"edge": "yes"} if len(world.nodes) < EDGE_NODES else {}
             self.inventory = replace(self.inventory, drivers=drivers, labels=labels)
+        if world.profile.lab:
+            self.inventory = replace(self.inventory, drivers=world.mix.drivers_of(name))
         self.polls_notices = False
         self._notice: wire.Notice | None = None
         self.token = token or f"join-{name}"
@@ -134,6 +138,9 @@ class SimAgent:
                 process.output.connect()
         self.ranks.refresh()
         self.environment.spawn("agent", self._run)
+
+    def has_driver(self, name: str) -> bool:
+        return any(driver.id == name for driver in self.inventory.drivers)
 
     def connected_for(self) -> float:
         """Seconds since the server welcomed the agent."""
@@ -324,7 +331,7 @@ class SimAgent:
         match message:
             case Ack(seq=number):
                 self._acknowledged(number)
-            case StartJob() | StartPrepared() | StopJob() | WriteFiles() as command:
+            case StartJob() | StartPrepared() | StopJob() | WriteFiles() | SignalJob() | SetTimeLimit() as command:
                 self.world.watcher.sent(command)
                 self._in_flight += 1
                 self.environment.spawn(f"obey-{command.effect[-9:]}", lambda: self._execute(session, command))
@@ -511,6 +518,8 @@ class SimAgent:
                 result = self._start_prepared(command, slow=slow)
             case WriteFiles():
                 result = self._write(command)
+            case SignalJob() | SetTimeLimit():
+                result = self._control(command)
             case _:
                 result = self._handle_stop(command)
         if not isinstance(result, Deferred):
@@ -533,9 +542,30 @@ class SimAgent:
             self.world.scheduler.sleep(self.environment.random().choice([0.1, 1.0]))
         return Applied(command.instance)
 
+    def _control(self, command: SignalJob | SetTimeLimit) -> ApplyResult:
+        """An old agent can only signal a job. A shim accepts no new limit once it has begun to stop the process."""
+        process = self.machine.processes.get(command.instance)
+        if process is None or not process.running:
+            return Rejected("this instance does not run here", NOT_RUNNING)
+        if not self.has_driver("control") and (isinstance(command, SetTimeLimit) or process.slot is not None):
+            return Rejected("this agent does not know the command", UNSUPPORTED)
+        if isinstance(command, SignalJob):
+            self.machine.signal(process, command.task)
+        elif process.facts.state == "stopping":
+            return Rejected("this instance does not run here", NOT_RUNNING)
+        elif process.timed_out:
+            return Deferred("its shim has not accepted it", RETRY_SECONDS)
+        else:
+            self.world.counts["live limits"] += 1
+            process.limit = command.seconds or None
+            self.machine.watch_time_limit(process)
+        return Applied(command.instance)
+
     def _handle_stop(self, command: Command) -> ApplyResult:
         assert isinstance(command, StopJob)
         seconds = self.environment.random().choice(self.world.profile.stops)
+        if command.warn and (process := self.machine.processes.get(command.instance)) is not None:
+            seconds += self.machine.warn(process)
         self._stop(command.instance, seconds if command.grace_seconds is None else command.grace_seconds)
         return Applied(command.instance)
 

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_control import Control
+from rmctl.resources.names import Ref
 from rmctl.resources.records.task_report import Task, TaskResult
 from rmctl.resources.records.task_rows import TaskRow
-from rmctl.store import tasks
+from rmctl.store import resources, tasks
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import Reserved
 from tests.simulation.laws import Laws
@@ -45,6 +47,12 @@ class ArrayLaws(Laws):
                 problems = [*self._history_problems(job, rows), *self._count_problems(tx, job, rows, placed)]
             for problem in problems:
                 self.world.fail(f"{job.ref} {problem}")
+
+    def controlled(self, tx: Tx, ref: Ref, request: Control, *, is_new: bool) -> None:
+        """A requeue may reopen a completed task."""
+        uid = resources.get(tx, ref).uid
+        for run, rows in self._completed.items() if is_new and request.action == "requeue" else ():
+            rows -= {row for row in rows if (run[0], row.task) == (uid, request.task)}
 
     def _history_problems(self, job: Job, rows: Sequence[TaskRow]) -> Iterator[str]:
         rerun_at = job.status.tasks and job.status.tasks.rerun_at

@@ -55,6 +55,12 @@ class DependencyLaws(Laws):
 
     def _is_satisfied(self, job: Job) -> bool:
         bundle = self.world.watcher.owners.get(job.owner or "")
+        for key, goal in job.spec.after.items():
+            name, is_foreign, entry = key.partition("/")
+            jobs = self.world.watcher.jobs.values() if is_foreign else ()
+            members = [other for other in jobs if (other.spec.bundle, other.spec.entry) == (name, entry)]
+            if is_foreign and not (members and all(_has_reached(member, goal) for member in members)):
+                return False
         if not isinstance(bundle, Bundle):
             return False
         replica = {

@@ -151,7 +151,7 @@ class DisruptionLaws:
         return job.spec.on_demotion == "restart" and job.spec.is_standby and instance in self._once_active
 
     def _is_overridden(self, job: Job) -> bool:
-        """Whether a deletion, `stop --now`, `restart JOB`, `overlap: replace`, eviction or preemption applies."""
+        """Whether a deletion, `stop --now`, `restart JOB`, `overlap: replace`, request or eviction applies."""
         spec, status = job.spec, job.status
         own_restart = spec.restarted_at is not None and (job.owner, spec.restarted_at) not in self._owner_restarts
         return (
@@ -160,9 +160,17 @@ class DisruptionLaws:
             or (spec.schedule is not None and spec.schedule.overlap == "replace")
             or (spec.runs_to_completion and job.uid in self._forced_jobs)
             or status.reservation is not None
+            or status.cancellation is not None
+            or any(request.action == "requeue" for request in status.requests)
+            or self._is_victim(job)
             or self._follows_gang(job)
             or self._world.watcher.drains.evicts(status.node)
         )
+
+    def _is_victim(self, job: Job) -> bool:
+        """PreemptionLaws checks the choice."""
+        queues = (other.status.queue for other in self._world.watcher.jobs.values() if job.spec.preemptible)
+        return any(job.status.instance_id in (q.nomination.victims or ()) for q in queues if q and q.nomination)
 
     def _follows_gang(self, job: Job) -> bool:
         """Whether another member has left the job's attempt, or is gone."""
@@ -254,8 +262,8 @@ class DisruptionLaws:
             self._world.fail(f"{command.owner} is running to completion, but issues {command.description}")
 
     def forking(self, command: StartJob) -> None:
-        """A run-to-completion job with `drop` starts at most once per run."""
-        job = self._world.watcher.jobs.get(command.job_uid)
+        """A run-to-completion job with `drop` starts at most once per run. RequeueLaws has the rule for `lab`."""
+        job = None if self._world.profile.lab else self._world.watcher.jobs.get(command.job_uid)
         if job is None or not job.spec.runs_to_completion or command.spec.requirements.on_runtime_failure != "drop":
             return
         run_generation = command.instance.rsplit(".", 2)[1]

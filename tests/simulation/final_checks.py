@@ -35,7 +35,7 @@ DETECTION_SECONDS = 4.0
 BY_KIND = {controller.kind: controller for controller in CONTROLLERS}
 STABLE_REASONS = frozenset(
     {"WaitingForReservation", "Running", "Completed", "Dormant", "NoFit", "Queued", "Dropped", "Broken", "Scheduled"}
-)
+) | {"Cancelled"}
 """Ready reasons that a job may keep indefinitely."""
 RESTARTING_REASONS = frozenset({"Starting", "Recovering", "JobNotReady", "CrashLooping", "NoFit"})
 """Additional reasons allowed for a job that keeps exiting."""
@@ -44,6 +44,7 @@ MISSING_INPUT_REASONS = frozenset({"NoImage", "NoSecret", "DataLost", "WaitingFo
 STABLE_BUNDLE_REASONS = frozenset(
     {
         "AllRunning",
+        "Cancelled",
         "Completed",
         "Dormant",
         "NoFit",

@@ -25,24 +25,23 @@ class GangLaws(Laws):
         super().__init__(world)
         self._sizes: dict[str, int] = {}
         """The size of the gang that each member's allocation was made for."""
+        self._placed: Counter[tuple[str, int, int]] = Counter()
+        """The new allocations of the current commit, by bundle, attempt and gang size."""
         self._abandoned: set[str] = set()
         """The instances that were on a lost node when their gang was placed again."""
 
     def notified(self, note: object) -> None:
         job = self.world.watcher.jobs.get(note.allocation.uid) if isinstance(note, Reserved) else None
-        if isinstance(note, Reserved) and job is not None and job.spec.gang_size is not None:
+        if job is not None and job.spec.gang_size is not None and note.allocation.id not in self._sizes:
             self._sizes[note.allocation.id] = job.spec.gang_size
+            self._placed[job.spec.bundle, parse_id(note.allocation.id).attempt, job.spec.gang_size] += 1
             lost = (
                 node for node in self.world.nodes if node.connected_for() < 1 or self.world.watcher.is_lost(node.name)
             )
             self._abandoned.update(instance for node in lost for instance in node.machine.processes)
 
     def committed(self, notes: Sequence[object]) -> None:
-        placed = Counter(
-            (note.allocation.owner.name.partition(".")[0], parse_id(note.allocation.id).attempt, size)
-            for note in notes
-            if isinstance(note, Reserved) and (size := self._sizes.get(note.allocation.id)) is not None
-        )
+        placed, self._placed = self._placed, Counter()
         for (bundle, attempt, size), count in placed.items():
             self.world.counts["gangs placed"] += 1
             if count != size:

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_control import Control
+from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.task_report import Task, TaskResult
 from rmctl.store.db.transaction import Tx
@@ -43,6 +45,12 @@ class Laws:
 
     def task_ended(self, slot: Process, result: TaskResult) -> None:
         """Called when a task has ended, whether or not the server will learn of it."""
+
+    def controlled(self, tx: Tx, ref: Ref, request: Control, *, is_new: bool) -> None:
+        """Called in the transaction of each control request that the API accepts. `is_new` is False if it was moot."""
+
+    def timing_out(self, process: Process, seconds: float) -> None:
+        """Called when a process or its task is stopped at its time limit, after running for `seconds`."""
 
     def explains(self, job: Job) -> bool:
         """Return True if the job may stay in its current state forever, although the final checks would object."""

@@ -60,6 +60,12 @@ class Process:
     """Whether the server has acknowledged its exit."""
     image_digest: str | None = None
     slot: SimSlot | None = None
+    limit: float | None = None
+    """The time limit that its shim has."""
+    timer: object = None
+    """Identifies the latest deadline, which replaces the earlier ones."""
+    warned_of: float = 0.0
+    timed_out: bool = False
     output: Output = field(init=False)
 
     @property
@@ -115,7 +121,7 @@ class Machine:
             job=command.job,
         )
         process = self.processes[command.instance] = Process(facts, command, self._clock.monotonic)
-        process.output = Output(self, process)
+        process.output, process.limit = Output(self, process), command.spec.time_limit_seconds
         return process
 
     def fork(self, process: Process, pid: int) -> None:
@@ -137,8 +143,7 @@ class Machine:
         if "exits" in script:
             code = int(script.get("code", 1))
             self._clock.later(float(script["exits"]), lambda: self.end(process, "exited", code=code))
-        if (limit := command.spec.time_limit_seconds) is not None:
-            self._clock.later(limit, lambda: self._enforce_time_limit(process))
+        self.watch_time_limit(process)
         if process.fenced:
             self._watch_fence(process)
         self._changed(process)
@@ -150,10 +155,49 @@ class Machine:
         if process.fenced:
             self._watch_fence(process)
 
-    def _enforce_time_limit(self, process: Process) -> None:
+    def watch_time_limit(self, process: Process) -> None:
+        """Set the deadlines of the process or its task from its current limit. A higher limit gets a new warning."""
+        timer = process.timer = object()
+        limit, warning, slot = process.limit, process.command.spec.warning, process.slot
+        if limit is None or (slot is not None and slot.task is None):
+            return
+        elapsed = self._clock.monotonic - (process.began if slot is None else slot.began)
+
+        def warn() -> None:
+            if process.timer is timer and limit > process.warned_of:
+                process.warned_of = limit
+                self.warn(process)
+
+        def enforce() -> None:
+            if process.timer is timer and process.facts.state != "stopping":
+                self._enforce_time_limit(process, max(limit, elapsed))
+
+        if warning is not None:
+            self._clock.later(max(limit - warning.seconds - elapsed, 0.0), warn)
+        self._clock.later(max(limit - elapsed, 0.0), enforce)
+
+    def _enforce_time_limit(self, process: Process, seconds: float) -> None:
         """The process takes its whole grace period to exit."""
-        if process.facts.state != "stopping":
-            self._clock.later(process.command.spec.stop_grace_seconds, lambda: self._terminate(process, "timeLimit"))
+        for laws in self.world.feature_laws if process.alive else ():
+            laws.timing_out(process, seconds)
+        if process.slot is not None:
+            process.slot.time_out()
+            return
+        process.timed_out = True
+        self._clock.later(process.command.spec.stop_grace_seconds, lambda: self._terminate(process, "timeLimit"))
+
+    def warn(self, process: Process) -> float:
+        """Send the job's warning, if it has one, and return the time that it gets to act on it."""
+        warning = process.command.spec.warning
+        if warning is None:
+            return 0.0
+        self.signal(process)
+        return warning.seconds
+
+    def signal(self, process: Process, task: int | None = None) -> None:
+        slot = process.slot
+        if process.running and (slot is None or (slot.task is not None and task in (None, slot.task.index))):
+            self.world.signalled(process)
 
     def read_config(self, process: Process) -> None:
         if process.file(CONFIG_FILE) == BAD_TEXT:

@@ -11,7 +11,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import Nomination, QueuePolicy
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.allocation import Allocation
-from rmctl.store.notifications import Released, Reserved
+from rmctl.store.notifications import Released, Reserved, ResourceWritten
 from tests.simulation.laws import Laws
 from tests.simulation.queue_features import PROJECTS
 
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 SERVICE_MILLI = 500
 """What a node may set aside for the node service."""
 CLOCK_SLACK_SECONDS = 0.002
+EXEMPT_PRIORITY = -100
+"""The highest priority at which a preemptible job is exempt from its project's limits."""
 
 
 class QueueLaws(Laws):
@@ -32,6 +34,8 @@ class QueueLaws(Laws):
         document = world.mix.pool.get("queue")
         self._policy = None if document is None else QueuePolicy.model_validate(document)
         self._known: set[str] = set()
+        self._exempt: set[str] = set()
+        """The allocations that do not count against their project's limits."""
         self._restarting: set[str] = set()
         """The jobs that have released an allocation in the current commit."""
         self._rejected_by: dict[str, str | None] = {}
@@ -40,10 +44,13 @@ class QueueLaws(Laws):
     def notified(self, note: object) -> None:
         if isinstance(note, Released):
             self._restarting.add(note.allocation.uid)
+        if isinstance(note, ResourceWritten) and isinstance(note.resource, Job):
+            self._record_exemption(note.resource)
         if self._policy is None or not isinstance(note, Reserved) or note.allocation.id in self._known:
             return
         claim, watcher = note.allocation, self.world.watcher
         self._known.add(claim.id)
+        self._record_exemption(watcher.jobs.get(claim.uid))
         members = self._members(claim.uid)
         if not members or claim.service or not self._comes_from_queue(members):
             return
@@ -57,6 +64,11 @@ class QueueLaws(Laws):
         self._restarting.clear()
         jobs = () if self._policy is None else self.world.watcher.jobs.values()
         self._rejected_by |= {j.uid: j.status.excluded_node for j in jobs if j.status.excluded_cause == "refused"}
+
+    def _record_exemption(self, job: Job | None) -> None:
+        backfills = self._policy is not None and self._policy.backfill
+        if backfills and job is not None and job.spec.preemptible and job.spec.priority <= EXEMPT_PRIORITY:
+            self._exempt.update(claim.id for claim in self.world.watcher.allocations.values() if claim.uid == job.uid)
 
     def _members(self, uid: str) -> list[Job]:
         """Return the job or, for a member of a gang, all members by rank."""
@@ -72,7 +84,8 @@ class QueueLaws(Laws):
         return members[0].is_queued and self._restarting.isdisjoint(member.uid for member in members)
 
     def _problems(self, job: Job, claim: Allocation, others: list[Allocation], policy: QueuePolicy) -> Iterator[str]:
-        if not _is_within_limit(job, others, policy):
+        counted = [other for other in others if other.id not in self._exempt]
+        if claim.id not in self._exempt and not _is_within_limit(job, counted, policy):
             yield f"which takes project {job.project} over its limit"
         if job.spec.co_locate_with:
             return
@@ -92,14 +105,15 @@ class QueueLaws(Laws):
 
     def _intrudes(self, job: Job, claim: Allocation, rival: Job, on_node: list[Allocation]) -> bool:
         """Return True if the rival's nomination takes precedence, and can no longer be honored in time."""
-        nomination = _nomination(rival)
+        nomination = nomination_of(rival)
         if nomination is None or _precedence(job) < _precedence(rival):
             return False
         held = sum(node.vcpu_milli for node in nomination.nodes if node.node == claim.node)
         start = (nomination.start or 0.0) + CLOCK_SLACK_SECONDS
 
         def lasts(allocation: Allocation) -> bool:
-            return allocation.ends_at is None or allocation.ends_at > start
+            is_victim = allocation.id in (nomination.victims or ())
+            return not is_victim and (allocation.ends_at is None or allocation.ends_at > start)
 
         needed = held + sum(allocation.capacity_milli for allocation in (claim, *on_node) if lasts(allocation))
         return bool(held) and lasts(claim) and needed > self.world.profile.capacity_milli
@@ -115,7 +129,7 @@ class QueueLaws(Laws):
         if self._rejected_by.get(rival.uid) == node and self.world.scheduler.now <= retry_at:
             return False  # its last placement avoided this node, and the next one is not due yet
         for other in self.world.watcher.jobs.values():
-            nomination = _nomination(other)
+            nomination = nomination_of(other)
             if nomination is None or other.uid == rival.uid or _precedence(other) > _precedence(rival):
                 continue
             if other.project == rival.project or any(held.node == node for held in nomination.nodes):
@@ -131,12 +145,12 @@ def _is_queued(job: Job) -> bool:
     return is_current and ready is not None and ready.reason == "Queued"
 
 
-def _nomination(job: Job) -> Nomination | None:
+def nomination_of(job: Job) -> Nomination | None:
     return None if job.status.queue is None else job.status.queue.nomination
 
 
 def _precedence(job: Job) -> tuple[int, float]:
-    nomination = _nomination(job)
+    nomination = nomination_of(job)
     return -job.spec.priority, float("inf") if nomination is None else nomination.since
 
 

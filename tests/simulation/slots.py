@@ -30,7 +30,7 @@ class SimSlot:
         self.task: Task | None = None
         """The task that is running."""
         self._agent, self._process, self._clock = agent, process, agent.world.scheduler
-        self._batch, self._accepted_at, self._began = TaskBatch(0), 0.0, 0.0
+        self._batch, self._accepted_at, self.began = TaskBatch(0), 0.0, 0.0
 
     def accept(self, batch: TaskBatch) -> None:
         if batch.number > self._batch.number and self._process.facts.state == "running":
@@ -64,19 +64,27 @@ class SimSlot:
         script = self._process.command.spec.parameters
         for laws in self._agent.world.feature_laws:
             laws.task_starting(self._process, task)
-        self.task, self._began = task, self._clock.monotonic
+        self.task, self.began = task, self._clock.monotonic
         fails = task.index == script.get("fails") or (task.index == script.get("flaky") and task.attempt == 1)
         seconds = SLOW_TASK_SECONDS if task.index == script.get("slow") else float(script["seconds"])
         self._clock.later(seconds, lambda: self._finish(task, int(fails)))
+        self._process.warned_of = 0.0
+        self._agent.machine.watch_time_limit(self._process)
+
+    def time_out(self) -> None:
+        if (task := self.task) is not None:
+            self.task = None
+            self._record(task, signal=15, cause="timeLimit")
+            self._run_next()
 
     def _finish(self, task: Task, code: int) -> None:
         if self.task is task:
-            self.task = None
+            self.task = self._process.timer = None
             self._record(task, code=code, cause="exited")
             self._run_next()
 
     def _record(self, task: Task, *, cause: ExitCause, code: int | None = None, signal: int | None = None) -> None:
-        seconds = self._clock.monotonic - self._began
+        seconds = self._clock.monotonic - self.began
         times = {"started_at": self._agent.machine.now() - seconds, "ran_seconds": seconds}
         result = TaskResult(task.index, task.attempt, code=code, signal=signal, cause=cause, **times)
         self.progress = replace(self.progress, results=(*self.progress.results, result))
@@ -94,7 +102,8 @@ def obey(agent: SimAgent, command: StartSlots | RunTasks, stopped: set[str]) -> 
         elif order.batch is None:
             stopped.add(order.instance)
             if process is not None:
-                agent.machine.stop_gracefully(process, 0.0 if order.kill else 1.0, "stopped")
+                seconds = 1.0 + (agent.machine.warn(process) if order.warn else 0.0)
+                agent.machine.stop_gracefully(process, 0.0 if order.kill else seconds, "stopped")
         elif process is not None and process.slot is not None:
             process.slot.accept(order.batch)
 

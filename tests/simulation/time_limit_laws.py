@@ -1,4 +1,4 @@
-"""Invariants of time limits: a job that reached its limit is not retried, and holds its capacity until it has ended."""
+"""Invariants of time limits: a job gets the time that its status shows, and only a requeue runs it again after that."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from rmctl.controllers.kinds.job.instances import wanted
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.store.notifications import Reserved, ResourceWritten
 from tests.simulation.laws import Laws
+from tests.simulation.machine import Process
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -29,8 +30,21 @@ class TimeLimitLaws(Laws):
             return
         was_wanted = before.instance_id == wanted(job.uid, before) and last.attempt == before.attempt
         is_same_run = status.run_generation == before.run_generation and job.spec.active and not job.deleting
-        if was_wanted and is_same_run and status.verdict is None:
+        is_requeued = any((each.action, each.attempt) == ("requeue", last.attempt) for each in before.requests)
+        if was_wanted and is_same_run and status.verdict is None and not is_requeued:
             self.world.fail(f"{job.ref} is restarted after its time limit")
+
+    def timing_out(self, process: Process, seconds: float) -> None:
+        """An instance that the server has given up on is no longer the subject of the job's status."""
+        self.world.counts["timeouts"] += 1
+        job, instance = self.world.watcher.jobs.get(process.facts.uid), process.facts.id
+        if job is None or instance not in self.world.watcher.allocations or job.deleting:
+            return
+        if process.slot is None and instance != wanted(job.uid, job.status):
+            return
+        shown = job.status.time_limit_seconds
+        if shown is None or seconds < shown:
+            self.world.fail(f"{job.ref} times out after {seconds:g} s, but its status shows a limit of {shown}")
 
     def committed(self, notes: Sequence[object]) -> None:
         """Jobs never overcommit a node, even after an allocation's estimated end."""

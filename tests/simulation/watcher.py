@@ -294,7 +294,8 @@ class Watcher:
             world.fail(f"{node.name} is lost though {len(silent)} of {len(world.nodes)} nodes are silent")
 
     def _reserved(self, allocation: Allocation) -> None:
-        self.drains.reserved(allocation)
+        if allocation.id not in self.allocations:  # otherwise only its estimated end has moved
+            self.drains.reserved(allocation)
         self.allocations[allocation.id] = allocation
         self.services.reserved(allocation)
         if self.clouds is not None:

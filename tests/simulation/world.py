@@ -29,6 +29,7 @@ from tests.simulation.failover_laws import FailoverLaws
 from tests.simulation.faults import Faults
 from tests.simulation.final_checks import FinalChecks
 from tests.simulation.images import Registry
+from tests.simulation.lab_mix import LAB_LAWS, LabMix
 from tests.simulation.machine import Process
 from tests.simulation.machines import Machines
 from tests.simulation.mix import Mix
@@ -95,9 +96,11 @@ class World:
         mix = BatchMix if self.profile.batch else CloudMix if self.profile.cloud else Mix
         mix = ComposeMix if self.profile.compose else AdviceMix if self.profile.advice else mix
         mix = VolumeMix if self.profile.volumes else TrafficMix if self.profile.traffic else mix
+        mix = LabMix if self.profile.lab else mix
         self.mix = mix(self) if self.profile.mixed else None
         feature_laws = LAWS if self.profile.batch else COMPOSE_LAWS if self.profile.compose else ()
         feature_laws = (FailoverLaws, TrafficLaws) if self.profile.traffic else feature_laws
+        feature_laws = LAB_LAWS if self.profile.lab else feature_laws
         self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws]
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
@@ -302,6 +305,10 @@ class World:
     def files_written(self, process: Process) -> None:
         for laws in self.feature_laws:
             laws.files_written(process)
+
+    def signalled(self, process: Process) -> None:
+        assert isinstance(self.mix, LabMix)
+        self.mix.signalled(process)
 
     def ended(self, process: Process) -> None:
         self.watcher.ended(process)

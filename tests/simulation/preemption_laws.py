@@ -1,0 +1,94 @@
+"""The invariant of preemption: only preemptible jobs of lower priority are preempted, for a job that then fits."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.pool_queue import Nomination
+from rmctl.resources.quantities import milli
+from rmctl.resources.records.effect import EffectRecord
+from rmctl.store.notifications import Reserved, ResourceWritten
+from tests.simulation.lab_api import OWNERS
+from tests.simulation.laws import Laws
+from tests.simulation.queue_laws import EXEMPT_PRIORITY, nomination_of
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+
+class PreemptionLaws(Laws):
+    """Checks the fit when a job chooses a victim, and the priorities when the victim gives way."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._victims: dict[str, set[str]] = {}
+        """The instances that each queued job has chosen, by its UID."""
+        self._exempt: set[str] = set()
+        """The instances of jobs that were exempt from limits. Raising their priority does not protect them."""
+        self._placed: dict[str, str] = {}
+        """Each job's latest instance."""
+        self._preempted: set[tuple[str, int]] = set()
+
+    def notified(self, note: object) -> None:
+        if isinstance(note, Reserved) and (job := self.world.watcher.jobs.get(note.allocation.uid)) is not None:
+            self._placed[job.uid] = note.allocation.instance
+            self._record_exemption(job)
+        if not (isinstance(note, ResourceWritten) and isinstance(job := note.resource, Job)):
+            return
+        self._record_exemption(job)
+        nomination, last = nomination_of(job), job.status.last_exit
+        victims = set(nomination.victims or ()) if nomination else set()
+        if nomination is not None and victims - self._victims.get(job.uid, set()):
+            for problem in self._misfits(job, nomination, victims):
+                self.world.fail(f"{job.ref} preempts {sorted(victims)}, but {problem}")
+        self._victims[job.uid] = victims
+        if last is not None and last.cause == "preempted" and (job.uid, last.attempt) not in self._preempted:
+            self._preempted.add((job.uid, last.attempt))
+            if not any(self._is_member(job, uid) and attempt == last.attempt for uid, attempt in self._preempted):
+                self._check_victim(job, self._placed[job.uid])
+
+    def _is_member(self, job: Job, uid: str) -> bool:
+        """Whether this is another member of the job's gang, which takes the job with it."""
+        other = self.world.watcher.jobs.get(uid)
+        return uid != job.uid and other is not None and other.owner == job.owner and job.spec.gang_size is not None
+
+    def command_issued(self, command: EffectRecord) -> None:
+        job = self.world.watcher.jobs.get(command.uid)
+        for slot in command.request.get("slots", ()):
+            if job is not None and slot.get("warn"):
+                self._check_victim(job, slot["instance"])
+
+    def _record_exemption(self, job: Job) -> None:
+        if job.spec.preemptible and job.spec.priority <= EXEMPT_PRIORITY:
+            self._exempt.update(a.instance for a in self.world.watcher.allocations.values() if a.uid == job.uid)
+
+    def _check_victim(self, job: Job, instance: str) -> None:
+        self.world.counts["preemptions"] += 1
+        jobs = self.world.watcher.jobs
+        priority = min(job.spec.priority, EXEMPT_PRIORITY) if instance in self._exempt else job.spec.priority
+        rivals = [
+            jobs[uid].spec.priority for uid, chosen in self._victims.items() if instance in chosen and uid in jobs
+        ]
+        if not job.spec.preemptible:
+            self.world.fail(f"{job.ref} is preempted, but is not preemptible")
+        elif not any(rival > priority for rival in rivals):
+            self.world.fail(f"{job.ref} has priority {priority}, and is preempted for jobs of priority {rivals}")
+
+    def _misfits(self, job: Job, nomination: Nomination, victims: set[str]) -> Iterator[str]:
+        spec, claims = job.spec, self.world.watcher.allocations.values()
+        members = Counter(held.node for held in nomination.nodes)
+        held = sum(node.vcpu_milli for node in nomination.nodes)
+        if held < milli(spec.requirements.required_capacity) * (spec.gang_size or 1):
+            yield f"gets only {held} milli-vCPUs"
+        for name in members:
+            agent = self.world.node(name)
+            needed = sum(node.vcpu_milli for node in nomination.nodes if node.node == name)
+            staying = sum(claim.capacity_milli for claim in claims if claim.node == name and claim.id not in victims)
+            if needed + staying > agent.inventory.capacity_milli:
+                yield f"needs {needed} on {name}, where {staying} stay"
+            runner = "owner" if job.project in OWNERS else "container" if spec.image else "process"
+            if not agent.has_driver(runner) or (spec.warning is not None and not agent.has_driver("control")):
+                yield f"cannot run on {name}"
