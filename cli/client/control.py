@@ -13,6 +13,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.views.wire import Document, is_status_stale, spec, status
+from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_duration
 
 STRATEGIC_PATCH = "application/strategic-merge-patch+json"
@@ -58,7 +59,7 @@ def set_time_limit(session: Session, job: Target, seconds: float) -> None:
     fields = spec(document)
     body = {"spec": {"jobs": [{"jobName": entry_of(fields), "timeLimitSeconds": seconds}]}}
     bundle = paths.item(Target(BUNDLE, fields["bundle"]), job.project or session.project)
-    session.client.send("PATCH", bundle, body, query={"fieldManager": "rmctl-verbs"}, content_type=STRATEGIC_PATCH)
+    session.client.send("PATCH", bundle, body, query={"fieldManager": EXTEND_MANAGER}, content_type=STRATEGIC_PATCH)
     deadline = time.monotonic() + CONFIRM_SECONDS
     while obstacle := _find_obstacle(_list_affected(session, job, fields), seconds):
         if time.monotonic() >= deadline:

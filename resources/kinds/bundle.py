@@ -263,6 +263,15 @@ class Broken(Frozen):
     """The essential job that failed, as BUNDLE/ROLE/JOB."""
 
 
+class Adjustment(Frozen):
+    """A change that does not retry failed jobs, such as `rmctl extend`."""
+
+    generation: int
+    """The generation that it created."""
+    base: int
+    """The latest generation that did retry them."""
+
+
 class BundleStatus(Status):
     """The observed state of a bundle."""
 
@@ -298,6 +307,8 @@ class BundleStatus(Status):
     """The latest `spec.restartedAt` so far, even if a later change has removed it from the spec."""
     delete_at: Instant | None = None
     """When the bundle will be deleted because of `deleteAfterSeconds`."""
+    adjustment: Adjustment | None = None
+    """The latest change that did not retry failed jobs."""
 
     def is_bystander(self, generation: int) -> bool:
         return self.rollout.is_bystander(generation)
@@ -305,3 +316,9 @@ class BundleStatus(Status):
 
 class Bundle(Resource[BundleSpec, BundleStatus]):
     """A bundle resource."""
+
+    @property
+    def history_generation(self) -> int:
+        """The latest generation that retries failed jobs."""
+        adjustment = self.status.adjustment
+        return adjustment.base if adjustment and adjustment.generation == self.generation else self.generation

@@ -21,6 +21,7 @@ from rmctl.api.http.services import Caller
 from rmctl.api.http.summary import condition, counted, runs_stopped
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, quoted
+from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref, display_ref, job_display_name
@@ -246,7 +247,7 @@ async def _extend(request: Request, target: Target, form: Form) -> str:
     seconds = (status.get("timeLimitSeconds") or spec["timeLimitSeconds"]) + 60 * _whole_number(form, "minutes")
     entry = {"jobName": spec["jobName"].removesuffix(f"-{spec.get('member', '')}"), "timeLimitSeconds": seconds}
     path = f"{ROOT}/namespaces/{quote(target.project)}/bundles/{spec['bundle']}"
-    query = {"fieldManager": FIELD_MANAGER}
+    query = {"fieldManager": EXTEND_MANAGER}
     await call(request, "PATCH", path, {"spec": {"jobs": [entry]}}, query=query, media=STRATEGIC.encode())
     return f"The time limit of {target.title} is being changed to {format_duration(seconds)}."
 

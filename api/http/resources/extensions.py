@@ -1,4 +1,4 @@
-"""Keeps a member from extending a running job into the time that backfill has promised to a queued job."""
+"""Keeps an extension from retrying failed jobs, and a member's from taking time that is promised to other work."""
 
 from __future__ import annotations
 
@@ -7,15 +7,32 @@ from collections.abc import Iterator
 
 from rmctl.api.http import personal
 from rmctl.api.http.services import Caller
+from rmctl.controllers.workloads.spec_fields import ONE_SHOT_FIELDS, changed_fields
+from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.bundle import Adjustment, Bundle, BundleSpec
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import Nomination
+from rmctl.resources.model import updated
+from rmctl.resources.owners import account_of
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
+
+
+def record_adjustment(tx: Tx, live: AnyResource, written: AnyResource, manager: str) -> AnyResource:
+    """Mark an update that only extends jobs, or only changes the priority of a personal bundle."""
+    if not isinstance(live, Bundle) or live.generation == written.generation:
+        return written
+    old, new = live.document, written.document
+    names = {field.name for field in changed_fields(old, new)}
+    names |= {name for name in ONE_SHOT_FIELDS if old.get(name) != new.get(name)}
+    if (manager, names) == (EXTEND_MANAGER, {"timeLimitSeconds"}) or (names == {"priority"} and account_of(live)):
+        adjustment = Adjustment(generation=written.generation, base=live.history_generation)
+        return resources.replace_status(tx, written, updated(written.status, adjustment=adjustment))
+    return written
 
 
 def check_extension(tx: Tx, caller: Caller, live: AnyResource, spec: object) -> None:

@@ -25,7 +25,7 @@ from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import caller_limits, deletion_checks, field_ownership, generated_names, validation
 from rmctl.api.http.resources.affected_jobs import UNINTERRUPTED, Interrupted
 from rmctl.api.http.resources.attached_secrets import SecretChange
-from rmctl.api.http.resources.extensions import check_extension
+from rmctl.api.http.resources.extensions import check_extension, record_adjustment
 from rmctl.api.http.resources.hooks import admit, hooks_of
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.volumes import describe_retention, warn_of_lost_volumes
@@ -292,6 +292,7 @@ def _update(
     hooks.validate_update(live, before, desired)
     manager = hooks.update_manager or options.manager
     written, store_warnings = _store(tx, live.ref, live, desired, options, lookups)
+    written = record_adjustment(tx, live, written, manager)
     if written is not live:
         field_ownership.store_update(
             tx, live.uid, manager, before, field_ownership.owned_fields(written), managed_fields.managers(tx, live.uid)

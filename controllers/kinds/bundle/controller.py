@@ -169,6 +169,7 @@ def _status(
         templates={template.name: template.generation for template in view.used_templates},
         broken=None if broken is None else broken.status,
         restarted_at=latest_restart(bundle),
+        adjustment=bundle.status.adjustment,
     )
 
 

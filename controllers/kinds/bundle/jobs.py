@@ -54,7 +54,7 @@ def _with_bundle_fields(bundle: Bundle, document: Document, restarted: float | N
     ignores_breakage = "schedule" in document or "ended" in document.get("after", {}).values()
     return {
         **without(document, *USER_OWNED_FIELDS, "restartedAt", "placingStopped", "historyGeneration"),
-        "historyGeneration": document.get("historyGeneration", bundle.generation),
+        "historyGeneration": document.get("historyGeneration", bundle.history_generation),
         **({} if restarted is None else {"restartedAt": rfc3339(restarted)}),
         **({"placingStopped": True} if broken and not ignores_breakage else {}),
     }

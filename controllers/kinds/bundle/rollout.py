@@ -117,7 +117,7 @@ def _member(bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Jo
     member = member_of(job, label, group, outdated=outdated, excused=excused)
     if outdated and expected_job.references:
         member = changed(member, blocked=hold_reason(expected_job, job, neighbours))
-    will_retry = job.status.history_generation < bundle.generation
+    will_retry = job.status.history_generation < bundle.history_generation
     return changed(member, stuck="") if will_retry else member
 
 

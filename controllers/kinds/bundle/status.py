@@ -95,7 +95,7 @@ def _describe_cancelled(jobs: Sequence[Job]) -> str:
 
 def _is_current(bundle: Bundle, job: Job) -> bool:
     """Return True if the job has observed the bundle's current generation. A restart or an edit allows a retry."""
-    return job.status.history_generation >= bundle.generation or keeps_result(bundle, job)
+    return job.status.history_generation >= bundle.history_generation or keeps_result(bundle, job)
 
 
 def job_display_name(job: Job) -> str:
