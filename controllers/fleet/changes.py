@@ -69,10 +69,10 @@ class Release:
 
 @dataclass(frozen=True)
 class Prolong:
-    """Move an allocation's estimated end to a later time."""
+    """Move an allocation's estimated end. None makes it indefinite."""
 
     allocation: Allocation
-    ends_at: float
+    ends_at: float | None
 
     def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
         ledger.prolong(tx, changed(self.allocation, ends_at=self.ends_at))

@@ -39,6 +39,7 @@ class JobSummary(NamedTuple):
     verdict: Verdict | None
     terminal: str | None
     cancellation: Cancellation | None
+    ended: bool
     blocker: Blocker | None
     restarts: Restarts
     last_exit: LastExit | None

@@ -352,7 +352,9 @@ def _ended(reader: FleetReader, subject: _Subject, job: Job) -> Preview:
     message = (
         "has completed" if job.status.phase == "completed" else "has failed; restart it or change its bundle to retry"
     )
-    if job.spec.tasks is not None and (failed := reader.task_counts(job.uid).failed):
+    if job.status.ended:
+        message = "has reached its endDateTime; set a later one to run it again"
+    elif job.spec.tasks is not None and (failed := reader.task_counts(job.uid).failed):
         message = f"has {counted(failed, 'failed task')}; to retry, run {quoted('restart', Name(job.ref), '--failed')}"
     return Preview(subject.name, None, None, message, job.status.phase)
 
@@ -376,6 +378,9 @@ def _scheduled(subject: _Subject, probe: _Probe, now: float) -> Preview:
     for _ in range(SHOWN_TIMES):
         after = next_time(schedule.cron, schedule.time_zone, after)
         times.append(after)
+    times = [at for at in times if not spec.is_over(at)]
+    if not times:
+        return Preview(subject.name, None, None, "has no more runs before its endDateTime", "completed")
     is_running = job is not None and job.status.schedule is not None and job.status.schedule.run is not None
     if job is not None and is_running and needs_new_instance(job.spec, spec):
         when = f"will be updated at the next run ({format_local_time(times[0], now, schedule.time_zone)})"

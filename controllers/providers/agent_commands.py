@@ -40,6 +40,7 @@ PLACEMENT_FIELDS = {
     "active",
     "restarted_at",
     "start_date_time",
+    "end_date_time",
     "schedule",
     "on_launch",
     "override_reservation",

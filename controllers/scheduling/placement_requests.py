@@ -34,7 +34,7 @@ from rmctl.placement import (
 from rmctl.placement.request import ANY_VALUE, CONTROL, NO_FORBID, OWNER, TRAFFIC, SparePreference
 from rmctl.resources.counted import counts_of
 from rmctl.resources.device_asks import DeviceAsk
-from rmctl.resources.instants import rfc3339
+from rmctl.resources.instants import earliest, next_after, rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
@@ -218,12 +218,13 @@ def _agent_labels(*group: JobSpec) -> dict[str, str]:
 
 
 def estimated_end(spec: JobSpec, now: float) -> float | None:
-    """Return when an instance that is placed now should have ended, or None if the job has no time limit.
+    """Return when an instance that is placed now should have ended, or None without a time limit or an end.
 
     A slow start, such as an image pull, makes the instance end later than this.
     """
     seconds = spec.max_run_seconds
-    return None if seconds is None else max(now, spec.start_date_time or now) + seconds
+    limit = None if seconds is None else max(now, spec.start_date_time or now) + seconds
+    return earliest((limit, next_after(now, [spec.stopped_by])))
 
 
 def asks_of(spec: JobSpec) -> tuple[Ask, ...]:

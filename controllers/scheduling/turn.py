@@ -290,6 +290,7 @@ def family_of(project: str, spec: JobSpec) -> Hashable:
         spec.exclusive,
         spec.image is None,
         spec.max_run_seconds,
+        spec.stopped_by,
         spec.gang_size,
     )
 

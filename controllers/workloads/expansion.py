@@ -21,7 +21,7 @@ from rmctl.controllers.workloads.traffic_fields import failover_seconds, traffic
 from rmctl.resources.canonical_json import Document, digest_of, fingerprint, without
 from rmctl.resources.defaults import merge_with_template, with_defaults
 from rmctl.resources.instants import latest, rfc3339
-from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.bundle import BundleSpec, end_problem
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_dependencies import EntryKey
 from rmctl.resources.kinds.job_entry import EXPECTED_ENV_NAME, GivenWork, JobEntry, host_port, member_name
@@ -66,6 +66,7 @@ ENTRY_ONLY_FIELDS = (
     "runToCompletion",
     "gang",
     "startDateTime",
+    "endDateTime",
     "routes",
 )
 PROCESS_FIELDS = {
@@ -353,6 +354,8 @@ def _job(
         *_early_warning(parsed),
         *(list(replica_conflicts(parsed)) or gang_conflicts(parsed)),
     ]
+    if early_end := end_problem(parsed.start_date_time, parsed.end_date_time):
+        field_errors.append(("endDateTime", early_end))
     errors.extend(FieldError(f"spec.jobs[{index}].{field}", problem) for field, problem in field_errors)
     labels = {
         BUNDLE_LABEL: key.bundle,
@@ -458,6 +461,7 @@ def _from_bundle(spec: BundleSpec, entry: JobEntry, job: str, rules: _Rules, *, 
     start = entry.start_date_time or (None if spec.start_date_time is None else rfc3339(spec.start_date_time))
     fields: Document = {
         "startDateTime": start,
+        "endDateTime": spec.end_of(entry.job_name),
         "restartedAt": None if restarted_at is None else rfc3339(restarted_at),
         "onLaunch": _unless("avoidSpare", spec.on_launch),
         "overrideReservation": spec.override_reservation or None,

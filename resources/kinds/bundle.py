@@ -9,6 +9,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from rmctl.resources.defaults import DEFAULT_POOL
 from rmctl.resources.errors import InvalidField
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.failover import Active, Failover, Role
 from rmctl.resources.kinds.job_entry import (
     MAX_JOBS_PER_BUNDLE,
@@ -84,6 +85,12 @@ def _named_volume(value: object) -> object:
     return {"name": check_volume_name(value)} if isinstance(value, str) else value
 
 
+def end_problem(start: float | None, end: float | None) -> str:
+    if start is None or end is None or start < end:
+        return ""
+    return f"must be after startDateTime ({rfc3339(start)}), got {rfc3339(end)}"
+
+
 class BundleSpec(Spec):
     """A set of jobs that are deployed together, as a primary replica and an optional backup replica."""
 
@@ -97,6 +104,8 @@ class BundleSpec(Spec):
     """Allow the jobs to use exclusive hot spares that are reserved for other templates."""
     start_date_time: Timestamp | None = None
     """The earliest time at which the jobs start. If unset, they start immediately."""
+    end_date_time: Timestamp | None = None
+    """When the jobs are stopped, with their grace period. They then count as completed."""
     resilience_policy: ResiliencePolicy | None = None
     """If set, even to `{}`, a backup replica of all jobs also runs. If the rules cannot all be satisfied, the backup is
     placed so as to violate as few as possible, and the `ResilienceDegraded` condition lists the violations."""
@@ -163,6 +172,12 @@ class BundleSpec(Spec):
         return self
 
     @model_validator(mode="after")
+    def _end(self) -> BundleSpec:
+        if problem := end_problem(self.start_date_time, self.end_date_time):
+            raise InvalidField("endDateTime", problem)
+        return self
+
+    @model_validator(mode="after")
     def _size_of_files(self) -> BundleSpec:
         sizes = [total_size(entry.files) for entry in self.jobs]
         problem = size_problem(sum(sizes), MAX_BUNDLE_BYTES)
@@ -198,6 +213,11 @@ class BundleSpec(Spec):
                 yield f"jobs[{index}].routes[{number}].{'host' if route.host else 'listen'}", ("route", route.claim)
             if entry.address is not None:
                 yield f"jobs[{index}].address", ("address", entry.address)
+
+    def end_of(self, name: str) -> str | None:
+        """Return the named entry's `endDateTime`, which defaults to the bundle's."""
+        own = next((entry.end_date_time for entry in self.jobs if entry.job_name == name), None)
+        return own or (None if self.end_date_time is None else rfc3339(self.end_date_time))
 
     @property
     def volume_names(self) -> tuple[str, ...]:

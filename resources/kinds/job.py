@@ -8,6 +8,7 @@ from typing import Annotated, Literal, Self, get_args
 from pydantic import Field, model_validator
 
 from rmctl.resources import conditions
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Flag
 from rmctl.resources.kinds.failover import ReplicaState
 from rmctl.resources.kinds.job_control import Cancellation, Control
@@ -73,6 +74,8 @@ class JobSpec(Work, Spec):
     """Set by `rmctl restart`. A later time restarts the job, or starts a run of a cron job."""
     start_date_time: Timestamp | None = None
     """The earliest time at which the job starts."""
+    end_date_time: Timestamp | None = None
+    """When the job is stopped, and counts as completed."""
     schedule: Schedule | None = None
     """When the job runs, if it is a cron job."""
     on_launch: Literal["avoidSpare", "allowSpare"] = "avoidSpare"
@@ -292,6 +295,14 @@ class JobSpec(Work, Spec):
     def max_run_seconds(self) -> float | None:
         """The longest that an attempt's process can live: its time limit plus the stop grace period."""
         return None if self.time_limit_seconds is None else self.time_limit_seconds + self.stop_grace_seconds
+
+    @property
+    def stopped_by(self) -> float | None:
+        """When the grace period that follows `endDateTime` is over."""
+        return None if self.end_date_time is None else self.end_date_time + self.stop_grace_seconds
+
+    def is_over(self, at: float) -> bool:
+        return self.end_date_time is not None and at >= whole_milliseconds(self.end_date_time)
 
 
 class LastExit(Frozen):
@@ -679,7 +690,7 @@ class JobStatus(Status):
     phase: Phase = "pending"
     """`dormant`: stopped, or waiting for `rmctl start`. `scheduled`: waiting for its start time. `pending`: waiting for
     a node. `starting`, `running`, `stopping`: the state of its instance. `backoff`: waiting to restart after a failure.
-    `dropped`: failed permanently. `completed`: exited successfully."""
+    `dropped`: failed permanently. `completed`: exited successfully, or reached its `endDateTime`."""
     node: str | None = None
     """The node that the job is assigned to."""
     tier: str | None = None
@@ -814,6 +825,10 @@ class JobStatus(Status):
     """The verdict as a single string, `REASON: MESSAGE`."""
     cancellation: Cancellation | None = None
     """Set once the job has been cancelled."""
+    ends_at: Instant | None = None
+    """The `spec.endDateTime` that is in force."""
+    ended: bool = False
+    """Whether the job has reached `endsAt` without having exited successfully before."""
     requests: tuple[Control, ...] = ()
     """The requests for the job or its running tasks that have not been carried out yet."""
     requeuing: bool = False

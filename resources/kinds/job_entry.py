@@ -704,6 +704,8 @@ class JobEntry(GivenWork):
     dependency. Set by `rmctl run --after`."""
     start_date_time: Text | None = None
     """The earliest time at which the job starts, in RFC 3339 format. Defaults to the bundle's `startDateTime`."""
+    end_date_time: Text | None = None
+    """When the job is stopped and counts as completed, in RFC 3339 format. Defaults to the bundle's `endDateTime`."""
     schedule: Annotated[Schedule | None, BeforeValidator(_schedule)] = None
     """Makes the job a cron job, which runs at these times in the primary replica only."""
     routes: Annotated[tuple[RouteEntry, ...], Field(max_length=MAX_HOSTS)] = ()

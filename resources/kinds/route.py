@@ -110,6 +110,8 @@ class RouteSpec(RouteEntry, Spec):
     """The entry's ready jobs in the active replica. If none is ready, those that have a node."""
     is_ready: Bool = False
     """Whether the backends are ready."""
+    has_ended: Bool = False
+    """Whether the entry has reached its `endDateTime`."""
     has_standby: Bool = False
     """Whether the bundle has a backup replica. If so, a port route closes its connections to former backends."""
 

@@ -68,7 +68,7 @@ class Allocation:
 
     @property
     def end_is_estimate(self) -> bool:
-        """Whether `ends_at` comes from a job's time limit. Nothing stops the job at that time."""
+        """Whether `ends_at` comes from a job's time limit or `endDateTime`. The job may outlast it."""
         return self.ends_at is not None and self.reservation is None
 
     @property

@@ -236,7 +236,7 @@ def release(tx: Tx, allocation_id: str, likely_owner: str = "") -> Allocation | 
 
 
 def prolong(tx: Tx, allocation: Allocation) -> None:
-    """Store a later estimated end for an existing allocation. The caller has checked that no booking is in the way."""
+    """Store a new estimated end for an existing allocation. The caller has checked that no booking is in the way."""
     values = {"i": allocation.id, "u": allocation.uid, "ends_at": allocation.ends_at}
     ALLOCATIONS.put(tx, _prolong, values, allocation)
     if allocation.devices:

@@ -53,7 +53,7 @@ def control_job(tx: Tx, ref: Ref, request: Control, by: str) -> Document:
         raise bad_request(f"{ref} cannot be {AUDITED[request.action]}: it is not a job")
     members = gang_of(job, Reader(tx, 0.0).owned(Job, job.owner) if job.owner and job.spec.gang_size else ())
     for member in members:
-        _check_controllable(member, request)
+        _check_controllable(member, request, tx.now)
     is_new = _control_gang(tx, job, members, request, by) if request.task is None else _control_task(tx, job, request)
     if is_new:
         details = ("" if request.task is None else f" task {request.task}") + (
@@ -64,7 +64,7 @@ def control_job(tx: Tx, ref: Ref, request: Control, by: str) -> Document:
     return {"kind": ref.kind, "name": ref.name, "project": ref.project, "outcome": outcome}
 
 
-def _check_controllable(job: Job, request: Control) -> None:
+def _check_controllable(job: Job, request: Control, now: float) -> None:
     spec, name, problem = job.spec, Name(job.ref), f"cannot be {AUDITED[request.action]}"
     if job.deleting:
         raise conflict(job.ref, f"{problem}: it is being deleted")
@@ -79,6 +79,8 @@ def _check_controllable(job: Job, request: Control) -> None:
         raise conflict(job.ref, f"{problem} until its move has ended", hint=command("why", job.ref))
     if request.action == "requeue" and job.status.cancellation is not None:
         raise conflict(job.ref, f"{problem}: it was cancelled")
+    if request.action == "requeue" and spec.is_over(now):
+        raise conflict(job.ref, f"{problem}: it has reached its endDateTime")
     if request.action == "requeue" and spec.tasks is not None and request.task is None:
         raise conflict(job.ref, "is an array, so a requeue needs a task", hint=command("requeue", name, "--task N"))
 

@@ -10,6 +10,7 @@ from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import Dependency, awaits_dependencies, find_blocking, read_dependencies
 from rmctl.resources.commands import Name, command
 from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import bundle_of
 from rmctl.store.db.transaction import Tx
@@ -24,6 +25,8 @@ def facts(job: Job) -> Iterator[Fact]:
         yield Fact("Time limit", f"{in_force}; changing to {wanted}: {pending}", wide=True)
     elif limit is not None:
         yield Fact("Time limit", format_duration(limit))
+    if (end := job.spec.end_date_time) is not None:
+        yield Fact("End", rfc3339(end))
     if (warning := job.spec.warning) is not None:
         yield Fact("Warning", f"SIG{warning.signal}, {format_duration(warning.seconds)} before it is stopped")
     if job.spec.gang_size is not None:

@@ -187,7 +187,7 @@ class JobPresenter(Presenter[Job]):
             case "CrashLooping" | "Recovering":
                 ended = _exit_cause(status.last_exit) if status.last_exit else ""
                 return joined(ended, _next_start(status.next_start_at, self.now), restarts, separator="; ")
-            case "Completed":
+            case "Completed" if not status.ended:
                 return (_exit_status(status.last_exit) or "exit 0") if status.last_exit else "completed"
             case _:
                 return self.ready.message

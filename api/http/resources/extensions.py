@@ -9,7 +9,7 @@ from rmctl.api.http import personal
 from rmctl.api.http.services import Caller
 from rmctl.controllers.workloads.spec_fields import ONE_SHOT_FIELDS, changed_fields
 from rmctl.resources.defaults import EXTEND_MANAGER
-from rmctl.resources.instants import rfc3339
+from rmctl.resources.instants import rfc3339, timestamp
 from rmctl.resources.kinds.bundle import Adjustment, Bundle, BundleSpec
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import Nomination
@@ -36,10 +36,17 @@ def record_adjustment(tx: Tx, live: AnyResource, written: AnyResource, manager: 
 
 
 def check_extension(tx: Tx, caller: Caller, live: AnyResource, spec: object) -> None:
-    """Raise Denied if a member raises a time limit past the start of a nomination on one of the job's nodes."""
+    """Raise Denied if a member extends a job past the start of a nomination or reservation on one of its nodes."""
     if not (caller.is_member and isinstance(spec, BundleSpec)):
         return
-    extended = list(_extended_allocations(tx, live, spec))
+    postponed = list(_postponed_allocations(tx, live, spec))
+    for allocation, ends_at in postponed:
+        others = ledger.list_allocations(tx, node=allocation.node)
+        starts = (other.starts_at or 0 for other in others if other.owner.kind == "reservation")
+        if any((allocation.ends_at or 0) <= start < ends_at for start in starts):
+            problem = f"a reservation begins on {allocation.node} before then; ask an operator"
+            raise personal.denied(caller, f"postpone the end of {allocation.owner}: {problem}")
+    extended = [*_extended_allocations(tx, live, spec), *postponed]
     for nomination in _list_nominations(tx) if extended else ():
         nodes, start = {held.node for held in nomination.nodes}, nomination.start
         for allocation, ends_at in extended:
@@ -58,6 +65,17 @@ def _extended_allocations(tx: Tx, bundle: AnyResource, spec: BundleSpec) -> Iter
             added = limit - (job.status.time_limit_seconds or before[job.spec.entry])
             allocations = (each for each in ledger.list_allocations(tx, uid=job.uid) if each.end_is_estimate)
             yield from ((each, (each.ends_at or 0) + added) for each in allocations)
+
+
+def _postponed_allocations(tx: Tx, bundle: AnyResource, spec: BundleSpec) -> Iterator[tuple[Allocation, float]]:
+    """Yield the allocations of the jobs whose `endDateTime` is postponed or removed, each with its latest end."""
+    for job in resources.children(tx, bundle.uid):
+        if isinstance(job, Job) and job.spec.end_date_time is not None:
+            end = timestamp(text) if (text := spec.end_of(job.spec.entry)) else math.inf
+            if end > job.spec.end_date_time and any(entry.job_name == job.spec.entry for entry in spec.jobs):
+                allocations = (each for each in ledger.list_allocations(tx, uid=job.uid) if each.end_is_estimate)
+                limit = (job.status.started_at or tx.now) + (job.spec.max_run_seconds or math.inf)
+                yield from ((each, min(end + job.spec.stop_grace_seconds, limit)) for each in allocations)
 
 
 def _list_nominations(tx: Tx) -> list[Nomination]:

@@ -339,6 +339,8 @@ def _store(
             if ref.kind in BUILT_IN
             else check(lookups)
         )
+    if generation == 1:  # a restored bundle may have ended
+        errors += validation.past_end_errors(checked.parsed, live, tx.now)
     if errors or checked.errors:
         raise invalid([*errors, *checked.errors], ref)
     spec, warnings = checked.document, list(checked.warnings)

@@ -202,6 +202,8 @@ def _state(address: Address, status: AddressStatus, view: AddressView) -> tuple[
         return "Deleting", deletion.progress("releasing it")
     if view.user is None:
         return "Unused", f"is not used; set `address: {address.name}` in a job or in the edge"
+    if not listed and any(job.status.ended for job in view.jobs):
+        return "Unused", f"is not used, because {view.user} has reached its endDateTime"
     if not listed:
         return "NoBackend", f"has nowhere to go, because {_explain_unlisted(ip, view.user, view)}"
     errors = (each.error for each in view.effects if each.error and each.target in listed and not each.final)

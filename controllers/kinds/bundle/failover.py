@@ -144,6 +144,7 @@ class _Replicas:
         self.checks: list[float] = []
         wanted = {job.name: job.spec.active and not has_completed(job) for job in self._jobs}
         services = [job.spec for job in expected if is_service(job.spec) and wanted.get(job.key.wire, job.spec.active)]
+        services = [spec for spec in services if not spec.is_over(now)]
         used = {reference.job for reference in view.references}
         vital = [
             spec

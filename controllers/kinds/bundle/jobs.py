@@ -46,8 +46,12 @@ def _rerun_requests(bundle: Bundle, document: Document, job: Job | None) -> Docu
 
 
 def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
-    """Return the current spec of a job that the rollout has not reached yet."""
-    return _with_bundle_fields(bundle, without(job.document, "historyGeneration"), job.spec.restarted_at, broken=broken)
+    """Return the current spec of a job that the rollout has not reached yet. A new end applies to it immediately."""
+    document = without(job.document, "historyGeneration")
+    if any(entry.job_name == job.spec.entry for entry in bundle.spec.jobs):
+        end = bundle.spec.end_of(job.spec.entry)
+        document = without(document, "endDateTime") | ({} if end is None else {"endDateTime": end})
+    return _with_bundle_fields(bundle, document, job.spec.restarted_at, broken=broken)
 
 
 def _with_bundle_fields(bundle: Bundle, document: Document, restarted: float | None, *, broken: bool) -> Document:

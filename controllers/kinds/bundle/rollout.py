@@ -80,7 +80,10 @@ def plan_rollout(
     members = _with_split_gangs(members, desired, jobs)
     outdated = ((jobs[member.name].spec, desired[member.name]) for member in members if member.state == "outdated")
     policy = policy_of(bundle, view.change, outdated)
-    batch = next_batch(members, version, policy, before, now)
+    ended = {name for name, spec in desired.items() if spec.is_over(now)}  # they take any spec, and cannot fail it
+    if ended and before.halt is not None and before.halt.job in ended:
+        before = before.model_copy(update={"halt": None})
+    batch = next_batch([member for member in members if member.name not in ended], version, policy, before, now)
     updated = sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members)
     rollout = Rollout.of(
         batch.progress,

@@ -59,8 +59,8 @@ def counts(jobs: Sequence[Job], missing: int = 0) -> JobCounts:
 
 
 def _services(jobs: Sequence[Job]) -> list[Job]:
-    """Exclude cron jobs, whose runs and failures do not affect the bundle's health."""
-    return [job for job in jobs if not job.spec.is_cron]
+    """Exclude cron jobs, whose runs and failures do not affect the bundle's health, until they have ended."""
+    return [job for job in jobs if not job.spec.is_cron or job.status.ended]
 
 
 def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Breakage | None:
@@ -196,7 +196,7 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
     result is also None while the bundle is only waiting its turn in a queue.
     """
     relevant = [job for job in _services(jobs) if job.status.phase != "dormant" and not has_completed(job)]
-    relevant = [job for job in relevant if job.status.cancellation is None]
+    relevant = [job for job in relevant if job.status.cancellation is None and not job.status.ended]
     relevant = [job for job in relevant if not (job.spec.runs_to_completion and _reason(job) == "WaitingForJob")]
     replicas = {
         role: list(_required_groups([job for job in relevant if job.spec.role == role], redundant_entries(bundle)))
@@ -406,15 +406,15 @@ def deletion_time(bundle: Bundle, jobs: Sequence[Job], now: float) -> float | No
     if delay is None or not jobs or not all(map(_has_ended, jobs)):
         return None
     ends = [end.at for job in jobs if (end := job.status.cancellation or job.status.last_exit) is not None]
-    if len(ends) < len(jobs):  # a job failed without ever running
+    if len(ends) < len(jobs) or any(job.status.ended for job in jobs):  # no exit says when the last job ended
         return now + delay if bundle.status.delete_at is None else bundle.status.delete_at
     return max(ends) + delay
 
 
 def _has_ended(job: Job) -> bool:
-    """Return True if the job will not run again. This is never true of a cron job or a job with unobserved changes."""
+    """Return True if the job will not run again. A cron job has to reach its end, and a change to be observed."""
     return (
-        not job.spec.is_cron
+        (not job.spec.is_cron or job.status.ended)
         and job.status.phase in ("completed", "dropped")
         and job.status.observed_generation == job.generation
     )

@@ -57,6 +57,8 @@ def route_changes(
                 "hasStandby": bundle.spec.replica_count == 2,
                 **_backends(route, entry.job_name, port_index(route, ports) or 0, role, before, view),
             }
+            if any(job.status.ended for job in view.jobs if job.spec.entry == entry.job_name):
+                document["hasEnded"] = True
             if before is None or before.document != document:
                 labels = {BUNDLE_LABEL: bundle.name, ROUTE_LABEL: digest_of(route.claim)[:32]}
                 yield Apply(Ref("route", route_name(route.claim), bundle.project), document, labels)

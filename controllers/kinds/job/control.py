@@ -33,7 +33,7 @@ def follow_requests(builder: DecisionBuilder) -> DecisionBuilder:
 def _requeue(builder: DecisionBuilder, attempt: int) -> DecisionBuilder:
     """Move on to the attempt after `attempt`, whether that one is running, has completed or has failed."""
     if builder.status.attempt <= attempt:
-        builder = _end_attempt(builder, "requeued", "requeued").with_status(attempt=attempt + 1)
+        builder = end_attempt(builder, "requeued", "requeued").with_status(attempt=attempt + 1)
     status = builder.status
     requeued = updated(
         without_verdict(status),
@@ -59,14 +59,14 @@ def follow_cancellation(builder: DecisionBuilder) -> DecisionBuilder:
     verdict = Verdict(reason="Cancelled", message=f"cancelled by {cancellation.by}")
     if builder.status.verdict != verdict:
         if job.spec.tasks is None:
-            builder = _end_attempt(builder, "cancelled", verdict.message)
+            builder = end_attempt(builder, "cancelled", verdict.message)
         builder = changed(builder, status=mark_failed(job, builder.status, verdict).status)
     return builder.with_status(
         run_fingerprint=run_fingerprint(job.spec), history_generation=job.spec.history_generation, requeuing=False
     )
 
 
-def _end_attempt(builder: DecisionBuilder, cause: ExitCause, reason: str) -> DecisionBuilder:
+def end_attempt(builder: DecisionBuilder, cause: ExitCause, reason: str) -> DecisionBuilder:
     """Abandon the desired instance, which the later steps then stop."""
     if (allocation := builder.wanted_allocation) is not None:
         end = unreported_end(builder.job, builder.status, allocation.node, cause, reason, builder.now)

@@ -13,6 +13,7 @@ from rmctl.controllers.kinds.job import (
     cron,
     delisting,
     demotion,
+    end_time,
     eviction,
     exits,
     launches,
@@ -101,9 +102,13 @@ class JobController:
     def decide(self, resource: Job, view: JobView | ArrayView, facts: Facts) -> Decision:
         if isinstance(view, ArrayView):
             return array_controller.decide(resource, view, facts)
-        builder = control.follow_cancellation(control.follow_requests(DecisionBuilder.of(resource, view, facts)))
+        builder = control.follow_requests(DecisionBuilder.of(resource, view, facts))
+        builder = control.follow_cancellation(end_time.follow(builder, view.allocations))
         builder = moves.advance(volumes.track(shared_node.track_data(builder)))
-        if not (resource.deleting or builder.status.cancellation) and not moves.is_past_point_of_no_return(builder):
+        is_over = builder.status.ended or resource.spec.is_over(builder.now)
+        if not (resource.deleting or builder.status.cancellation or is_over) and not moves.is_past_point_of_no_return(
+            builder
+        ):
             for step in CHOOSE_INSTANCE:
                 builder = step(builder)
         for step in CONVERGE:

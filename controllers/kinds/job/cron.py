@@ -70,6 +70,13 @@ def follow_schedule(builder: DecisionBuilder) -> DecisionBuilder:
     return _open_due_run(_skip_late_run(builder, schedule, is_running=is_running), schedule, is_running=is_running)
 
 
+def suspend(builder: DecisionBuilder, detail: str) -> DecisionBuilder:
+    """Stop the current run, if any. The runs that are due until the schedule is followed again are not backfilled."""
+    if builder.status.schedule is None:
+        return builder
+    return _update_cron_status(_close_run(builder, "stopped", detail), suspended=True, next_run_time=None)
+
+
 def close_failed_run(builder: DecisionBuilder) -> DecisionBuilder:
     """End the current cron run if an earlier step marked the job as failed."""
     return after_end(builder) if builder.status.verdict else builder
@@ -160,7 +167,7 @@ def _open_due_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: b
     run, pool = open_run(builder.status), builder.view.pool
     lead = 0.0 if run is not None or pool is None else pool.spec.lead_seconds
     time = due_time(schedule, last_handled(builder.job.spec, _cron_status(builder)), builder.now, lead)
-    if time is None:
+    if time is None or builder.job.spec.is_over(time):
         return builder
     builder = _update_cron_status(builder, since=time)
     if run is not None and is_running and schedule.overlap == "skip":
@@ -307,13 +314,14 @@ def decide_between_runs(builder: DecisionBuilder) -> DecisionBuilder | None:
     if cron_status.run is not None:
         return None
     upcoming = _next_time(builder.job.spec, cron_status, builder.now)
-    return builder.with_status(phase="scheduled").report(_between_runs(cron_status, upcoming), next_reconcile=upcoming)
+    next_run = "no more runs before its endDateTime" if upcoming is None else f"next run at {rfc3339(upcoming)}"
+    return builder.with_status(phase="scheduled").report(_between_runs(cron_status, next_run), next_reconcile=upcoming)
 
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:
     """Add the run's start time, the next run time and the run's Ready condition to the status."""
     job, status, schedule, now = builder.job, builder.status, builder.job.spec.schedule, builder.now
-    if status.schedule is None or schedule is None or job.deleting:
+    if status.schedule is None or schedule is None or job.deleting or status.ended:
         return builder
     cron_status, events = _with_start(status.schedule, status)
     upcoming = None if status.verdict or not job.spec.active else _next_time(job.spec, cron_status, now)
@@ -332,15 +340,13 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     return reported.requeue_at(*(at for at in due_at if at > now))
 
 
-def _next_time(spec: JobSpec, cron_status: Clock, now: float) -> float:
-    """Return the next scheduled time, reusing the one in the status if it is still in the future."""
+def _next_time(spec: JobSpec, cron_status: Clock, now: float) -> float | None:
+    """Return the next scheduled time before the job's end, reusing the one in the status if it is in the future."""
     after, stored = max(now, last_handled(spec, cron_status)), cron_status.next_run_time
     assert spec.schedule is not None
-    return (
-        stored
-        if stored is not None and stored > after
-        else next_time(spec.schedule.cron, spec.schedule.time_zone, after)
-    )
+    if stored is None or stored <= after:
+        stored = next_time(spec.schedule.cron, spec.schedule.time_zone, after)
+    return None if spec.is_over(stored) else stored
 
 
 def _with_start(cron_status: Clock, status: JobStatus) -> tuple[Clock, tuple[Event, ...]]:
@@ -390,8 +396,7 @@ def _overdue(cron_status: Clock) -> Condition | None:
     return None
 
 
-def _between_runs(cron_status: Clock, upcoming: float) -> Condition:
-    next_run = f"next run at {rfc3339(upcoming)}"
+def _between_runs(cron_status: Clock, next_run: str) -> Condition:
     if cron_status.problem is not None:
         return condition(
             "Ready", False, _reason(cron_status.problem), f"{_describe_failure(cron_status.problem)}; {next_run}"

@@ -17,6 +17,8 @@ def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
     spec, status = builder.job.spec, builder.status
     if (verdict := status.verdict) is not None:
         return _failed(idle, verdict)
+    if status.ended:
+        return ended(idle, "" if status.ever_ran else " without having run")
     if status.phase == "completed":
         return _completed(idle)
     if not spec.active:
@@ -45,7 +47,14 @@ def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
         return cancelled.report(ready, stalled=("Cancelled", f"it {ready.message}"))
     ready = condition("Ready", False, "Dropped", f"has failed and will not be restarted: {verdict.message}")
     stalled = (verdict.reason, fix_and_restart(verdict.message, builder.job.belongs_to))
+    if builder.status.ended:
+        stalled = (verdict.reason, f"{verdict.message}. To run it again, set a later endDateTime")
     return builder.blocked_by("Dropped", verdict.message).with_status(phase="dropped").report(ready, stalled=stalled)
+
+
+def ended(builder: DecisionBuilder, detail: str) -> DecisionBuilder:
+    message = f"completed: reached its endDateTime, {rfc3339(builder.status.ends_at or 0)}{detail and ','}{detail}"
+    return builder.with_status(phase="completed").report(condition("Ready", True, COMPLETED, message))
 
 
 def _completed(builder: DecisionBuilder) -> DecisionBuilder:

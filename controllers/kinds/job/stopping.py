@@ -155,7 +155,8 @@ def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> Dec
         ready = condition("Ready", None, "NodeSilent", f"is stopping on {node}{_silent_node(builder, live[0])}")
     else:
         restart_note = " and will then restart" if builder.job.spec.active and not builder.status.verdict else ""
-        ready = condition("Ready", False, "Stopping", f"is stopping on {node}{restart_note}")
+        note = " because it has reached its endDateTime" if builder.status.ended else restart_note
+        ready = condition("Ready", False, "Stopping", f"is stopping on {node}{note}")
     return _await_exits(builder, live).report(ready, placed_on=node)
 
 

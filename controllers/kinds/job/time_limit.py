@@ -14,6 +14,7 @@ from rmctl.controllers.fleet.changes import Prolong
 from rmctl.controllers.kinds.job import effects
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, start_of
+from rmctl.placement import NodeView
 from rmctl.placement.request import CONTROL, driver_label
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_entry import MAX_TIME_LIMIT_SECONDS
@@ -88,6 +89,7 @@ def _follow(
         return builder, current, "it has already run for longer, so this applies from its next attempt"
     started_at = builder.now if job.spec.tasks is not None else row.started_at or builder.now
     ends_at = started_at + (job.spec.max_run_seconds or MAX_TIME_LIMIT_SECONDS)
+    ends_at = min(ends_at, job.spec.stopped_by or math.inf)
     if obstacle := _find_obstacle(builder, allocation, ends_at):
         return (
             builder.waiting("Instance", Ref("node", node)).requeue_at(builder.now + RECHECK_SECONDS),
@@ -106,6 +108,11 @@ def _find_obstacle(builder: DecisionBuilder, allocation: Allocation, ends_at: fl
     node = builder.view.fleet.node(allocation.node)
     if node is None or node.label(driver_label(CONTROL)) is None:
         return f"the agent on {allocation.node} is too old to change the limit of a running job"
+    return find_reservation(node, allocation, ends_at)
+
+
+def find_reservation(node: NodeView, allocation: Allocation, ends_at: float) -> str:
+    """Describe a reservation that begins between the allocation's estimated end and `ends_at`, if there is one."""
     booked_from = (allocation.ends_at if allocation.end_is_estimate else None) or math.inf
     for claim in node.claims.values():
         if claim.reservation and not claim.inside and claim.start is not None and booked_from <= claim.start < ends_at:

@@ -73,7 +73,10 @@ class RouteController:
         in_use = spec.backends if is_confirmed else tuple(dict.fromkeys((*spec.backends, *before.in_use)))
         status = RouteStatus(certificate=certificate, issuance=step and step.issuance, in_use=in_use, edges=edges)
         reason, message = _state(resource, status, view, now)
-        ready, failed = condition("Ready", reason == "Serving", reason, message), _failure(resource, status, now)
+        ready, failed = (
+            condition("Ready", reason in ("Serving", "Ended"), reason, message),
+            _failure(resource, status, now),
+        )
         expiry = () if certificate is None else (_warn_at(certificate), certificate.not_after)
         next_check = next_after(now, (step and step.next_check, *expiry))
         return Decision(
@@ -90,6 +93,8 @@ class RouteController:
 def _state(route: Route, status: RouteStatus, view: RouteView, now: float) -> tuple[str, str]:
     """Return the reason and the message of the Ready condition."""
     spec, certificate = route.spec, status.certificate
+    if spec.has_ended:
+        return "Ended", f"is not in use, because {spec.bundle}/{spec.job} has reached its endDateTime"
     if view.edge is None:
         return "NoEdge", "is not served, because the fleet has no edge; see `rmctl explain edge`"
     if view.refusal:

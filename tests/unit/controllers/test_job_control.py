@@ -6,16 +6,22 @@ import pytest
 
 from rmctl.api.http.operations import job_control
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.resources.extensions import check_extension
+from rmctl.api.http.resources.extensions import check_extension, record_adjustment
 from rmctl.api.http.services import Caller
 from rmctl.controllers.providers.agent_commands import SetTimeLimit, SignalJob, StopJob
 from rmctl.controllers.workloads.expansion import expand
+from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job_control import Control
+from rmctl.resources.labels import PERSONAL_LABEL
+from rmctl.resources.names import Ref
+from rmctl.resources.owners import personal_project
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.effect import Applied, Deferred
+from rmctl.resources.resource import USER_ANNOTATION
 from rmctl.resources.validation import Invalid, parse
+from rmctl.store import resources
 from rmctl.store.capacity import capacity_audit
 from rmctl.store.maintenance import memory_audit
 from tests.support.array_fleet import ARRAY, BUNDLE, array_fleet
@@ -362,3 +368,36 @@ def test_the_warning_must_come_after_the_start():
     spec = parse(BundleSpec, a_bundle(a_job_entry(timeLimitSeconds=60, warning={"signal": "USR1"})))
     with pytest.raises(Invalid, match=r"warning.seconds: must be less than timeLimitSeconds \(60\), got 60"):
         expand("a", spec, {})
+
+
+@pytest.mark.parametrize("change", ["extension", "priority"])
+def test_an_adjustment_does_not_run_a_failed_sibling_again(fleet, change):
+    bundle, small = Ref("bundle", "a", personal_project("ana")), {"requiredCapacity": 1, "essential": False, **DROP}
+    drivers = (*DRIVERS, Driver("control"), Driver("owner"))
+    fleet.join("n2", drivers=drivers)
+
+    def spec(seconds=60, **fields):
+        entries = (
+            a_job_entry("run", timeLimitSeconds=seconds, requirements=small),
+            a_job_entry("bad", requirements=small),
+        )
+        return a_bundle(*entries, **fields)
+
+    def update(document, manager):
+        def write(tx):
+            live = resources.get(tx, bundle)
+            record_adjustment(tx, live, resources.replace(tx, live, document=document), manager)
+
+        fleet.write(write)
+        fleet.advance(2)
+        return [job for job, _ in starts(fleet)].count("a.primary.bad")
+
+    owner = {"labels": {PERSONAL_LABEL: "true"}, "annotations": {USER_ANNOTATION: "ana"}}
+    fleet.write(lambda tx: resources.create(tx, bundle, spec(), **owner))
+    agent = fleet.agents["n2"]
+    bad = next(start for start in agent.starts if start.job == "a.primary.bad")
+    agent.report(bad.instance, state="exited", code=1, cause="exited")
+    fleet.advance(1)
+    assert (update(spec(90), EXTEND_MANAGER) if change == "extension" else update(spec(priority=5), "kubectl")) == 1
+    assert fleet.list("bundle")[0].status.conditions[0].reason == "JobDropped"
+    assert update(spec(120), "kubectl") == 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from rmctl.controllers.kinds.job import end_time
 from rmctl.controllers.kinds.job.array import batches, control, endings, failing_nodes, report
 from rmctl.controllers.kinds.job.array import placement as slot_placement
 from rmctl.controllers.kinds.job.array.state import ArrayState
@@ -51,7 +52,7 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
 
 def follow_spec(array: ArrayState) -> None:
     """Adopt the current spec. It applies to new slots, and the others close when their batch is done."""
-    array.builder = follow_cancellation(array.builder)
+    array.builder = follow_cancellation(end_time.follow(array.builder, array.allocations.values()))
     job, status = array.job, array.builder.status
     if array.builder.outdated:
         status = updated(with_new_run(job, status), run_generation=job.generation)

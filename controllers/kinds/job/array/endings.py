@@ -117,7 +117,7 @@ def interrupt_slots(array: ArrayState) -> None:
     """Stop the slots that may not finish their current task."""
     job, now, evicting = array.job, array.builder.now, array.view.job.evicting
     stop_now = not job.spec.active and job.spec.restarted_at not in (None, job.status.restarted_at)
-    stop_now = stop_now or array.builder.status.cancellation is not None
+    stop_now = stop_now or array.builder.status.cancellation is not None or array.builder.status.ended
     reservation_ends = {
         allocation.id: allocation.reserved_until for allocation in array.allocations.values() if allocation.inside
     }

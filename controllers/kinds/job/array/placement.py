@@ -31,7 +31,7 @@ def place_slots(array: ArrayState) -> None:
     """
     slots = array.slots.values()
     wanted = min(array.max_slots - len(slots), array.pending - sum(slot.state == "placed" for slot in slots))
-    if wanted <= 0 or array.is_discarding:
+    if wanted <= 0 or array.is_discarding or array.builder.status.ended:
         return
     if array.progress.failing_nodes and not array.fits_elsewhere and array.has_only_last_retries:
         # In the backlog, it would be offered the failing nodes.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job import addresses, launches, preemption, queueing, stopping
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.idle import decide_if_idle
+from rmctl.controllers.kinds.job.idle import decide_if_idle, ended
 from rmctl.controllers.kinds.job.restart_policy import mark_failed
 from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.controllers.providers.slot_commands import START_SLOTS
@@ -30,7 +30,7 @@ def report(array: ArrayState) -> None:
         builder = _with_slots(array, builder)
     elif builder.status.cancellation is not None:
         builder = decide_if_idle(builder) or builder
-    elif not array.pending and not array.is_discarding:
+    elif not (array.pending or array.is_discarding) or (builder.status.ended and builder.status.verdict is None):
         builder = _finished(array, builder)
     elif not array.is_explained:
         waiting = condition("Ready", False, "Starting", "is waiting for a node")
@@ -93,16 +93,22 @@ def _deleting(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
 
 def _finished(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
     failed, tasks, stored = array.ledger.counts.failed, counted(array.tasks.size, "task"), array.job.status
+    left = array.ledger.counts.pending(array.tasks.size)
     if failed:
         message = f"{failed} of {tasks} failed"
         if cancelled := array.progress.cancelled:
             message += f" ({cancelled} cancelled)"
-        if left := array.ledger.counts.pending(array.tasks.size):
-            message += f"; {left} left pending because tasks.maxFailures is {array.tasks.max_failures}"
+        if left:
+            cause = (
+                "it reached its endDateTime" if array.pending else f"tasks.maxFailures is {array.tasks.max_failures}"
+            )
+            message += f"; {left} left pending because {cause}"
         verdict = Verdict(reason="TasksFailed", message=message)
         result = mark_failed(array.job, builder.status, verdict)
         builder = changed(builder, status=result.status).adding(events=result.events * (stored.verdict != verdict))
         return decide_if_idle(builder) or builder
+    if left:
+        return ended(builder, f" with {left} of {tasks} unfinished")
     message = f"completed: {tasks} succeeded"
     events = () if stored.phase == "completed" else (Event("JobUpdated", message),)
     completed = builder.adding(events=events).with_status(phase="completed", next_start_at=None)

@@ -79,7 +79,8 @@ class ArrayState:
 
     @property
     def may_assign(self) -> bool:
-        return self.job.spec.active and not self.is_discarding and self.builder.status.verdict is None
+        status = self.builder.status
+        return self.job.spec.active and not self.is_discarding and status.verdict is None and not status.ended
 
     def put(self, slot: Slot) -> Slot:
         self.slots[slot.number] = self.ledger.put(slot)

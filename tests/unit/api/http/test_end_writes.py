@@ -1,0 +1,68 @@
+"""Writes of `endDateTime`, and the changes to a bundle that do not retry its failed jobs."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.resources.defaults import EXTEND_MANAGER
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.names import Ref
+from rmctl.store import resources
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.http_serving import a_document, serving
+
+PAST, START, END = "2001-01-01T00:00:00Z", "2999-01-01T12:00:00Z", "2999-01-01T15:00:00+02:00"
+BUNDLE = Ref("bundle", "ch-1", "default")
+
+
+@pytest.fixture
+def served():
+    with serving() as server:
+        server.put_pool()
+        yield server
+
+
+def apply(served, entry=(), **bundle):
+    return served.apply(a_document(spec=a_bundle(a_job_entry("run", **dict(entry)), **bundle)))
+
+
+def test_a_bad_end_is_rejected(served):
+    early = "must be after startDateTime (2999-01-01T13:00:00Z), got 2999-01-01T12:00:00Z"
+    responses = {
+        f"spec.endDateTime: {early}": apply(served, startDateTime=END, endDateTime=START),
+        f"spec.jobs[0].endDateTime: {early}": apply(served, {"endDateTime": START}, startDateTime=END),
+        f"spec.endDateTime: must be in the future, got {PAST}": apply(served, endDateTime=PAST),
+        "spec.jobs[0].endDateTime: must be in the future": apply(served, {"endDateTime": PAST}, endDateTime=END),
+    }
+    assert [each.text for text, each in responses.items() if text not in each.json()["message"]] == []
+    for value in ("22:00", "2999-01-01T12:00:00", 5):
+        for write in (lambda fields: apply(served, fields), lambda fields: apply(served, **fields)):
+            start, end = (write({name: value}).json()["message"] for name in ("startDateTime", "endDateTime"))
+            assert end == start.replace("startDateTime", "endDateTime")
+    assert served.get("bundles")["items"] == []
+
+
+def test_an_end_that_has_passed_may_stay_but_not_change(served):
+    spec = a_bundle(a_job_entry("run"), endDateTime=PAST)
+    served.store.write(lambda tx: resources.create(tx, BUNDLE, spec))
+    assert apply(served, endDateTime=PAST).status_code == 200
+    assert apply(served, endDateTime="2001-01-01T01:00:00+01:00", priority=1).status_code == 200
+    assert apply(served, endDateTime=rfc3339(1e9)).status_code == 422
+    assert apply(served, endDateTime=END).status_code == 200
+
+
+def test_an_extension_alone_retries_nothing(served):
+    def patch(seconds, manager=EXTEND_MANAGER, **spec):
+        body = {"spec": {"jobs": [{"jobName": "run", "timeLimitSeconds": seconds}], **spec}}
+        served.patch("bundles/ch-1", body, "strategic-merge-patch+json", fieldManager=manager).raise_for_status()
+        return history_generation()
+
+    def history_generation():
+        with served.store.read() as tx:
+            return resources.get(tx, BUNDLE).history_generation
+
+    apply(served, {"timeLimitSeconds": 60}).raise_for_status()
+    assert [patch(70), patch(80), patch(90, "rmctl-verbs"), patch(95), patch(99, priority=1)] == [1, 1, 4, 4, 6]
+    assert [patch(99, "rmctl-verbs", priority=2), patch(100)] == [7, 7]
+    apply(served, {"timeLimitSeconds": 120}).raise_for_status()
+    assert history_generation() == 9
