@@ -19,8 +19,8 @@ from rmctl.store.capacity import capacity_audit, ledger
 from rmctl.store.maintenance import memory_audit
 from tests.support.array_fleet import ARRAY, array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import a_tier, clouds_in
-from tests.support.elastic_fleet import DRIVERS, ref_of
+from tests.support.cloud_stage import clouds_in
+from tests.support.elastic_fleet import DRIVERS, a_tier, ref_of
 from tests.unit.controllers.test_job_control import control, intercept, starts, state
 
 JOB, BUNDLE = "job/a/primary/run", "bundle/a"
@@ -176,13 +176,14 @@ def test_a_move_is_aborted_at_the_end(fleet, strategy):
     submit(fleet, 5, migrationStrategy=strategy)
     fleet.join("n2")
     stops = intercept(fleet, StopJob)
-    fleet.apply("migration/m", {"job": "a/primary/run"})
+    labels = {"rmctl/job-uid": fleet.get(JOB).uid}
+    fleet.write(lambda tx: resources.create(tx, ref_of("migration/m"), {"job": "a/primary/run"}, labels=labels))
+    assert fleet.get(JOB).status.move.phase == "stoppingSource"
     fleet.advance(6)
     del fleet.agents["n1"].execute
     assert fleet.agents["n1"].execute(stops[0]) == Applied(stops[0].instance)
     fleet.advance(10, step=5)
     assert fleet.get("migration/m").status.outcome == "aborted"
-    fleet.delete("migration/m")
     assert_ended(fleet)
     assert fleet.get(JOB).status.move is None
 
@@ -229,7 +230,13 @@ def test_the_capacity_after_the_end_can_be_reserved(fleet):
     submit(fleet, requirements=WHOLE_NODE, stopGraceSeconds=5)
     fleet.apply(
         "reservation/r",
-        {"pool": "local", "amounts": {"vcpuMilli": 2000}, "start": at(fleet, 25), "durationSeconds": 600},
+        {
+            "pool": "local",
+            "amounts": {"vcpuMilli": 2000},
+            "start": at(fleet, 25),
+            "durationSeconds": 600,
+            "holder": "b",
+        },
     )
     assert fleet.condition("reservation/r")[0] == "NotYet"
     later = parse(BundleSpec, {**fleet.get(BUNDLE).document, "endDateTime": at(fleet, 60)})
@@ -237,8 +244,11 @@ def test_the_capacity_after_the_end_can_be_reserved(fleet):
         check_extension(tx, Caller("ana", "member"), fleet.get(BUNDLE), later)
     move_end(fleet, 60)
     assert allocation_ends(fleet) == [25]
-    fleet.advance(50, step=10)
-    assert state(fleet)[0] == "running"
+    fleet.advance(30, step=10)
+    submit(fleet, None, "b")
+    assert (state(fleet)[0], len(starts(fleet))) == ("running", 1)
+    fleet.advance(35, step=5)
+    assert (state(fleet), fleet.get("job/b/primary/run").status.reservation.name) == (DONE, "r")
 
 
 def test_a_later_job_takes_over_the_capacity(fleet):
