@@ -29,6 +29,7 @@ PROGRAMS = {
     "chromium": Program("chromium"),
     "cni": Program("containernetworking-plugins", "lib/cni/portmap", "portmap"),
     "curl": Program("curl"),
+    "dbus-daemon": Program("dbus"),
     "docker-registry": Program("docker-registry"),
     "git": Program("git"),
     "haproxy": Program("haproxy", "sbin/haproxy"),
