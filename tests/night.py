@@ -20,7 +20,7 @@ import psutil
 from tests import defects, mutants
 
 ROOT = Path(__file__).resolve().parents[1]
-MAX_MINUTES = 75
+MAX_MINUTES = 80
 NIGHTS_PER_DEFECT_CYCLE = 4
 NIGHTS_PER_MUTANT_CYCLE = 21
 STOP_GRACE_SECONDS = 5
@@ -58,6 +58,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("soak-agent", 4, ("tests.soak", "agent", "--jobs", "2000")),
         Suite("soak-server", 11, ("tests.soak", "server", "--jobs", "10000")),
         Suite("overload", 3, ("tests.overload",)),
+        Suite("slurm", 5, ("tests.slurm",)),
         Suite("manual", 1, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
         Suite("executed", 2, (*pytest, "-n", "3", "tests/e2e"), {"RMCTL_EXEC": "1"}),
         Suite("tests", 31, (*pytest, "-n", "6", "--all", *shuffled), {"RMCTL_WHOLE": "1"}),

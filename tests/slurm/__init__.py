@@ -1,0 +1,1 @@
+"""Compares rmctl's Slurm client with Debian's Slurm."""

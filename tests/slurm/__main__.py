@@ -1,0 +1,55 @@
+"""Runs the same scripts on Debian's Slurm and on rmctl, and prints how their output differs."""
+
+from __future__ import annotations
+
+import argparse
+import difflib
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from tests.slurm import reference, subject, transcripts
+from tests.slurm.differences import without_intended_differences
+
+SYSTEMS = {"slurm": reference.record, "rmctl": subject.record}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser("./dev slurm", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="CASE", help="default: all")
+    parser.add_argument("--cases", type=Path, default=transcripts.CASES, metavar="FILE", help="other cases to run")
+    parser.add_argument("--show", choices=SYSTEMS, help="print one system's output instead of comparing")
+    arguments = parser.parse_args()
+    cases = transcripts.read_cases(arguments.cases)
+    if unknown := set(arguments.names) - set(cases):
+        parser.error(f"unknown case {min(unknown)!r}; choose from {', '.join(cases)}")
+    if os.geteuid() != 0:
+        parser.error("creating the namespaces requires root")
+    cases = {name: cases[name] for name in arguments.names or cases}
+    if arguments.show:
+        for name, output in SYSTEMS[arguments.show](cases).items():
+            print(f"### {name}\n{output}")
+        return 0
+    with ThreadPoolExecutor() as pool:
+        expected, actual = pool.map(lambda record: record(cases), SYSTEMS.values())
+    return report(expected, actual)
+
+
+def report(expected: dict[str, str], actual: dict[str, str]) -> int:
+    failed = []
+    for name in expected:
+        sides = (without_intended_differences(name, outputs[name]) for outputs in (expected, actual))
+        theirs, ours = (transcripts.normalize(side).splitlines() for side in sides)
+        if not theirs or theirs != ours:
+            print(*difflib.unified_diff(theirs, ours, f"{name} on Slurm", f"{name} on rmctl", lineterm=""), sep="\n")
+            failed.append(name)
+    print(
+        f"{len(expected) - len(failed)} of {len(expected)} cases agree"
+        + (f"; not {', '.join(failed)}" if failed else "")
+    )
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
