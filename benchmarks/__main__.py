@@ -34,6 +34,8 @@ SUITES = (
     "traffic",
     "cost",
 )
+PARTS = ("schedulers.sbatch",)
+"""Parts of a suite that can also run alone."""
 
 
 def main(args: list[str]) -> int:
@@ -42,9 +44,9 @@ def main(args: list[str]) -> int:
     Returns 1 if a goal is missed, and 2 for an unknown suite.
     """
     suites = [word.partition("=") for word in args or SUITES]
-    unknown = sorted({name for name, _, _ in suites} - set(SUITES))
+    unknown = sorted({name for name, _, _ in suites} - {*SUITES, *PARTS})
     if unknown:
-        print(f"bench: unknown suite {', '.join(unknown)}; choose from {', '.join(SUITES)}", file=sys.stderr)
+        print(f"bench: unknown suite {', '.join(unknown)}; choose from {', '.join(SUITES + PARTS)}", file=sys.stderr)
         return 2
     configure_like_server()
     print(f"{'benchmark':<30}{'measured':<60}{'goal':<40}met")

@@ -1,4 +1,4 @@
-"""Compares rmctl with Nomad, HyperQueue and xargs on the same work, in one run.
+"""Compares rmctl with Nomad, HyperQueue, xargs and Slurm on the same work, in one run.
 
 `RMCTL_PEER_PROGRAMS` is a directory that contains `nomad`. `RMCTL_PEERS` is the path of a Python that has the
 `hyperqueue` package. A peer that is not named is skipped. `schedulers=ROUNDS` sets the number of rounds (default 3).
@@ -7,26 +7,15 @@
 from __future__ import annotations
 
 import os
-from collections import defaultdict
 from collections.abc import Iterator
-from statistics import median
-from typing import NamedTuple
+from functools import partial
 
 from benchmarks.results import Result
+from benchmarks.schedulers import sbatch
+from benchmarks.schedulers.comparison import ROUNDS, Row, compare, number, run_alternately
 from benchmarks.schedulers.sandbox import run_isolated
 
-ROUNDS = 3
 MAX_GROWTH = 1.2
-
-
-class Row(NamedTuple):
-    """A measurement for which less is better. `goal` is the lowest acceptable value of peer ÷ rmctl."""
-
-    key: str
-    name: str
-    unit: str
-    goal: float | None = None
-    peer: str = "nomad"
 
 
 ROWS = {
@@ -61,9 +50,10 @@ ROWS = {
 def measure(rounds: int = ROUNDS) -> Iterator[Result]:
     for scenario, rows in ROWS.items():
         systems = ["rmctl", *filter(_is_available, dict.fromkeys(row.peer for row in rows))]
-        medians = _run_alternately(scenario, systems, rounds)
-        yield from (_compare(row, medians) for row in rows)
+        medians = run_alternately(partial(run_isolated, scenario), systems, rounds)
+        yield from (compare(row, medians) for row in rows)
     yield from _growth()
+    yield from sbatch.measure(rounds)
 
 
 def _growth() -> Iterator[Result]:
@@ -73,34 +63,10 @@ def _growth() -> Iterator[Result]:
         ("10,000 → 100,000 tasks", "ms per task", small["tasks.seconds"] / 10, large["tasks.seconds"] / 100),
         ("  server memory", "MiB", small["server.memory"], large["server.memory"]),
     ):
-        text = f"{_number(before)} → {_number(after)} {unit}, {after / before:.2f} ×"
+        text = f"{number(before)} → {number(after)} {unit}, {after / before:.2f} ×"
         yield Result(name, text, f"≤ {MAX_GROWTH} ×", after / before <= MAX_GROWTH)
 
 
 def _is_available(peer: str) -> bool:
     variable = {"nomad": "RMCTL_PEER_PROGRAMS", "hyperqueue": "RMCTL_PEERS"}.get(peer)
     return variable is None or variable in os.environ
-
-
-def _run_alternately(scenario: str, systems: list[str], rounds: int) -> dict[tuple[str, str], float]:
-    """Return the median of each measurement, keyed by system and row."""
-    samples = defaultdict(list)
-    for system in systems * rounds:
-        for key, value in run_isolated(scenario, system).items():
-            samples[system, key].append(value)
-    return {key: median(values) for key, values in samples.items()}
-
-
-def _compare(row: Row, medians: dict[tuple[str, str], float]) -> Result:
-    ours, theirs = medians["rmctl", row.key], medians.get((row.peer, row.key))
-    text = f"{_number(ours)} {row.unit}"
-    if theirs is None:
-        return Result(row.name, f"{text}; {row.peer} was not measured", "", None)
-    text += f"; {row.peer} {_number(theirs)} {row.unit}, {theirs / ours:.2f} ×"
-    if row.goal is None:
-        return Result(row.name, text, "", None)
-    return Result(row.name, text, f"{row.peer} ÷ rmctl ≥ {row.goal:g}", theirs / ours >= row.goal)
-
-
-def _number(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

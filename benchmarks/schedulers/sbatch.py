@@ -1,0 +1,39 @@
+"""Compares rmctl's owner nodes with Debian's Slurm, through the same commands."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from benchmarks.results import Result
+from benchmarks.schedulers.comparison import ROUNDS, Row, compare, number, run_alternately
+
+TASKS = 200
+MAX_CLIENT_RATIO = 1.2
+ROWS = (
+    Row("first", "sbatch → first instruction", "ms", 2, "slurm"),
+    Row("array", f"array of {TASKS} → completed", "s", 3, "slurm"),
+)
+
+
+def measure(rounds: int = ROUNDS) -> Iterator[Result]:
+    medians = run_alternately(_run, ["rmctl", "slurm"], rounds)
+    yield from (compare(row, medians) for row in ROWS)
+    for command in ("sbatch", "squeue"):
+        ours, theirs, listing = medians["rmctl", command], medians["slurm", command], medians["rmctl", "get"]
+        text = f"{number(ours)} ms, {ours / listing:.2f} × get jobs; slurm {number(theirs)} ms"
+        yield Result(command, text, f"≤ {MAX_CLIENT_RATIO} × rmctl get jobs", ours / listing <= MAX_CLIENT_RATIO)
+
+
+def _run(system: str) -> dict[str, float]:
+    from tests.slurm import debian, reference, subject
+
+    record = {"rmctl": subject.record, "slurm": partial(reference.record, accounting=False)}[system]
+    program, slots = Path(__file__).with_name("sbatch_user.py"), len(debian.NODES) * debian.CPUS_PER_NODE
+    output = record({"timing": f"'{sys.executable}' -I '{program}' {TASKS} {slots} 2>&1"})["timing"]
+    if not output.startswith("{"):
+        raise RuntimeError(f"the measurement on {system} failed or timed out:\n{output}")
+    return json.loads(output)
