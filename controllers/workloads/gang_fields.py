@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.instants import latest
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import JobEntry
 
@@ -16,11 +15,9 @@ def gang_of(job: Job, siblings: Iterable[Job]) -> list[Job]:
     return [job, *(other for other in others if job.spec.gang_size and other.spec.entry == job.spec.entry)]
 
 
-def latest_rerun(job: Job, siblings: Iterable[Job]) -> float | None:
-    """Return when `rmctl restart` last asked for the job, or a member of its gang, to run again from the start."""
-    if job.spec.tasks is not None:
-        return job.spec.rerun_at
-    return latest(member.spec.restarted_at for member in gang_of(job, siblings))
+def rerun_time(spec: JobSpec) -> float | None:
+    """Return when `rmctl restart` last asked for the job to run again from the start."""
+    return spec.restarted_at if spec.tasks is None else spec.rerun_at
 
 
 def gang_fields(entry: JobEntry, merged: Document) -> Document:

@@ -13,10 +13,11 @@ from rmctl.api.http.resources.tasks import get_array
 from rmctl.api.http.roles import action_paths
 from rmctl.controllers.kinds.job.instances import wanted
 from rmctl.controllers.runtime.reader import Reader
-from rmctl.controllers.workloads.gang_fields import gang_of, latest_rerun
+from rmctl.controllers.workloads.gang_fields import gang_of, rerun_time
 from rmctl.controllers.workloads.task_ledger import TaskLedger
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
+from rmctl.resources.instants import latest
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_control import Cancellation, Control
 from rmctl.resources.kinds.job_tasks import TaskProgress
@@ -94,7 +95,8 @@ def _control_gang(tx: Tx, job: Job, members: list[Job], request: Control, by: st
     if request.action == "cancel":
         if all(map(_has_ended, members)):
             return False
-        cancellation = Cancellation(at=tx.now, by=by, restarted_at=latest_rerun(job, members))
+        restarted_at = latest(rerun_time(member.spec) for member in members)
+        cancellation = Cancellation(at=tx.now, by=by, restarted_at=restarted_at)
         for member in members:
             _store(tx, member, cancellation=cancellation, requests=())
         return True

@@ -10,9 +10,10 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, mark_failed, unreported_end, without_verdict
 from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.controllers.workloads.gang_fields import latest_rerun
+from rmctl.controllers.workloads.gang_fields import gang_of, rerun_time
 from rmctl.resources.instants import is_new
-from rmctl.resources.kinds.job import Verdict
+from rmctl.resources.kinds.job import Job, Verdict
+from rmctl.resources.kinds.job_control import Cancellation
 from rmctl.resources.model import updated
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import ExitCause
@@ -53,9 +54,12 @@ def follow_cancellation(builder: DecisionBuilder) -> DecisionBuilder:
     job, cancellation = builder.job, builder.status.cancellation
     if cancellation is None:
         return builder
-    is_restarted = is_new(latest_rerun(job, builder.view.sibling_jobs), cancellation.restarted_at)
+    is_restarted = any(_is_restarted(member, cancellation) for member in gang_of(job, builder.view.sibling_jobs))
     if (job.spec.active and is_restarted) or job.spec.schedule is not None:
         return changed(builder, status=updated(without_verdict(builder.status), cancellation=None))
+    if not job.spec.active and job.spec.tasks is None and is_new(job.spec.restarted_at, cancellation.restarted_at):
+        # `rmctl stop --now` sets restartedAt too, which a later `rmctl start` must not turn into a restart.
+        builder = builder.with_status(cancellation=updated(cancellation, restarted_at=job.spec.restarted_at))
     verdict = Verdict(reason="Cancelled", message=f"cancelled by {cancellation.by}")
     if builder.status.verdict != verdict:
         if job.spec.tasks is None:
@@ -64,6 +68,11 @@ def follow_cancellation(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(
         run_fingerprint=run_fingerprint(job.spec), history_generation=job.spec.history_generation, requeuing=False
     )
+
+
+def _is_restarted(member: Job, cancellation: Cancellation) -> bool:
+    handled = member.status.cancellation or cancellation
+    return member.spec.active and is_new(rerun_time(member.spec), handled.restarted_at)
 
 
 def end_attempt(builder: DecisionBuilder, cause: ExitCause, reason: str) -> DecisionBuilder:

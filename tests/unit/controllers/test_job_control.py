@@ -132,6 +132,22 @@ def test_only_a_restart_runs_a_cancelled_job_again(fleet, is_queued):
     assert state(fleet) == ("running", "Running")
 
 
+@pytest.mark.parametrize("entry", [{}, {"gang": True, "count": 2, "requirements": DROP}], ids=["job", "gang"])
+def test_stopping_and_starting_does_not_run_a_cancelled_job_again(fleet, entry):
+    submit(fleet, **entry)
+    control(fleet, "cancel")
+    before = starts(fleet)
+    fleet.request(JOB, "restartedAt", active=False)
+    fleet.apply(JOB, {"active": True})
+    fleet.advance(2)
+    assert ({job.status.terminal for job in fleet.list("job")}, starts(fleet)) == (
+        {"Cancelled: cancelled by ana"},
+        before,
+    )
+    fleet.request(JOB, "restartedAt")
+    fleet.wait(fleet.is_running, 5)
+
+
 def test_cancelling_one_job_leaves_the_rest_of_its_bundle_alone(fleet):
     entries = [a_job_entry(name, requirements=WHOLE_NODE | {"essential": True}) for name in ("run", "second")]
     fleet.apply("bundle/a", a_bundle(*entries))
