@@ -26,56 +26,55 @@ def record_adjustment(tx: Tx, live: AnyResource, written: AnyResource, manager: 
     """Mark an update that only extends jobs, or only changes the priority of a personal bundle."""
     if not isinstance(live, Bundle) or live.generation == written.generation:
         return written
+    if manager != EXTEND_MANAGER and account_of(live) is None:
+        return written
     old, new = live.document, written.document
     names = {field.name for field in changed_fields(old, new)}
     names |= {name for name in ONE_SHOT_FIELDS if old.get(name) != new.get(name)}
-    if (manager, names) == (EXTEND_MANAGER, {"timeLimitSeconds"}) or (names == {"priority"} and account_of(live)):
-        adjustment = Adjustment(generation=written.generation, base=live.history_generation)
-        return resources.replace_status(tx, written, updated(written.status, adjustment=adjustment))
-    return written
+    if names != {"timeLimitSeconds" if manager == EXTEND_MANAGER else "priority"}:
+        return written
+    adjustment = Adjustment(generation=written.generation, base=live.history_generation)
+    return resources.replace_status(tx, written, updated(written.status, adjustment=adjustment))
 
 
 def check_extension(tx: Tx, caller: Caller, live: AnyResource, spec: object) -> None:
-    """Raise Denied if a member extends a job past the start of a nomination or reservation on one of its nodes."""
+    """Raise Denied if a member extends a job past the start of a reservation or nomination on one of its nodes."""
     if not (caller.is_member and isinstance(spec, BundleSpec)):
         return
-    postponed = list(_postponed_allocations(tx, live, spec))
-    for allocation, ends_at in postponed:
-        others = ledger.list_allocations(tx, node=allocation.node)
-        starts = (other.starts_at or 0 for other in others if other.owner.kind == "reservation")
-        if any((allocation.ends_at or 0) <= start < ends_at for start in starts):
-            problem = f"a reservation begins on {allocation.node} before then; ask an operator"
-            raise personal.denied(caller, f"postpone the end of {allocation.owner}: {problem}")
-    extended = [*_extended_allocations(tx, live, spec), *postponed]
-    for nomination in _list_nominations(tx) if extended else ():
-        nodes, start = {held.node for held in nomination.nodes}, nomination.start
-        for allocation, ends_at in extended:
-            if allocation.node in nodes and ends_at > (start or 0):
-                when = "next" if start is None else f"at {rfc3339(start)}"
-                problem = f"a queued job is due to start on {allocation.node} {when}; ask an operator"
-                raise personal.denied(caller, f"extend the time limit of {allocation.owner}: {problem}")
+    extended = list(_extended_allocations(tx, live, spec))
+    nominations = _list_nominations(tx) if extended else []
+    for allocation, ends_at in extended:
+        if obstacle := _find_obstacle(tx, allocation, ends_at, nominations):
+            raise personal.denied(caller, f"extend {allocation.owner}: {obstacle}; ask an operator")
 
 
 def _extended_allocations(tx: Tx, bundle: AnyResource, spec: BundleSpec) -> Iterator[tuple[Allocation, float]]:
     """Yield the allocations that would last longer, each with its new end."""
-    before = {entry.job_name: entry.time_limit_seconds or math.inf for entry in bundle.spec.jobs}
-    limits = {entry.job_name: entry.time_limit_seconds or math.inf for entry in spec.jobs}
     for job in resources.children(tx, bundle.uid):
-        if isinstance(job, Job) and (limit := limits.get(job.spec.entry, 0)) > before.get(job.spec.entry, math.inf):
-            added = limit - (job.status.time_limit_seconds or before[job.spec.entry])
-            allocations = (each for each in ledger.list_allocations(tx, uid=job.uid) if each.end_is_estimate)
-            yield from ((each, (each.ends_at or 0) + added) for each in allocations)
+        if isinstance(job, Job) and (end := _latest_end(job, spec, tx.now)) > _latest_end(job, bundle.spec, tx.now):
+            yield from ((each, end) for each in ledger.list_allocations(tx, uid=job.uid) if each.end_is_estimate)
 
 
-def _postponed_allocations(tx: Tx, bundle: AnyResource, spec: BundleSpec) -> Iterator[tuple[Allocation, float]]:
-    """Yield the allocations of the jobs whose `endDateTime` is postponed or removed, each with its latest end."""
-    for job in resources.children(tx, bundle.uid):
-        if isinstance(job, Job) and job.spec.end_date_time is not None:
-            end = timestamp(text) if (text := spec.end_of(job.spec.entry)) else math.inf
-            if end > job.spec.end_date_time and any(entry.job_name == job.spec.entry for entry in spec.jobs):
-                allocations = (each for each in ledger.list_allocations(tx, uid=job.uid) if each.end_is_estimate)
-                limit = (job.status.started_at or tx.now) + (job.spec.max_run_seconds or math.inf)
-                yield from ((each, min(end + job.spec.stop_grace_seconds, limit)) for each in allocations)
+def _latest_end(job: Job, spec: BundleSpec, now: float) -> float:
+    """Return when this spec's time limit or `endDateTime` has stopped the job. Removing its entry stops it now."""
+    entry = next((entry for entry in spec.jobs if entry.job_name == job.spec.entry), None)
+    if entry is None:
+        return now
+    started_at = job.status.started_at or max(now, job.spec.start_date_time or 0)
+    end = timestamp(text) if (text := spec.end_of(entry.job_name)) else math.inf
+    return min(started_at + (entry.time_limit_seconds or math.inf), end) + job.spec.stop_grace_seconds
+
+
+def _find_obstacle(tx: Tx, allocation: Allocation, ends_at: float, nominations: list[Nomination]) -> str:
+    node = allocation.node
+    for other in ledger.list_allocations(tx, node=node):
+        if other.owner.kind == "reservation" and (allocation.ends_at or 0) <= (other.starts_at or 0) < ends_at:
+            return f"a reservation begins on {node} before then"
+    for nomination in nominations:
+        if any(held.node == node for held in nomination.nodes) and (nomination.start or 0) < ends_at:
+            when = "next" if nomination.start is None else f"at {rfc3339(nomination.start)}"
+            return f"a queued job is due to start on {node} {when}"
+    return ""
 
 
 def _list_nominations(tx: Tx) -> list[Nomination]:

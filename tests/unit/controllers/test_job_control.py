@@ -336,6 +336,10 @@ def test_no_extension_overlaps_a_reservation(fleet, kind):
     fleet.apply("reservation/r", {"pool": "local", "amounts": {"vcpuMilli": 2000}, "start": start, "holder": "x"})
     assert set_limit(fleet, 900, kind) == (900, None)
     assert set_limit(fleet, 1200, kind) == (900, f"a reservation begins on n1 at {start}")
+    (bundle,) = fleet.list("bundle")
+    longer = parse(BundleSpec, a_bundle(a_job_entry(bundle.spec.jobs[0].job_name, timeLimitSeconds=1300)))
+    with fleet.store.read() as tx, pytest.raises(Problem, match="a reservation begins on n1 before then"):
+        check_extension(tx, Caller("ana", "member"), bundle, longer)
     fleet.delete("reservation/r")
     fleet.advance(30, step=10)
     assert set_limit(fleet, 1200, kind) == (1200, None)
