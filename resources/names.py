@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 LABEL = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?", re.ASCII)
 KIND = re.compile(r"[a-z][a-z0-9-]{0,62}", re.ASCII)
@@ -134,6 +135,12 @@ def job_display_name(job: str) -> str:
     """Convert a job's wire name to its display form, such as `ch-1/primary/encode`."""
     key = job_key(job)
     return job if key is None else key.display_name
+
+
+def entry_name(spec: Mapping[str, Any]) -> str:
+    """Return the name of the bundle entry that a job was made from, given its spec as a document."""
+    member = spec.get("member", 1)
+    return str(spec["jobName"]).removesuffix(f"-{member}" if member > 1 else "")
 
 
 def display_ref(kind: str, name: str) -> str:

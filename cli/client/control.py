@@ -8,6 +8,8 @@ from __future__ import annotations
 import time
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.fetching import fetch, fetch_all
+from rmctl.cli.client.http import STRATEGIC_PATCH
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
@@ -15,8 +17,10 @@ from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.views.wire import Document, is_status_stale, spec, status
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_duration
+from rmctl.resources.labels import BUNDLE_LABEL
+from rmctl.resources.names import entry_name
+from rmctl.resources.records.progress import ENDED_PHASES
 
-STRATEGIC_PATCH = "application/strategic-merge-patch+json"
 CONFIRM_SECONDS = 10.0
 POLL_SECONDS = 0.1
 
@@ -38,12 +42,13 @@ def signal(session: Session, job: Target, name: str, *, task: int | None = None,
 
 def _control(session: Session, job: Target, **fields: object) -> bool:
     body = {name: value for name, value in fields.items() if value is not None}
-    return bool(session.client.send("POST", f"{_path(session, job)}/control", body)["outcome"] == "requested")
+    path = paths.item(job, job.project or session.project)
+    return bool(session.client.send("POST", f"{path}/control", body)["outcome"] == "requested")
 
 
 def extend(session: Session, job: Target, seconds: float) -> float:
     """Add `seconds` to the time limit that is in force, and return the new limit. See `set_time_limit`."""
-    document = session.client.get(_path(session, job))
+    document = fetch(session, job)
     limit = status(document).get("timeLimitSeconds") or spec(document).get("timeLimitSeconds")
     if limit is None:
         raise UsageError(f"{job} has no time limit to extend")
@@ -53,11 +58,11 @@ def extend(session: Session, job: Target, seconds: float) -> float:
 
 def set_time_limit(session: Session, job: Target, seconds: float) -> None:
     """Change `timeLimitSeconds` in the job's entry, and wait until it is in force. Raises CliError if it is not."""
-    document = session.client.get(_path(session, job))
+    document = fetch(session, job)
     if _has_ended(document):
         raise CliError(f"{job} has ended, so its time limit cannot change")
     fields = spec(document)
-    body = {"spec": {"jobs": [{"jobName": entry_of(fields), "timeLimitSeconds": seconds}]}}
+    body = {"spec": {"jobs": [{"jobName": entry_name(fields), "timeLimitSeconds": seconds}]}}
     bundle = paths.item(Target(BUNDLE, fields["bundle"]), job.project or session.project)
     session.client.send("PATCH", bundle, body, query={"fieldManager": EXTEND_MANAGER}, content_type=STRATEGIC_PATCH)
     deadline = time.monotonic() + CONFIRM_SECONDS
@@ -68,16 +73,10 @@ def set_time_limit(session: Session, job: Target, seconds: float) -> None:
         time.sleep(POLL_SECONDS)
 
 
-def entry_of(fields: Document) -> str:
-    """Return the name of the bundle entry that a job's spec was made from."""
-    return str(fields["jobName"].removesuffix(f"-{fields['member']}") if "member" in fields else fields["jobName"])
-
-
 def _list_affected(session: Session, job: Target, fields: Document) -> list[Document]:
     """Return the job, and the other jobs of its entry that have not ended. One rank that times out ends a gang."""
-    query = {"labelSelector": f"rmctl/bundle={fields['bundle']}"}
-    jobs = session.client.get(paths.collection(job.kind, job.project or session.project), query)["items"]
-    peers = (other for other in jobs if entry_of(spec(other)) == entry_of(fields))
+    jobs = fetch_all(session, job.kind, {"labelSelector": f"{BUNDLE_LABEL}={fields['bundle']}"}, job.project).items
+    peers = (other for other in jobs if entry_name(spec(other)) == entry_name(fields))
     return [other for other in peers if other["metadata"]["name"] == job.name or not _has_ended(other)]
 
 
@@ -93,8 +92,4 @@ def _find_obstacle(jobs: list[Document], seconds: float) -> str:
 
 
 def _has_ended(job: Document) -> bool:
-    return status(job).get("phase") in ("completed", "dropped")
-
-
-def _path(session: Session, job: Target) -> str:
-    return paths.item(job, job.project or session.project)
+    return status(job).get("phase") in ENDED_PHASES

@@ -33,6 +33,7 @@ CHUNK_BYTES = 1024 * 1024
 TLS_RECORD = "\x15\x03"
 VERSION_HEADER = "Rmctl-Version"
 MERGE_PATCH = "application/merge-patch+json"
+STRATEGIC_PATCH = "application/strategic-merge-patch+json"
 CONNECT_TIMEOUT_SECONDS = 2.5
 KEEPALIVE_SECONDS = 10.0
 KEEPALIVE_HEADER = "Rmctl-Keepalive"

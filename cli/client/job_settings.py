@@ -9,6 +9,7 @@ from rmctl.cli.client.targets import Target
 from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.wire import Document, spec
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.names import entry_name
 from rmctl.resources.substitution import ESCAPE, RUN_TIME, substitute, with_values
 
 COPIED_FIELDS = ("image", "workingDir", "secretEnv", "parameters")
@@ -36,9 +37,8 @@ def _list_files(session: Session, job: Document) -> dict[str, Document | str]:
     """A job has only the digests of its files. Their text is in its entry and its template."""
     if not job.get("files"):
         return {}
-    name = job["jobName"].removesuffix(f"-{job['member']}") if "member" in job else job["jobName"]
     entries = () if job.get("nodeService") else spec(fetch(session, Target(BUNDLE, job["bundle"])))["jobs"]
-    entry: Document = next((entry for entry in entries if entry["jobName"] == name), {})
+    entry: Document = next((entry for entry in entries if entry["jobName"] == entry_name(job)), {})
     inherits = any("template" in file for file in job["files"].values())
     template = spec(fetch(session, Target(TEMPLATE, job["template"]))) if inherits else {}
     return {**template.get("files", {}), **entry.get("files", {})}

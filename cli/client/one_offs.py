@@ -25,11 +25,11 @@ from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.wire import Document, is_status_stale, metadata, name, spec, status
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.records.blobs import ROOT
+from rmctl.resources.records.progress import ENDED_PHASES
 
 if TYPE_CHECKING:
     from rmctl.cli.manifests.archives import Archive
 
-FINISHED = ("completed", "dropped")
 GOALS = ("completed", "ended", "ready")
 PLAN_TIMEOUT_SECONDS = 3.0
 
@@ -159,7 +159,7 @@ def await_jobs(
 def _has_ended(job: Document) -> bool:
     if status(job).get("requests"):  # a requeue may run it again
         return False
-    return not is_status_stale(job) and (status(job).get("phase") in FINISHED or bool(stalled_condition(job)))
+    return not is_status_stale(job) and (status(job).get("phase") in ENDED_PHASES or bool(stalled_condition(job)))
 
 
 def list_tasks(session: Session, bundle: Target, state: str) -> Iterator[Document]:

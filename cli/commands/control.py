@@ -16,6 +16,7 @@ from rmctl.cli.output.durations import parse_time_limit
 from rmctl.cli.output.terminal import out
 from rmctl.cli.views.wire import spec
 from rmctl.resources.durations import format_duration
+from rmctl.resources.names import entry_name
 
 JOB_HELP = "BUNDLE/ROLE/JOB or BUNDLE/JOB, or BUNDLE for all its jobs"
 Jobs = Annotated[list[str], typer.Argument(metavar="JOB...", help=JOB_HELP)]
@@ -83,5 +84,5 @@ def _find_one_per_group(session: Session, names: list[str], *, whole_entry: bool
     for job in find_jobs(session, names, manual=True):
         fields = spec(fetch(session, job))
         is_grouped = whole_entry or "gangSize" in fields
-        groups.setdefault((fields["bundle"], control.entry_of(fields)) if is_grouped else job, job)
+        groups.setdefault((fields["bundle"], entry_name(fields)) if is_grouped else job, job)
     return list(groups.values())

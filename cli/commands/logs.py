@@ -25,7 +25,7 @@ from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.logs import TAIL_BYTES, gap_warning, report_earlier_attempt, report_omissions, write_log
 from rmctl.cli.views.wire import Document, metadata, spec
 from rmctl.resources.instants import timestamp
-from rmctl.resources.names import ROLES, JobKey
+from rmctl.resources.names import ROLES, JobKey, entry_name
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.attempts import generation_of
 
@@ -142,15 +142,10 @@ def _job_lister(
 def _list_members(session: Session, key: JobKey) -> dict[str, JobKey]:
     """Return by UID the members of the entry that `key` belongs to or, if it names no job, its replica's jobs."""
     items = fetch_all(session, JOB, {"labelSelector": f"rmctl/bundle={key.bundle},rmctl/role={key.role}"}).items
-    entries = {str(spec(item)["jobName"]): _entry_name(spec(item)) for item in items}
+    entries = {str(spec(item)["jobName"]): entry_name(spec(item)) for item in items}
     entry = entries.get(key.job, key.job)
-    members = (item for item in items if entry in ("", _entry_name(spec(item))))
+    members = (item for item in items if entry in ("", entry_name(spec(item))))
     return {metadata(item)["uid"]: key._replace(job=spec(item)["jobName"]) for item in members}
-
-
-def _entry_name(job: Document) -> str:
-    member = job.get("member", 1)
-    return str(job["jobName"]).removesuffix(f"-{member}" if member > 1 else "")
 
 
 def _print_failed_tasks(session: Session, key: JobKey, query: dict[str, str], tail: int | None) -> int:

@@ -18,7 +18,7 @@ from rmctl.cli.client.fetching import fetch, find_job
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.job_settings import copy_settings
 from rmctl.cli.client.kinds import JOB
-from rmctl.cli.client.one_offs import FINISHED, await_end, delete, job_of, submit
+from rmctl.cli.client.one_offs import await_end, delete, job_of, submit
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.tunnels import forwarding_if_possible, parse_forward
@@ -38,6 +38,7 @@ from rmctl.resources.owners import PERSONAL_PREFIX
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.container_options import check_signal
 from rmctl.resources.records.exits import legacy_cause, signal_name
+from rmctl.resources.records.progress import ENDED_PHASES
 from rmctl.resources.streams import Exec
 
 TIME_LIMIT_EXIT_CODE = 124
@@ -296,7 +297,7 @@ def _interact(session: Session, bundle: Target, request: Exec, *, stdin: bool) -
         code = run_in_job(session, job_of(bundle), request, stdin=stdin)
     except ApiStatusError:
         job = fetch(session, job_of(bundle))
-        if status(job).get("phase") in FINISHED:  # for example, it has never started because a dependency failed
+        if status(job).get("phase") in ENDED_PHASES:  # for example, it has never started because a dependency failed
             return _exit_code(job) or FAILED
         raise
     try:
@@ -329,7 +330,7 @@ def _print_output(session: Session, bundle: Target, output: OutputPrinter) -> Do
             output.follow()
             document = fetch(session, job)
             outage.end()
-            if status(document).get("phase") in FINISHED:
+            if status(document).get("phase") in ENDED_PHASES:
                 output_deadline = output_deadline or Deadline(OUTPUT_TIMEOUT_SECONDS)
                 if _is_complete(output, output_deadline):
                     output.print_stored_end()

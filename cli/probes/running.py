@@ -13,7 +13,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE, JOB, NODE
-from rmctl.cli.client.one_offs import FINISHED, delete
+from rmctl.cli.client.one_offs import delete
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.volumes import confirm
@@ -25,6 +25,7 @@ from rmctl.cli.output.terminal import print_info
 from rmctl.cli.probes.checks import SHELL_IMAGE, Probe, plan_probes
 from rmctl.cli.views.wire import Document, blocker, is_condition_true, ready, spec, status
 from rmctl.resources.quantities import format_price
+from rmctl.resources.records.progress import ENDED_PHASES
 
 HOLDER = "instance"
 PROBES_SECONDS, HOLD_SECONDS, LAUNCH_SECONDS, TERMINATE_SECONDS = 300, 600, 1200, 120
@@ -82,7 +83,7 @@ def _run_probes(session: Session, bundle: _Bundle, node: str, image: str, placem
 def _has_ended(job: Document) -> bool:
     """A start that has failed, such as a pull, would be retried, but the probe has found something."""
     has_failed = bool(stalled_condition(job)) or blocker(job).get("reason") in ("StartFailed", "NodeSilent")
-    return has_failed or status(job).get("phase") in FINISHED
+    return has_failed or status(job).get("phase") in ENDED_PHASES
 
 
 def _has_launched(job: Document) -> bool:

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 
 QUEUED = "Queued"
 """The Ready reason of a job, bundle or reservation that is waiting its turn in a pool with `queue`."""
+ENDED_PHASES = ("completed", "dropped")
+"""The phases of a job that does not run again by itself."""
 FINISHED: Mapping[str, frozenset[str]] = {
     "reservation": frozenset({"Expired"}),
     "migration": frozenset({"Done", "Aborted", "Lost"}),

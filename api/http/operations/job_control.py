@@ -23,6 +23,7 @@ from rmctl.resources.kinds.job_control import Cancellation, Control
 from rmctl.resources.kinds.job_tasks import TaskProgress
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
+from rmctl.resources.records.progress import ENDED_PHASES
 from rmctl.resources.records.task_rows import TaskRow
 from rmctl.resources.validation import parse
 from rmctl.store import pauses, queue, resources, tasks
@@ -116,7 +117,7 @@ def _is_running(job: Job) -> bool:
 def _has_ended(job: Job) -> bool:
     status = job.status
     is_settled = status.observed_generation == job.generation and not status.requests
-    return is_settled and status.phase in ("completed", "dropped")
+    return is_settled and status.phase in ENDED_PHASES
 
 
 def _latest_attempt(job: Job) -> int | None:

@@ -20,6 +20,7 @@ from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job, LastExit
 from rmctl.resources.kinds.pool_queue import GPU
 from rmctl.resources.labels import BUNDLE_LABEL, ID_LABEL, PERSONAL_LABEL
+from rmctl.resources.records.progress import ENDED_PHASES
 from rmctl.resources.records.task_rows import TaskRow, TaskState
 from rmctl.resources.records.workload import (
     NOTE_PREFIX,
@@ -34,7 +35,6 @@ from rmctl.store import listing, tasks
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import RESOURCES
 
-ENDED_PHASES = ("completed", "dropped")
 MAX_TASK_ITEMS = 100_000
 
 

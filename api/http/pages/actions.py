@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 from starlette.requests import Request
 
-from rmctl.api.http import roles
+from rmctl.api.http import queries, roles
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.calls import MERGE_PATCH, call
 from rmctl.api.http.pages.render import HOME, page_url
@@ -24,8 +24,9 @@ from rmctl.resources.commands import Name, quoted
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.names import Ref, display_ref, job_display_name
+from rmctl.resources.names import Ref, display_ref, entry_name, job_display_name
 from rmctl.resources.records.allocation import DRAINING
+from rmctl.resources.records.progress import ENDED_PHASES
 from rmctl.resources.registry import stored_kind
 from rmctl.store.pauses import PAUSED
 
@@ -217,9 +218,9 @@ def _control_action(action: str, done: str, question: str, applies_to: Callable[
         return Confirmation(question + gang, fields=(task,) if target.field("spec", "tasks") else ())
 
     async def run(request: Request, target: Target, form: Form) -> str:
-        task = {"task": _whole_number(form, "task")} if form.get("task") else {}
-        response = await call(request, "POST", f"{target.path}/control", {"action": action, **task})
-        subject = f"Task {task['task']} of {target.title}" if task else target.title
+        task = queries.number(form, "task")
+        response = await call(request, "POST", f"{target.path}/control", {"action": action, "task": task})
+        subject = target.title if task is None else f"Task {task} of {target.title}"
         return f"{subject} {f'has been {done}' if response.body['outcome'] == 'requested' else 'is unchanged'}."
 
     return Action(action.title(), "operator", applies_to, confirm, run, _attempt_of)
@@ -230,13 +231,6 @@ def _attempt_of(target: Target) -> str:
     return f"{target.field('metadata', 'generation')}/{target.field('status', 'attempt')}"
 
 
-def _whole_number(form: Form, name: str) -> int:
-    text = form.get(name, "")
-    if not (text.isascii() and text.isdigit() and len(text) < 12):
-        raise bad_request(f'{name}: expected a whole number, got "{printable(text)}"')
-    return int(text)
-
-
 async def _confirm_extend(_request: Request, _target: Target) -> Confirmation:
     message = "The time limit will be raised in the job's bundle. The job keeps running."
     return Confirmation(message, fields=(Field("minutes", "Minutes to add", "number", required=True),))
@@ -244,8 +238,10 @@ async def _confirm_extend(_request: Request, _target: Target) -> Confirmation:
 
 async def _extend(request: Request, target: Target, form: Form) -> str:
     spec, status = target.document["spec"], target.document["status"]
-    seconds = (status.get("timeLimitSeconds") or spec["timeLimitSeconds"]) + 60 * _whole_number(form, "minutes")
-    entry = {"jobName": spec["jobName"].removesuffix(f"-{spec.get('member', '')}"), "timeLimitSeconds": seconds}
+    if not (minutes := queries.number(form, "minutes")):
+        raise bad_request("minutes: must be at least 1")
+    seconds = (status.get("timeLimitSeconds") or spec["timeLimitSeconds"]) + 60 * minutes
+    entry = {"jobName": entry_name(spec), "timeLimitSeconds": seconds}
     path = f"{ROOT}/namespaces/{quote(target.project)}/bundles/{spec['bundle']}"
     query = {"fieldManager": EXTEND_MANAGER}
     await call(request, "PATCH", path, {"spec": {"jobs": [entry]}}, query=query, media=STRATEGIC.encode())
@@ -418,7 +414,7 @@ def _is_batch_work(target: Target) -> bool:
 
 
 def _is_cancellable(target: Target) -> bool:
-    return _is_batch_work(target) and target.field("status", "phase") not in ("completed", "dropped")
+    return _is_batch_work(target) and target.field("status", "phase") not in ENDED_PHASES
 
 
 def _is_abortable(target: Target) -> bool:

@@ -29,6 +29,7 @@ from rmctl.resources.instants import instant, rfc3339, rfc3339_milliseconds
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
 from rmctl.resources.records.attempts import generation_of
+from rmctl.resources.records.progress import ENDED_PHASES
 from rmctl.store import effects, nodes, resources
 from rmctl.store.db.transaction import Tx
 
@@ -370,7 +371,7 @@ def _find(tx: Tx, ref: Ref, attempt: int | str | None) -> JobLogInfo:
 def _has_ended(tx: Tx, uid: str) -> bool:
     """Return True if the job has finished and will not restart automatically."""
     job = resources.by_uid(tx, uid)
-    return job is None or job.status.phase in ("completed", "dropped")
+    return job is None or job.status.phase in ENDED_PHASES
 
 
 def _find_newest(tx: Tx, uid: str) -> LatestInstance | None:

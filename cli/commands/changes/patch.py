@@ -15,7 +15,7 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, fetch_all
-from rmctl.cli.client.http import MERGE_PATCH
+from rmctl.cli.client.http import MERGE_PATCH, STRATEGIC_PATCH
 from rmctl.cli.client.patching import MANAGER, UNCHANGED, patch_resource, print_changed
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, targets
@@ -32,7 +32,7 @@ EDIT_HEADER = "# {target}. Save and close the file to apply it; an empty or unch
 COMMENT = "#"
 PATCH_TYPES = {
     "merge": MERGE_PATCH,
-    "strategic": "application/strategic-merge-patch+json",
+    "strategic": STRATEGIC_PATCH,
     "json": "application/json-patch+json",
 }
 PATCH_TYPE_HELP = "patch type; a merge patch replaces lists, and a strategic patch merges jobs by jobName"

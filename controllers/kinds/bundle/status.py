@@ -19,7 +19,7 @@ from rmctl.resources.health import assess
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec, Verdict
 from rmctl.resources.names import JobKey
-from rmctl.resources.records.progress import QUEUED
+from rmctl.resources.records.progress import ENDED_PHASES, QUEUED
 
 STALLED_REASONS = {"Dropped": "JobDropped"}
 """Maps a job's terminal reason to the reason of the bundle's Stalled condition, where the two differ."""
@@ -415,6 +415,6 @@ def _has_ended(job: Job) -> bool:
     """Return True if the job will not run again. A cron job has to reach its end, and a change to be observed."""
     return (
         (not job.spec.is_cron or job.status.ended)
-        and job.status.phase in ("completed", "dropped")
+        and job.status.phase in ENDED_PHASES
         and job.status.observed_generation == job.generation
     )
