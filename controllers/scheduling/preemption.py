@@ -66,7 +66,8 @@ def plan_preemption(
         victims = min(victims, _search(fits, fleet, by_size, turn.now), key=_cost)
     if not victims:
         return None
-    names = {claim.allocation: turn.name_of(claim.owner) for victim in victims for claim in victim.claims}
+    jobs = {claim.allocation: turn.preemptible[claim.owner] for victim in victims for claim in victim.claims}
+    names = {allocation: turn.contender.name_of(job.ref, job.spec.owner) for allocation, job in jobs.items()}
     with fleet.without(names):
         result = schedule(asks, fleet, provisioner)
     if not isinstance(result, Granted):

@@ -132,14 +132,8 @@ class Turn:
         jobs = self.preemptible
         return (lambda owner: owner in jobs and is_exempt(jobs[owner].spec, self.policy)) if jobs else None
 
-    def name_of(self, owner: str) -> str:
-        job = self.preemptible[owner]
-        return self.contender.name_of(job.ref, job.spec.owner)
-
     def beyond_limit(self, requests: Sequence[Request], fleet: FleetView) -> str | None:
         """Return a resource whose limit an exempt contender would exceed if all of its project's jobs counted."""
-        if not self.contender.is_exempt:
-            return None
         counting_all = replace(self, contender=self.contender._replace(is_exempt=False), preemptible={})
         return counting_all.exceeded_limit(requests[0], demand_of(requests), fleet)
 

@@ -58,10 +58,9 @@ def control_job(tx: Tx, ref: Ref, request: Control, by: str) -> Document:
         _check_controllable(member, request, tx.now)
     is_new = _control_gang(tx, job, members, request, by) if request.task is None else _control_task(tx, job, request)
     if is_new:
-        details = ("" if request.task is None else f" task {request.task}") + (
-            f" with SIG{request.signal}" * bool(request.signal)
-        )
-        audit.record(tx, ref, job.uid, AUDITED[request.action] + details, by=by)
+        task = "" if request.task is None else f" task {request.task}"
+        signal = "" if request.signal is None else f" with SIG{request.signal}"
+        audit.record(tx, ref, job.uid, AUDITED[request.action] + task + signal, by=by)
     outcome = "requested" if is_new else "unchanged"
     return {"kind": ref.kind, "name": ref.name, "project": ref.project, "outcome": outcome}
 
@@ -89,7 +88,7 @@ def _check_controllable(job: Job, request: Control, now: float) -> None:
 
 def _control_gang(tx: Tx, job: Job, members: list[Job], request: Control, by: str) -> bool:
     """A job that is not part of a gang is its only member."""
-    is_running = any(map(_is_running, members))
+    is_running = any(member.status.phase == "running" for member in members)
     attempt = _latest_attempt(job)
     if job.status.cancellation is not None or request.attempt not in (None, attempt):
         return False
@@ -108,10 +107,6 @@ def _control_gang(tx: Tx, job: Job, members: list[Job], request: Control, by: st
     for member in members:
         _store(tx, member, requests=(*member.status.requests, request))
     return True
-
-
-def _is_running(job: Job) -> bool:
-    return job.status.phase == "running"
 
 
 def _has_ended(job: Job) -> bool:

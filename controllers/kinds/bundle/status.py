@@ -89,8 +89,8 @@ def _describe_cancelled(jobs: Sequence[Job]) -> str:
     cancelled = [job for job in jobs if job.status.cancellation is not None]
     if not (cancelled and all(map(_has_ended, jobs))):
         return ""
-    subject = "" if len(cancelled) == len(jobs) else f"has ended: {counted(len(cancelled), 'job')} of {len(jobs)} "
-    return f"{subject or 'was '}{cancelled[0].blocker_for('Cancelled')}"
+    subject = "was" if len(cancelled) == len(jobs) else f"has ended: {counted(len(cancelled), 'job')} of {len(jobs)}"
+    return f"{subject} {cancelled[0].blocker_for('Cancelled')}"
 
 
 def _is_current(bundle: Bundle, job: Job) -> bool:

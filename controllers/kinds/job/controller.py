@@ -105,10 +105,7 @@ class JobController:
         builder = control.follow_requests(DecisionBuilder.of(resource, view, facts))
         builder = control.follow_cancellation(end_time.follow(builder, view.allocations))
         builder = moves.advance(volumes.track(shared_node.track_data(builder)))
-        is_over = builder.status.ended or resource.spec.is_over(builder.now)
-        if not (resource.deleting or builder.status.cancellation or is_over) and not moves.is_past_point_of_no_return(
-            builder
-        ):
+        if _may_replace_instance(builder):
             for step in CHOOSE_INSTANCE:
                 builder = step(builder)
         for step in CONVERGE:
@@ -117,6 +114,12 @@ class JobController:
             await_offer = AwaitOffer(resource.spec.pool)
             return Decision(changes=(await_offer,), requeue_after=RETRY_SECONDS, postponed=True)
         return builder.decision()
+
+
+def _may_replace_instance(builder: DecisionBuilder) -> bool:
+    job, status = builder.job, builder.status
+    is_over = job.deleting or status.cancellation is not None or status.ended or job.spec.is_over(builder.now)
+    return not (is_over or moves.is_past_point_of_no_return(builder))
 
 
 def permit_deletion(builder: DecisionBuilder) -> DecisionBuilder:

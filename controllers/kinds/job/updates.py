@@ -238,9 +238,8 @@ def _exclusions(refusals: list[Refusal]) -> dict[str, str]:
 def _ensure_program(builder: DecisionBuilder, cause: DisruptionCause, node: str) -> DecisionBuilder:
     """Defer the update until the node has found the program, provided that its agent is able to look for it."""
     node_view = builder.view.fleet.node(node)
-    version = (
-        node_view and node_view.label(driver_label(runner_of(builder.job.spec)))
-    ) or ""  # "1" until an agent reports its version
+    label = driver_label(runner_of(builder.job.spec))
+    version = (node_view and node_view.label(label)) or ""  # "1" until an agent reports its version
     if builder.job.spec.image is not None or "." not in version or is_older(version, FIRST_VERSION_WITH_CHECK):
         return builder
     check = check_program(builder.job, node)

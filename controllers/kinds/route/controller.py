@@ -73,10 +73,8 @@ class RouteController:
         in_use = spec.backends if is_confirmed else tuple(dict.fromkeys((*spec.backends, *before.in_use)))
         status = RouteStatus(certificate=certificate, issuance=step and step.issuance, in_use=in_use, edges=edges)
         reason, message = _state(resource, status, view, now)
-        ready, failed = (
-            condition("Ready", reason in ("Serving", "Ended"), reason, message),
-            _failure(resource, status, now),
-        )
+        ready = condition("Ready", reason in ("Serving", "Ended"), reason, message)
+        failed = _failure(resource, status, now)
         expiry = () if certificate is None else (_warn_at(certificate), certificate.not_after)
         next_check = next_after(now, (step and step.next_check, *expiry))
         return Decision(

@@ -138,13 +138,15 @@ def interrupt_slots(array: ArrayState) -> None:
 def preempt_slots(array: ArrayState) -> None:
     """Stop the slots that queued jobs have chosen as their victims. Their tasks run again."""
     preemptors, preempted = preemption.find_preemptors(array.builder), Counter[str]()
-    for slot in [slot for slot in array.slots.values() if slot.instance in preemptors] if preemptors else ():
+    for slot in list(array.slots.values()) if preemptors else ():
+        if slot.instance not in preemptors or slot.state not in ("placed", "open", "closing"):
+            continue
         if slot.state == "placed":
             array.put(slot._replace(state="ended"))
-        elif slot.state in ("open", "closing"):
+        else:
             stop_slot(array, slot, "evicting", warn=True)
-        preempted[preemptors[slot.instance]] += slot.state in ("placed", "open", "closing")
-    for name, number in sorted((+preempted).items()):
+        preempted[preemptors[slot.instance]] += 1
+    for name, number in sorted(preempted.items()):
         event = Event("JobUpdated", f"had {counted(number, 'slot')} preempted for {name}")
         array.builder = array.builder.adding(events=(event,))
 
