@@ -9,7 +9,7 @@ import errno
 import os
 import time
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.accounts import Account, become
@@ -17,6 +17,9 @@ from rmctl.agent.shim.files import memory_file, read_json, read_to_end, replace_
 from rmctl.agent.shim.native import signal
 from rmctl.agent.shim.processes import SELF_CONTAINED, boottime, find_job_processes, marker, start_time
 from rmctl.process_tree import die_with_parent, list_descendants, signal_each
+
+if TYPE_CHECKING:
+    from rmctl.agent.shim.output import Writer
 
 HANDLED_SIGNALS = (signal.SIGTERM, signal.SIGCHLD, signal.SIGURG)
 IGNORED_SIGNALS = (signal.SIGINT, signal.SIGHUP)
@@ -191,21 +194,22 @@ class Child:
     def _is_self_contained(self) -> bool:
         return os.path.exists(os.path.join(self._directory, SELF_CONTAINED))
 
-    def finish(self) -> None:
+    def finish(self, log: Writer) -> None:
         """After the exit, determine its cause, and remove anything that outlives the processes, such as a container."""
         if self.cause is None:
-            self._explain_exit()
+            self._explain_exit(log)
         if command := self._request["clear"]:
             stdin = open_stdin(self._request)
             actions = [(os.POSIX_SPAWN_DUP2, stdin, 0)]
             os.waitpid(os.posix_spawnp(command[0], command, self._request["env"], file_actions=actions), 0)
             os.close(stdin)
 
-    def _explain_exit(self) -> None:
+    def _explain_exit(self, log: Writer) -> None:
         """Record the cause of an unrequested exit, if the kernel or the container engine reports one."""
         group, killed = self._request["group"], os.waitstatus_to_exitcode(self.status or 0) == -signal.SIGKILL
         if group and killed and (reason := cgroups.oom_reason(group, self._earlier_oom_kills)):
             self.record_cause("outOfMemory", reason)
+            log.write_notice(f"killed: {reason}")
         elif self._request["input"] and (record := read_json(os.path.join(self._directory, "reason.json"))):
             self.record_cause(record.get("cause", ""), record["reason"])
 

@@ -84,7 +84,7 @@ def _run_job(directory: str, request: dict[str, Any], wakeup_fd: int) -> dict[st
     _respond({"pid": child.pid})
     log = Writer(directory, request["output"])
     JobMonitor(request, child, log, StopConditions(directory, request), wakeup_fd).run()
-    child.finish()
+    child.finish(log)
     return child.exit_record()
 
 

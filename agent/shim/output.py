@@ -72,6 +72,12 @@ class Writer:
     def write(self, data: bytes) -> None:
         self._write(self._secrets.mask(data))
 
+    def write_notice(self, text: str) -> None:
+        """Add a line of rmctl's own after the output of a job or task."""
+        start = "" if self._at_line_end else "\n"
+        self.write(f"{start}[rmctl: {text}]\n".encode(errors="backslashreplace"))
+        self.finish()
+
     def finish(self) -> None:
         """Flush the remaining output after the job or task has exited."""
         self._write(self._secrets.flush())

@@ -136,7 +136,7 @@ class Slot:
                 monitor.run()
         finally:
             process.close()
-        process.finish()
+        process.finish(self._log)
         with suppress(OSError), acting_as(self._account):  # a million tasks must not leave a million empty directories
             os.rmdir(directory)
         status = process.exit_record()
@@ -146,8 +146,7 @@ class Slot:
         )
 
     def _not_run(self, problem: str) -> TaskExit:
-        self._log.write(f"[rmctl: the task could not start: {problem}]\n".encode(errors="backslashreplace"))
-        self._log.finish()
+        self._log.write_notice(f"the task could not start: {problem}")
         return TaskExit(FAILED_TO_RUN, None, "exited", problem[-MAX_REASON_LENGTH:], 0.0, self._log.offset)
 
     def _finish(self) -> dict[str, Any]:
