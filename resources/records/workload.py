@@ -34,8 +34,6 @@ class WorkloadTasks(TypedDict):
     total: int
     concurrency: int | None
     issued: int
-    completed: int
-    failed: int
     running: int
     items: NotRequired[list[WorkloadTask]]
 
@@ -63,8 +61,6 @@ class WorkloadRow(TypedDict):
     attempt: int
     exit: Exit | None
     """How the latest attempt that has ended did so."""
-    priority: int
-    preemptible: bool
     createdAt: float
     startedAt: float | None
     endedAt: float | None

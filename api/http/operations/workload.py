@@ -139,8 +139,6 @@ def _row(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> WorkloadRo
         "verdict": "" if status.verdict is None else status.verdict.reason,
         "attempt": status.attempt,
         "exit": _exit(last),
-        "priority": spec.priority,
-        "preemptible": spec.preemptible,
         "createdAt": job.created_at,
         "startedAt": started_at,
         "endedAt": ended_at,
@@ -164,8 +162,6 @@ def _tasks(tx: Tx, job: Job, filters: Filters) -> WorkloadTasks | None:
         "total": job.spec.tasks.size,
         "concurrency": job.spec.count,
         "issued": counts.issued,
-        "completed": counts.completed,
-        "failed": counts.failed,
         "running": counts.running,
     }
     if filters.tasks:
