@@ -125,7 +125,7 @@ def _with_template(rows: list[Row], root: str, name: str, template: Document) ->
 def _with_restart_limit(rows: list[Row], root: str, job: Document, pool: Document) -> list[Row]:
     """Fill in the pool's restart limit if the job does not set one, unless the job is never restarted."""
     on_failure = job["requirements"]["onRuntimeFailure"]
-    if on_failure == "drop":
+    if on_failure == "drop" and not (job.get("requeue") or job.get("preemptible")):
         return rows
     policy = (spec(pool).get("failurePolicies") or {}).get(on_failure) or {}
     limit = next((part[RESTART_LIMIT] for part in (policy, spec(pool)) if part.get(RESTART_LIMIT) is not None), None)

@@ -109,7 +109,7 @@ def _parse_kind_and_name(word: str, find: KindResolver) -> Target:
         key = _primary_job_key(word)
         if key is None and not error.near and (similar := _similar_job_name(word)):
             error.hint = f"if you meant a job, use {similar}"
-        if key is None or error.near:
+        if key is None or (error.near and not kind_word[-1].isdigit()):  # `job-1` is no misspelling of `job`
             raise
         return Target(JOB, key.wire)
     return target_named(kind, name)

@@ -134,6 +134,7 @@ class Action:
     run: RunFunction
     version: Callable[[Target], str] = lambda target: str(target.field("metadata", "resourceVersion"))
     """What must not change between the preview and the confirmation."""
+    for_members: bool = True
 
 
 async def patch(request: Request, target: Target, body: Document, *, dry_run: bool = False) -> tuple[str, ...]:
@@ -468,8 +469,8 @@ ACTIONS: Mapping[str, Action] = {
         _extend,
         _attempt_of,
     ),
-    "migrate": Action("Migrate", "operator", _is_movable, _confirm_migrate, _migrate),
-    "abort": Action("Abort", "operator", _is_abortable, _confirm_abort, _abort),
+    "migrate": Action("Migrate", "operator", _is_movable, _confirm_migrate, _migrate, for_members=False),
+    "abort": Action("Abort", "operator", _is_abortable, _confirm_abort, _abort, for_members=False),
     "cordon": Action(
         "Cordon",
         "operator",
@@ -491,8 +492,9 @@ ACTIONS: Mapping[str, Action] = {
         lambda target: target.kind not in UNPAUSABLE_KINDS and not _is_paused(target),
         _confirm_pause,
         _pause,
+        for_members=False,
     ),
-    "resume": Action("Resume", "operator", _is_paused, _confirm_resume, _resume),
+    "resume": Action("Resume", "operator", _is_paused, _confirm_resume, _resume, for_members=False),
     "reconcile": Action("Reconcile", "operator", lambda _target: True, _confirm_reconcile, _reconcile),
     "delete": Action("Delete", "operator", lambda target: target.kind == "bundle", _confirm_delete, _delete),
 }
@@ -511,4 +513,5 @@ def available_actions(caller: Caller, target: Target, actions: Mapping[str, Acti
 
 
 def allows(caller: Caller, action: Action) -> bool:
-    return roles.allows(caller, roles.Permission(action.role, action.title.lower()))
+    is_open = action.for_members or not caller.is_member
+    return is_open and roles.allows(caller, roles.Permission(action.role, action.title.lower()))

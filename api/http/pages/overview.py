@@ -151,7 +151,7 @@ def _summary(lines: StatusSnapshot, ranked: Sequence[Cause]) -> tuple[str, str, 
 def _metrics(lines: StatusSnapshot, pools: UsageByName, prices: Mapping[str, float | None]) -> tuple[Metric, ...]:
     jobs, nodes = lines.of("job"), lines.of("node")
     running = sum(line.reason == "Running" for line in jobs)
-    desired = sum(line.reason not in ("Dormant", "Completed") for line in jobs)
+    desired = sum(line.reason not in ("Dormant", "Completed", "Cancelled") for line in jobs)
     connected = sum(line.ready == "True" for line in nodes)
     scarcest = find_scarcest(pools.values())
     moving = sum(not line.is_finished for line in lines.of("migration"))

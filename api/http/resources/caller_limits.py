@@ -44,6 +44,19 @@ def _defaults(entry: JobEntry, given: Document, queue: QueuePolicy) -> Document:
     return defaults
 
 
+def service_warnings(given: Spec | None, filled: Spec | None) -> list[str]:
+    """Name the services that a default time limit has turned into run-to-completion jobs."""
+    if not (isinstance(given, BundleSpec) and isinstance(filled, BundleSpec)):
+        return []
+    return [
+        f"spec.jobs[{index}]: the pool limits members' jobs to {format_duration(after.time_limit_seconds)}, so this "
+        "one then ends, and an update does not replace its running instance; run services in another project"
+        for index, (entry, after) in enumerate(zip(given.jobs, filled.jobs, strict=True))
+        if after.time_limit_seconds and not entry.time_limit_seconds
+        if not (entry.run_to_completion or entry.interactive or entry.gang or entry.tasks or entry.schedule)
+    ]
+
+
 def check(caller: Caller, ref: Ref, spec: Spec, before: Spec | None, lookups: Lookups) -> None:
     """Raise Denied if the spec exceeds the caller's limits. What an operator has granted may stay, in the same pool."""
     if not isinstance(spec, BundleSpec):

@@ -381,7 +381,9 @@ def _check_spec(
     _check_size(ref, spec)
     spec, parsed, malformed, warnings = validation.check_spec(ref.kind, spec, options.validation, new=live is None)
     if options.caller and (filled := caller_limits.with_defaults(options.caller, spec, parsed, lookups)) != spec:
+        given = parsed
         spec, parsed, malformed, _ = validation.check_spec(ref.kind, filled, options.validation, new=live is None)
+        warnings += caller_limits.service_warnings(given, parsed)
     errors = [*malformed, *(() if live is None else validation.immutable_errors(live, spec))]
     if parsed is None:
         return _ValidatedSpec(spec, errors=errors)

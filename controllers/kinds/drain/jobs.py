@@ -54,7 +54,8 @@ class ObservedJob:
 
     @property
     def is_dropped_by_eviction(self) -> bool:
-        return self.job is not None and self.job.spec.requirements.on_runtime_failure == "drop"
+        spec = None if self.job is None else self.job.spec
+        return spec is not None and spec.requirements.on_runtime_failure == "drop" and not spec.requeues
 
     @property
     def active_migration(self) -> Migration | None:

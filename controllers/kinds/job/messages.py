@@ -22,7 +22,7 @@ NOT_CONNECTED = "its agent has not connected since the server started"
 """Why the placer avoids a node that may be down."""
 
 REMEDIES = {
-    "NoProgram": "Install the missing program on one of these nodes",
+    "NoProgram": "Install the program, or fix the error, on one of these nodes",
     "NoImage": "Fix the error",
     "NotShared": "Fix the problem on one of these nodes",
 }

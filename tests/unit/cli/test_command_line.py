@@ -243,3 +243,10 @@ def test_wait_conditions_are_parsed_as_in_kubectl(text: str, goal: object) -> No
 @pytest.mark.parametrize("text", ["", "Running", "condition=", "condition=Ready=maybe", "jsonpath=", "jsonpath={.a"])
 def test_an_invalid_wait_condition_is_a_usage_error(text: str) -> None:
     assert usage_error(lambda: parse_goal(text))
+
+
+def test_a_numbered_bundle_is_not_treated_as_a_misspelled_kind() -> None:
+    def unknown(word: str) -> KindName:
+        raise UnknownKind(word, "job")
+
+    assert [target.name for target in targets(["job-1/run"], unknown)] == ["job-1.primary.run"]

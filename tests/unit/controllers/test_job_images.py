@@ -180,7 +180,7 @@ UNSHARED = "container.volumes: this node does not share /srv/x; start its agent 
     [
         (NOT_SHARED, "NotShared", "Fix the problem on one of these nodes"),
         (NO_IMAGE, "NotShared", "Fix the problem on one of these nodes"),
-        (NO_PROGRAM, "NoProgram", "Install the missing program on one of these nodes"),
+        (NO_PROGRAM, "NoProgram", "Install the program, or fix the error, on one of these nodes"),
     ],
 )
 def test_unshared_host_directory_stalls_the_job_and_suggests_a_fix(other: str, cause: str, remedy: str) -> None:

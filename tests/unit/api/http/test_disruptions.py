@@ -205,6 +205,13 @@ def test_evicting_all_jobs_of_an_entry_is_an_outage_even_with_free_capacity(site
     assert evicted["warnings"] == ["no job in w/web will be ready until a job has restarted elsewhere"]
 
 
+@pytest.mark.parametrize("field", ["requeue", "preemptible"])
+def test_a_forced_drain_says_that_a_job_that_requeues_will_start_over(site: Site, field: str) -> None:
+    site.run(DUMP | {field: True}, "a")
+    (job,) = site.drain("a", timeoutMs=5000, **FORCE)["jobs"]
+    assert job["warning"].endswith("and will start over")
+
+
 def test_a_dry_run_waits_for_a_run_and_warns_if_it_would_be_evicted(site: Site) -> None:
     site.run(DUMP, "a")
     assert drain_outcomes(site.drain("a")) == [(None, True, "has not completed yet; waiting up to 10m")]

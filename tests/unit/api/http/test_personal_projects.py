@@ -181,6 +181,18 @@ def test_a_members_bundle_runs_as_them_with_the_pools_defaults(lab):
     assert (account_of(other), other.spec.jobs[0].time_limit_seconds) == (None, None)
 
 
+@pytest.mark.parametrize(("fields", "warns"), [({}, True), ({"runToCompletion": True}, False), ({"tasks": 2}, False)])
+def test_a_service_that_gets_the_pools_time_limit_draws_a_warning(lab, fields, warns):
+    document = a_document(name=next(NAMES), spec=a_bundle(a_job_entry(**fields)), project="user--ana")
+    assert ("the pool limits members' jobs to 1h" in lab.apply("ana", document).headers.get("warning", "")) == warns
+
+
+def test_a_member_is_not_offered_the_actions_of_operators(lab):
+    page = f"/ui/bundle/{lab.create().name}"
+    offered = {who: "/pause" in lab.send(who, "GET", page, project="user--ana").text for who in ("ana", "operator")}
+    assert offered == {"ana": False, "operator": True}
+
+
 def test_applying_the_same_manifest_again_changes_nothing(lab):
     document = a_document(name="twice", project="user--ana")
     assert [lab.apply("ana", document).json()["items"][0]["outcome"] for _ in range(2)] == ["created", "unchanged"]
