@@ -188,9 +188,11 @@ def test_a_service_that_gets_the_pools_time_limit_draws_a_warning(lab, fields, w
 
 
 def test_a_member_is_not_offered_the_actions_of_operators(lab):
-    page = f"/ui/bundle/{lab.create().name}"
-    offered = {who: "/pause" in lab.send(who, "GET", page, project="user--ana").text for who in ("ana", "operator")}
-    assert offered == {"ana": False, "operator": True}
+    page = f"/ui/bundle/{lab.create().name}?project=user--ana"
+    html = {who: {"Authorization": f"Bearer {who}", "Accept": "text/html"} for who in ("ana", "operator")}
+    pages = {who: lab.client.get(page, headers=headers).text for who, headers in html.items()}
+    offered = {who: ("/delete" in text, "/pause" in text) for who, text in pages.items()}
+    assert offered == {"ana": (True, False), "operator": (True, True)}
 
 
 def test_applying_the_same_manifest_again_changes_nothing(lab):
