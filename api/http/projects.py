@@ -36,6 +36,7 @@ SHARED_KINDS: Mapping[str, Fields] = {
         spec=_fields("pool tier zone region provider instanceType cordoned"),
         status=_fields(
             "observedGeneration phase zone instanceType capacity capabilities lastHeartbeat agentVersion",
+            noSchedule=_fields("reason since"),
             gpus=_fields("index model healthy reserved"),
             conditions=_CONDITIONS,
         ),
@@ -46,7 +47,7 @@ SHARED_KINDS: Mapping[str, Fields] = {
         spec=_fields(
             "ranking disconnect maxRestartsPerHour failurePolicies",
             tiers=_fields("name kind scaleOut packingStrategy maxNodes"),
-            queue=_fields("backfill fairShare maxTimeSeconds memoryMiBPerVcpu"),
+            queue=_fields("backfill fairShare maxTimeSeconds memoryMiBPerVcpu projects"),
         ),
         status=_fields(
             "observedGeneration nodeCount usedCapacityFraction claimedCapacity totalCapacity waitingJobs",
@@ -117,6 +118,10 @@ def redact(document: Document, caller: Caller) -> Document:
     visible = dict(_pick(document, allowed))
     if queue := visible.get("status", {}).get("queue"):
         queue["projects"] = [project for project in queue.get("projects", ()) if caller.can_access(project["name"])]
+    if policies := (policy := visible["spec"].get("queue") or {}).get("projects"):
+        policy["projects"] = {name: each for name, each in policies.items() if name == "*" or caller.can_access(name)}
+    for block in visible.get("status", {}).get("noSchedule", ()):
+        block["reason"] = block["reason"].partition("=")[0]  # a dedicated node's reason names its tenant
     return visible
 
 

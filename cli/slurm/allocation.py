@@ -8,6 +8,7 @@ from __future__ import annotations
 import binascii
 import json
 import os
+import pwd
 import re
 import zlib
 
@@ -63,6 +64,13 @@ def with_node_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Replace the node's variables with those of this process."""
     own = {name: value for name, value in os.environ.items() if name.startswith(NODE_VARIABLES)}
     return without_node_variables(environment) | own
+
+
+def user_name() -> str:
+    try:
+        return pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        return str(os.getuid())
 
 
 def parse_ranges(text: str) -> list[range]:

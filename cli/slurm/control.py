@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from rmctl.cli.client import control
 from rmctl.cli.client.session import Session
@@ -18,7 +19,7 @@ from rmctl.cli.slurm.options import Option, Syntax
 from rmctl.cli.slurm.reports import COLUMNS, select_jobs
 
 SCANCEL = Syntax(
-    "scancel", "[ID]...", {values.signal_name: "s,signal=", values.words: "u,user=", str: "b,batch M,clusters="}
+    "scancel", "[ID]...", {values.signal_name: "s,signal=", values.words: "u,user= n,name=", str: "b,batch M,clusters="}
 )
 SCONTROL_COMMANDS = (
     "show hostnames [LIST] | show job ID | show config | requeue ID | update JobId=ID TimeLimit=[+|-]TIME"
@@ -27,33 +28,61 @@ SCONTROL = Syntax("scontrol", SCONTROL_COMMANDS, {})
 SHOWN_AS = {"JobID": "JobId", "State": "JobState", "User": "UserId", "Elapsed": "RunTime", "NNodes": "NumNodes"}
 
 
+class NotYours(CliError):
+    """The caller may not change this job."""
+
+
 def scancel(session: Session, words: Sequence[str]) -> int:
     options, ids = SCANCEL.read(words)
     references = parse_references(",".join(ids))
     if ids:
         options["jobs"] = Option("jobs", "", references)
-    if not references and (ids or "user" not in options):
-        raise CliError("a job ID or --user is required")
+    if not references and (ids or not options.keys() & {"user", "name"}):
+        raise CliError("a job ID, --user or --name is required")
+    for bundle in (each.base_id for each in references if not each.base_id.isdecimal()):
+        _get_jobs(session, bundle)  # an unknown number has ended, but an unknown name is a mistake
     name = options.value("signal")
     name = values.for_script(name) if name and "batch" in options else name
-    jobs = [job for job in select_jobs(session, options, ACTIVE_STATES) if job.row["id"]]  # never a service
-    whole = {each.number for each in references if not each.tasks} if ids else {job.row["id"] for job in jobs}
+    jobs = select_jobs(session, options, ACTIVE_STATES)
+    jobs = [job for job in jobs if ids or "user" in options or job.row["project"] == session.project]
+    whole = {each.base_id for each in references if not each.tasks} if ids else {job.base_id for job in jobs}
     jobs.sort(key=lambda job: job.state != "PENDING")  # so that none of them takes a freed slot
+    services = {(job.base_id, job.row["project"]) for job in jobs if job.row["name"] and not job.row["finite"]}
+    for bundle, project in sorted(services):
+        advice = session.command("stop", bundle, project=project)
+        print_info(f"scancel: {'error' if ids else 'warning'}: {bundle} is a service or cron job; use `{advice}`")
     parts = {
-        (job.target, task): job for job in jobs for task in ([None] if job.row["id"] in whole else job.tasks.values())
+        (job.target, task): job
+        for job in jobs
+        if (job.base_id, job.row["project"]) not in services
+        for task in ([None] if job.base_id in whole else job.tasks.values())
     }
     _outlast_own_job()
-    code = 0
+    code = int(bool(ids and services))
     for (target, task), job in parts.items():
         try:
-            if name:
-                control.signal(session, target, name, task=task)
-            else:
-                control.cancel(session, target, task=task)
-        except ApiStatusError as error:
-            print_info(f"scancel: error: job {job.base_id}: {error.message}")
+            with _naming_the_owner(session, job):
+                if name:
+                    control.signal(session, target, name, task=task)
+                else:
+                    control.cancel(session, target, task=task)
+        except (ApiStatusError, NotYours) as error:
+            print_info(f"scancel: error: {error.message}")
             code = 1
     return code
+
+
+@contextmanager
+def _naming_the_owner(session: Session, job: Job) -> Iterator[None]:
+    refusal = NotYours(f"job {job.base_id} belongs to {job.row['user'] or 'another project'}")
+    if not job.row["name"]:
+        raise refusal
+    try:
+        yield
+    except ApiStatusError as error:
+        if error.code == 403 and job.row["project"] != session.project:
+            raise refusal from None
+        raise
 
 
 def _outlast_own_job() -> None:
@@ -100,7 +129,8 @@ def _requeue(session: Session, jobs: Sequence[Job]) -> None:
         if job.state != "PENDING" and not job.is_group:
             is_own = os.environ.get("SLURM_JOB_ID") == job.raw_id and "RM_ATTEMPT" in os.environ
             attempt = int(os.environ["RM_ATTEMPT"]) if is_own else job.attempt
-            control.requeue(session, job.target, task=next(iter(job.tasks.values()), None), attempt=attempt)
+            with _naming_the_owner(session, job):
+                control.requeue(session, job.target, task=next(iter(job.tasks.values()), None), attempt=attempt)
 
 
 def _update(session: Session, settings: dict[str, str]) -> None:
@@ -113,4 +143,5 @@ def _update(session: Session, settings: dict[str, str]) -> None:
         raise CliError(f"JobId={number}: expected one whole job or array, such as JobId={job.base_id}")
     if not seconds or (sign and not job.row["timeLimitSeconds"]):
         raise CliError(f"TimeLimit={limit}: expected a finite limit, such as TimeLimit=2:00:00")
-    control.set_time_limit(session, job.target, job.row["timeLimitSeconds"] + sign * seconds if sign else seconds)
+    with _naming_the_owner(session, job):
+        control.set_time_limit(session, job.target, job.row["timeLimitSeconds"] + sign * seconds if sign else seconds)

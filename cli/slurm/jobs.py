@@ -38,7 +38,12 @@ FAILURE_STATES = {
     "outOfMemory": "OUT_OF_MEMORY",
 }
 """By verdict, or else by exit cause."""
-REASONS = {"WaitingForJob": "Dependency", "NoFit": "Resources", "Queued": "Resources", "": "None"}
+REASONS = {
+    "WaitingForJob": "Dependency",
+    "NoFit": "Resources",
+    "Queued": "Resources",
+    "NodeUnavailable": "ReqNodeNotAvail",
+}
 """The other reasons of the Ready condition are shown unchanged."""
 CREATION_SECONDS = 10.0
 POLL_SECONDS = 0.1
@@ -50,6 +55,7 @@ class Job(NamedTuple):
     row: Row
     state: str
     nodes: Sequence[str] = ()
+    started_at: float | None = None
     elapsed_seconds: float = 0
     attempt: int = 0
     exit: Row | None = None
@@ -81,23 +87,33 @@ class Job(NamedTuple):
         return f"{end.get('code') or 0}:{end.get('signal') or 0}"
 
     @property
+    def ended_at(self) -> float | None:
+        if self.state in ACTIVE_STATES:
+            return None
+        return self.started_at + self.elapsed_seconds if self.started_at else self.row["endedAt"]
+
+    @property
     def target(self) -> Target:
         return Target(JOB, self.row["name"], self.row["project"])
 
 
 class Reference(NamedTuple):
-    """A job ID such as `7`, `7_3` or `7_[4-5]`."""
+    """A job ID such as `7`, `7_3` or `7_[4-5]`. `base_id` may also be a bundle's name."""
 
-    number: int
+    base_id: str
     tasks: Sequence[range] = ()
 
 
 def parse_references(text: str) -> list[Reference]:
     references = []
     for word in re.findall(r"(?:\[[^\]]*\]|[^,\s])+", text):
-        if not (match := re.fullmatch(r"([0-9]{1,18})(?:_([0-9]+)|_\[([-0-9,:]+)(?:%[0-9]+)?\])?", word)):
+        if not (
+            match := re.fullmatch(
+                r"([0-9]{1,18}|[-a-z0-9]*[a-z][-a-z0-9]*)(?:_([0-9]+)|_\[([-0-9,:]+)(?:%[0-9]+)?\])?", word
+            )
+        ):
             raise ValueError(f'invalid job ID "{word}": expected a number such as 7, 7_3 or 7_[4-5]')
-        references.append(Reference(int(match[1]), parse_ranges(tasks) if (tasks := match[2] or match[3]) else ()))
+        references.append(Reference(match[1], parse_ranges(tasks) if (tasks := match[2] or match[3]) else ()))
     return references
 
 
@@ -121,7 +137,8 @@ def list_jobs(session: Session, query: Mapping[str, str]) -> list[Job]:
 
 def find_jobs(session: Session, references: Sequence[Reference]) -> list[list[Job]]:
     """Return the jobs of each reference. A number may also be the SLURM_JOB_ID of a task."""
-    numbers, deadline = {reference.number for reference in references}, time.monotonic() + CREATION_SECONDS
+    numbers = {int(each.base_id) for each in references if each.base_id.isdecimal()}
+    deadline = time.monotonic() + CREATION_SECONDS
     while True:
         jobs = list_jobs(session, {"id": ",".join(map(str, numbers))}) if numbers else []
         missing = numbers - {job.row["id"] for job in jobs}
@@ -135,7 +152,17 @@ def find_jobs(session: Session, references: Sequence[Reference]) -> list[list[Jo
         is_new_array = row["id"] and row["tasks"] and row["id"] not in numbers
         if is_new_array and any(0 < number - row["id"] <= row["tasks"]["total"] for number in missing):
             jobs += list_jobs(session, {"id": str(row["id"])})
-    return [list(_select(jobs, reference)) for reference in references]
+    if not all(each.base_id.isdecimal() for each in references):
+        jobs += [job for job in list_jobs(session, {}) if not job.row["id"]]
+    return [_in_one_project(session, list(_select(jobs, reference))) for reference in references]
+
+
+def _in_one_project(session: Session, jobs: list[Job]) -> list[Job]:
+    """Unlike a number, a name can exist in several projects."""
+    jobs = [job for job in jobs if job.row["project"] == session.project] or jobs
+    if len(projects := sorted({job.row["project"] for job in jobs})) > 1:
+        raise CliError(f"{jobs[0].base_id} exists in the projects {', '.join(projects)}; select one with `rmctl -n`")
+    return jobs
 
 
 def _is_submitted(session: Session, number: int) -> bool:
@@ -149,14 +176,15 @@ def _is_submitted(session: Session, number: int) -> bool:
 
 def _select(jobs: Sequence[Job], reference: Reference) -> Iterator[Job]:
     for job in jobs:
-        if job.row["id"] == reference.number:
-            chosen = [task for task in job.tasks if any(task in each for each in reference.tasks)]
-        else:
-            offset = reference.number - job.row["id"] - 1
-            chosen = [task for task, index in job.tasks.items() if index - job.row["tasks"]["first"] == offset]
-        if job.row["id"] == reference.number and not reference.tasks:
+        chosen = []
+        if job.base_id == reference.base_id and not reference.tasks:
             yield job
-        elif chosen and bool(reference.tasks) == (job.row["id"] == reference.number):
+        elif job.base_id == reference.base_id:
+            chosen = [task for task in job.tasks if any(task in each for each in reference.tasks)]
+        elif job.row["id"] and reference.base_id.isdecimal() and not reference.tasks:
+            offset = int(reference.base_id) - job.row["id"] - 1
+            chosen = [task for task, index in job.tasks.items() if index - job.row["tasks"]["first"] == offset]
+        if chosen:
             yield job._replace(tasks={task: job.tasks[task] for task in chosen}, is_group=len(chosen) > 1)
 
 
@@ -168,9 +196,10 @@ def _jobs_of(rows: list[Row], now: float) -> Iterator[Job]:
     state = PHASE_STATES.get(row["phase"], "PENDING")
     if row["phase"] == "dropped":
         state = FAILURE_STATES.get(decisive["verdict"]) or _failure(decisive["exit"])
-    if row["rank"] or (state not in ACTIVE_STATES and any(each["phase"] in ("running", "stopping") for each in rows)):
+    is_unfinished = state not in ACTIVE_STATES and any(each["phase"] in ("running", "stopping") for each in rows)
+    if row["gangSize"] and (row["rank"] or is_unfinished):
         state = "COMPLETING"  # rank 0 has ended
-    reason = "JobHeldUser" if row["phase"] == "dormant" else REASONS.get(row["reason"]) or row["reason"]
+    reason = "JobHeldUser" if row["phase"] == "dormant" else REASONS.get(row["reason"]) or row["reason"] or "None"
     if row["tasks"]:
         yield from _tasks_of(row, state, reason, now)
     elif state == "PENDING":
@@ -178,7 +207,7 @@ def _jobs_of(rows: list[Row], now: float) -> Iterator[Job]:
     else:
         started_at, nodes = row["startedAt"], [node for each in rows for node in each["nodes"]]
         elapsed = (row["endedAt"] or now) - started_at if started_at else 0
-        yield Job(row, state, nodes, elapsed, row["attempt"], decisive["exit"])
+        yield Job(row, state, nodes, started_at, elapsed, row["attempt"], decisive["exit"])
 
 
 def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[Job]:
@@ -196,8 +225,8 @@ def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[J
         unstarted.pop(index, None)
         elapsed = now - started_at if state == "RUNNING" and started_at else task["ranSeconds"] or 0
         tasks = {ids[index - indexes[0]]: index}
-        yield Job(row, state, [task["node"] or ""], elapsed, task["attempt"], task["exit"], tasks)
-    if array["running"]:
+        yield Job(row, state, [task["node"] or ""], started_at, elapsed, task["attempt"], task["exit"], tasks)
+    if array["running"] and reason != "ProjectLimit":
         reason = "JobArrayTaskLimit" if array["running"] >= (array["concurrency"] or len(indexes)) else "Resources"
     for state in sorted(set(unstarted.values())):
         tasks = {ids[index - indexes[0]]: index for index in sorted(unstarted) if unstarted[index] == state}

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import os
-import pwd
 import signal
 import socket
 import sys
@@ -75,7 +74,7 @@ class Launcher:
     def _handle_signals(self, but: int = 0) -> None:
         def to_steps(number: int, _frame: object) -> None:
             if number == signal.SIGTERM and self._script_pid:
-                notice = f"rmctl: the job was told to stop at {time.strftime('%Y-%m-%dT%H:%M:%S')}; sacct shows why\n"
+                notice = f"rmctl: the job was told to stop at {time.strftime('%Y-%m-%dT%H:%M:%S')}\n"
                 with suppress(OSError):
                     os.write(2, notice.encode())
             if self._steps is not None:
@@ -142,7 +141,7 @@ def job_variables(plan: Plan, nodes: list[str]) -> dict[str, str]:
     number = int(os.environ["RM_JOB"].partition("/")[0].removeprefix(allocation.NAME_PREFIX))
     cpus = plan["cpus"] or len(os.sched_getaffinity(0))
     values: dict[str, object] = {
-        "JOB_USER": _user_name(),
+        "JOB_USER": allocation.user_name(),
         "JOB_UID": os.getuid(),
         "JOB_GID": os.getgid(),
         "CPUS_ON_NODE": cpus,
@@ -164,13 +163,6 @@ def job_variables(plan: Plan, nodes: list[str]) -> dict[str, str]:
         values["JOB_GPUS"] = os.environ["CUDA_VISIBLE_DEVICES"]
     others = {"SLURMD_NODENAME": nodes[0], "HOSTNAME": nodes[0], "ENVIRONMENT": "BATCH"}
     return plan["variables"] | others | {f"SLURM_{name}": str(value) for name, value in values.items()}
-
-
-def _user_name() -> str:
-    try:
-        return pwd.getpwuid(os.getuid()).pw_name
-    except KeyError:
-        return str(os.getuid())
 
 
 def _index_at(ranges: list[range], position: int) -> int:

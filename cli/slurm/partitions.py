@@ -17,6 +17,11 @@ from rmctl.cli.views.wire import Document, metadata, name, spec, status
 OWNER_LABEL = "rmctl/driver.owner"
 PERSONAL_PREFIX = "user--"
 """As in `resources.owners`, which takes too long to import."""
+WRONG_NODES = {
+    False: ("runs only the jobs of members' personal projects", "submit from a member's account, after `rmctl login`"),
+    True: ("has no nodes for personal projects", "choose another partition, or start its agents with --run-as-owner"),
+}
+"""The problem and its remedy, by whether the project is personal."""
 
 
 class Partition(NamedTuple):
@@ -53,7 +58,12 @@ def choose_partition(options: Options, partitions: Sequence[Partition]) -> Parti
 def fit(request: Request, options: Options, partition: Partition, project: str) -> Request:
     """Spell the GPU model as the nodes do, and resolve `--mem=0`. Raises CliError if too few nodes are large enough."""
     nodes, features = partition.nodes, options.value("constraint", [])
-    is_personal = project.startswith(PERSONAL_PREFIX) and any(map(_runs_owners, nodes))
+    is_personal = project.startswith(PERSONAL_PREFIX)
+    is_elastic = any(tier.get("scaleOut") == "elastic" for tier in partition.spec.get("tiers", ()))
+    if nodes and not is_elastic and all(_runs_owners(node) != is_personal for node in nodes):
+        problem, remedy = WRONG_NODES[is_personal]
+        raise CliError(f'partition "{partition.name}" {problem}, and the project is {project}', hint=remedy)
+    _check_limits(request, options, partition, project)
     models = sorted({model for node in nodes for model in _gpus(node) if model})
     model = next((each for each in models if each.lower() == request.gpu_model.lower()), request.gpu_model)
     gpus = f"{model} GPUs (its models: {', '.join(models) or 'none'})" if model else "GPUs"
@@ -70,7 +80,6 @@ def fit(request: Request, options: Options, partition: Partition, project: str) 
         ((*CPUS, "ntasks-per-node", "ntasks"), f"with {cpus} CPUs", lambda node: amount(node, "vcpu") >= cpus),
         (MEMORY, f"with {memory} MiB of memory", lambda node: amount(node, "memory") >= memory),
     ]
-    is_elastic = any(tier.get("scaleOut") == "elastic" for tier in partition.spec.get("tiers", ()))
     for names, description, is_met in checks:
         nodes = list(filter(is_met, nodes))
         if len(nodes) < len(request.tasks) and not is_elastic:
@@ -80,9 +89,25 @@ def fit(request: Request, options: Options, partition: Partition, project: str) 
             cause = next((options[each] for each in names if each in options), None)
             hint = "tasks share one node unless you set --nodes" if len(request.tasks) == 1 < request.tasks[0] else ""
             raise CliError(cause.describe(problem) if cause else problem, hint=hint)
+    closed = [name(node) for node in nodes if status(node).get("noSchedule")]
+    if closed and len(nodes) - len(closed) < len(request.tasks) and not is_elastic:
+        SBATCH.warn(f"the job will wait, because {', '.join(closed)} is not accepting jobs; see sinfo")
     if options.value("mem") == 0:
         memory = min((int(amount(node, "memory")) for node in nodes), default=0)
     return request._replace(gpu_model=model, memory_mib=memory)
+
+
+def _check_limits(request: Request, options: Options, partition: Partition, project: str) -> None:
+    policies = (partition.spec.get("queue") or {}).get("projects", {})
+    limits = policies.get("*", {}).get("limits", {}) | policies.get(project, {}).get("limits", {})
+    needs = (("gpu", request.gpus, GPUS), ("vcpu", request.cpus, CPUS), ("memoryMiB", request.memory_mib, MEMORY))
+    for resource, per_node, names in needs if options.value("qos") != "preemptible" else ():
+        if (total := per_node * len(request.tasks)) > limits.get(resource, total):
+            problem = (
+                f"the job needs {total} {resource} in all, but project {project} is limited to {limits[resource]:g}"
+            )
+            cause = next((options[each] for each in names if each in options), None)
+            raise CliError(cause.describe(problem) if cause else problem, hint="request less, or use --qos=preemptible")
 
 
 def amount(node: Document, resource: str, field: str = "cap") -> float:

@@ -12,7 +12,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.errors import CliError
 from rmctl.cli.output.terminal import out_lines, safe
 from rmctl.cli.slurm import values
-from rmctl.cli.slurm.allocation import format_hosts
+from rmctl.cli.slurm.allocation import format_hosts, user_name
 from rmctl.cli.slurm.jobs import ACTIVE_STATES, STATES, Job, find_jobs, list_jobs, parse_references, parse_states
 from rmctl.cli.slurm.options import Options, Syntax
 from rmctl.cli.views.wire import Document, name, spec, status
@@ -42,6 +42,9 @@ COLUMNS = (
     Column("Elapsed", 10, "", "", lambda job: duration(job.elapsed_seconds)),
     Column("", 0, "M", "TIME", lambda job: duration(job.elapsed_seconds, short=True)),
     Column("TimeLimit", 10, "", "", lambda job: duration(job.row["timeLimitSeconds"])),
+    Column("", 0, "l", "TIME_LIMIT", lambda job: duration(job.row["timeLimitSeconds"], short=True)),
+    Column("Start", 19, "", "", lambda job: _instant(job.started_at)),
+    Column("End", 19, "", "", lambda job: _instant(job.ended_at)),
     Column("NNodes", 8, "D", "NODES", lambda job: job.row["gangSize"] or 1),
     Column("AllocCPUS", 10, "", "", lambda job: f"{job.row['vcpu'] * (job.row['gangSize'] or 1):g}"),
     Column("NodeList", 15, "", "", lambda job: format_hosts(job.nodes) or "None assigned"),
@@ -69,7 +72,7 @@ def _parse_time(text: str) -> float:
 
 
 FILTERS = {parse_references: "j,jobs=", values.words: "u,user= n,name= p,partition="}
-SQUEUE = Syntax("squeue", "", {**FILTERS, parse_states: "t,states=", str: "o,format= h,noheader"})
+SQUEUE = Syntax("squeue", "", {**FILTERS, parse_states: "t,states=", str: "o,format= h,noheader me"})
 SACCT = Syntax(
     "sacct",
     "",
@@ -78,7 +81,7 @@ SACCT = Syntax(
         values.words: "u,user= name=",
         _parse_columns: "o,format=",
         _parse_time: "S,starttime= E,endtime=",
-        str: "X,allocations M,clusters= n,noheader P,parsable2",
+        str: "X,allocations a,allusers M,clusters= n,noheader P,parsable2",
     },
 )
 SINFO = Syntax("sinfo", "", {str: "o,format= h,noheader"})
@@ -92,12 +95,18 @@ def duration(seconds: float | None, *, short: bool = False, unlimited: str = "UN
     return f"{days}-{text}" if days else text.removeprefix("00:").removeprefix("0") if short else text
 
 
+def _instant(seconds: float | None) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(seconds)) if seconds else "Unknown"
+
+
 def select_jobs(session: Session, options: Options, states: Collection[str]) -> list[Job]:
     """Apply the options `jobs`, `user`, `partition` and `name`."""
     fields = {"user": "user", "partition": "pool", "name": "title"}
     wanted = {field: options.value(option) for option, field in fields.items() if option in options}
     if "jobs" in options:
-        jobs = list({job.id: job for found in find_jobs(session, options.value("jobs")) for job in found}.values())
+        jobs = list(
+            {(job.target, job.id): job for found in find_jobs(session, options.value("jobs")) for job in found}.values()
+        )
     else:
         query = {field: words[0] for field, words in wanted.items() if len(words) == 1}
         jobs = list_jobs(session, query | {"ended": "false" if set(states) <= set(ACTIVE_STATES) else "true"})
@@ -106,6 +115,8 @@ def select_jobs(session: Session, options: Options, states: Collection[str]) -> 
 
 def squeue(session: Session, words: Sequence[str]) -> int:
     options, _ = SQUEUE.read(words)
+    if "me" in options:
+        options["user"] = SQUEUE.option("user", user_name())
     jobs = select_jobs(session, options, options.value("states", ACTIVE_STATES))
     if not jobs and len(options.value("jobs", ())) == 1 and not find_jobs(session, options.value("jobs"))[0]:
         raise CliError(f"Invalid job id specified: {options['jobs'].text}")
@@ -140,9 +151,9 @@ def sacct(session: Session, words: Sequence[str]) -> int:
     jobs = [
         job._replace(state=job.state.replace("COMPLETING", "RUNNING"))
         for job in select_jobs(session, options, STATES)
-        if (job.row["endedAt"] or since) >= since
+        if (job.ended_at or since) >= since
         and job.row["createdAt"] <= options.value("endtime", float("inf"))
-        and (options.keys() & {"jobs", "user"} or job.row["project"] == session.project)
+        and (options.keys() & {"jobs", "user", "allusers"} or job.row["project"] == session.project)
     ]
     if {column.field for column in columns} & {"JobID", "JobIDRaw"} == {"JobIDRaw"}:
         jobs += _whole_arrays(jobs)

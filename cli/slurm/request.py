@@ -62,6 +62,9 @@ def read_request(options: Options) -> Request:
     tasks = spread(total or per_node * nodes or max(sharing, nodes), nodes)
     if 0 < per_node < tasks[0]:
         raise options.error("ntasks", f"exceeds {nodes} nodes with {per_node} tasks each")
+    if per_node > tasks[0]:
+        problem = f"only an upper bound, because --ntasks={total} puts {tasks[0]} on a node; remove one of the two"
+        SBATCH.warn(options["ntasks-per-node"].describe(problem))
     gpus = max(gpus, gpus_per_task * tasks[0], ceil_div(tasks[0], per_gpu) if per_gpu and total else 0)
     for name in ("cpus-per-gpu", "mem-per-gpu", "ntasks-per-gpu"):
         if name in options and not gpus:

@@ -90,9 +90,13 @@ class TaskLedger:
         self._slots.pop(slot.number, None)
         self._removed.append(slot)
 
-    def assign(self, slot: Slot, attempts: Sequence[Attempt], *, fresh: int) -> Slot:
-        """Give an idle slot its next batch. `fresh` is the number of those tasks that have no row yet."""
-        self._rows += [TaskRow(*attempt, "running", slot.generation, slot.number, slot.node) for attempt in attempts]
+    def assign(self, slot: Slot, attempts: Sequence[Attempt], *, fresh: int, now: float) -> Slot:
+        """Give an idle slot its next batch. `fresh` is the number of those tasks that have no row yet.
+
+        A task counts as started `now`, until its result reports the actual time.
+        """
+        where = (slot.generation, slot.number, slot.node)
+        self._rows += [TaskRow(*attempt, "running", *where, started_at=now) for attempt in attempts]
         counts = self.counts
         self.counts = counts._replace(issued=counts.issued + fresh, running=counts.running + len(attempts))
         return self.put(slot._replace(state="open", batch=slot.batch + 1, attempts=tuple(attempts)))

@@ -55,7 +55,9 @@ class WorkloadRow(TypedDict):
     pool: str
     phase: str
     reason: str
-    """The reason of the job's Ready condition, such as `NoFit` or `WaitingForJob`."""
+    """The reason of the job's Ready condition, or the more specific `ProjectLimit` or `NodeUnavailable`."""
+    finite: bool
+    """False for a service or a cron job."""
     verdict: str
     """Why the job will not run again, such as `TimeLimit`."""
     attempt: int

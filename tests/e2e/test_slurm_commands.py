@@ -96,6 +96,7 @@ def test_an_array_task_is_cancelled_by_its_slurm_id_and_fails_afterok(fleet):
     queue = f"{array}_[3,5%1] PD (JobArrayTaskLimit)\n{array}_1 R n"
     until(lambda: ok(fleet, "squeue", "-h", "-j", array, "-o", "%i %t %R"), lambda text: text.startswith(queue))
 
+    until(lambda: ok(fleet, "squeue", "--me", "-h", "-j", f"{array}_1", "-o", "%M %l"), "0:00 UNLIMITED\n".__ne__)
     ok(fleet, "scancel", f"{array}_3")
     assert ok(fleet, "squeue", "-h", "-t", "PD", "-o", "%i").split() == [f"{array}_[5%1]", after_any, after_ok]
     (fleet.cwd / "go").touch()
@@ -137,6 +138,39 @@ def test_a_job_requeues_itself_under_the_same_id(fleet):
 
     until(lambda: read(fleet, "out"), lambda text: text == f"{job} first\n{job} 1\n")
     assert finish(fleet, job) == ["COMPLETED|0:0"]
+
+
+def test_scancel_ends_the_finite_jobs_that_squeue_lists_and_names_the_command_for_a_service(fleet):
+    entry = {"jobName": "web", "command": ["sleep", "1000"], "count": 2, "requirements": {"requiredCapacity": 0.1}}
+    site = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "site"}, "spec": {"jobs": [entry]}}
+    ok(fleet, "apply", "-f", "-", stdin=json.dumps(site))
+    for name in ("first", "second"):
+        ok(fleet, "run", "--detach", "--name", name, "--gpus", "9", "--", "true")
+    queue = lambda: sorted(ok(fleet, "squeue", "-h", "-o", "%i:%t").split())
+    until(queue, ["first:PD", "second:PD", "site:R", "site:R"].__eq__)
+
+    ok(fleet, "scancel", "first")
+    until(queue, ["second:PD", "site:R", "site:R"].__eq__)
+    by_id = fleet.rmctl("scancel", "site")
+    by_user = fleet.rmctl("scancel", "-u", ok(fleet, "squeue", "-h", "-j", "second", "-o", "%u").strip())
+    until(queue, ["site:R", "site:R"].__eq__)
+
+    assert [(result.code, "rmctl stop site" in result.err) for result in (by_id, by_user)] == [(1, True), (0, True)]
+    assert fleet.rmctl("scancel", "third").code == 1
+    ok(fleet, "delete", "bundle/site")
+
+
+def test_a_job_for_a_cordoned_node_is_accepted_with_a_warning(fleet):
+    ok(fleet, "cordon", "n2")
+    until(lambda: ok(fleet, "sinfo", "-h", "-o", "%t %N"), lambda text: "drain n2" in text)
+    result = fleet.rmctl("sbatch", "--parsable", "-J", "pinned", "-w", "n2", "--wrap", "true")
+
+    assert "n2 is not accepting jobs" in result.err
+    until(lambda: ok(fleet, "squeue", "-h", "-n", "pinned", "-o", "%R"), "(ReqNodeNotAvail)\n".__eq__)
+    ok(fleet, "scancel", "-n", "pinned")
+    assert finish(fleet, result.out.strip()) == ["CANCELLED|0:0"]
+    assert ok(fleet, "sacct", "-anP", "--name", "pinned", "-o", "Start,End").startswith("Unknown|2")
+    ok(fleet, "uncordon", "n2")
 
 
 def test_a_job_whose_output_cannot_be_opened_says_why(fleet):
@@ -182,6 +216,6 @@ def test_the_commands_and_the_launcher_import_little(fleet):
         names = subprocess.run([sys.executable, "-c", code, *args], **options).stdout.splitlines()[-1].split()  # noqa: PLW1510
         return {name.partition(".")[0] for name in names}
 
-    allowed = modules("get", "jobs") | {"importlib", "zlib"}
+    allowed = modules("get", "jobs") | {"importlib", "pwd", "zlib"}
     assert modules("sbatch", "--wrap", "true") | modules("squeue") <= allowed
     assert not modules("slurm-run") & {"typing", "http", "subprocess", "pathlib"}

@@ -18,8 +18,10 @@ from rmctl.controllers.scheduling.placement_requests import asks_of
 from rmctl.placement import WHOLE
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job, LastExit
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool_queue import GPU
 from rmctl.resources.labels import BUNDLE_LABEL, ID_LABEL, PERSONAL_LABEL
+from rmctl.resources.names import Ref
 from rmctl.resources.records.progress import ENDED_PHASES
 from rmctl.resources.records.task_rows import TaskRow, TaskState
 from rmctl.resources.records.workload import (
@@ -31,7 +33,7 @@ from rmctl.resources.records.workload import (
     WorkloadTasks,
 )
 from rmctl.resources.resource import USER_ANNOTATION
-from rmctl.store import listing, tasks
+from rmctl.store import listing, resources, tasks
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import RESOURCES
 
@@ -135,7 +137,8 @@ def _row(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> WorkloadRo
         },
         "pool": spec.pool,
         "phase": status.phase,
-        "reason": "" if ready is None else ready.reason,
+        "reason": _find_obstacle(tx, job) or ("" if ready is None else ready.reason),
+        "finite": spec.runs_to_completion and not spec.is_cron,
         "verdict": "" if status.verdict is None else status.verdict.reason,
         "attempt": status.attempt,
         "exit": _exit(last),
@@ -151,6 +154,15 @@ def _row(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> WorkloadRo
         "rank": spec.rank,
         "tasks": _tasks(tx, job, filters),
     }
+
+
+def _find_obstacle(tx: Tx, job: Job) -> str | None:
+    """Return why a job is waiting, if that is not a lack of free capacity."""
+    status = job.status
+    if (status.queue and status.queue.limit) or any(each.reason == "ProjectLimit" for each in status.conditions):
+        return "ProjectLimit"
+    node = resources.find(tx, Ref("node", job.spec.node)) if job.spec.node and job.is_queued else None
+    return "NodeUnavailable" if isinstance(node, Node) and node.status.no_schedule else None
 
 
 def _tasks(tx: Tx, job: Job, filters: Filters) -> WorkloadTasks | None:

@@ -15,6 +15,7 @@ from rmctl.cli.slurm.partitions import Partition, fit
 from rmctl.cli.slurm.request import merge, read_request
 from rmctl.cli.slurm.sbatch import select_variables
 from rmctl.cli.slurm.srun import SRUN, lay_out, one_off_flags
+from tests.support.fake_api import Response, status
 
 
 def directives(text):
@@ -126,6 +127,52 @@ def test_a_request_must_fit_one_node_in_every_respect():
     assert fitted("-c9", "elastic").cpus == 9
     with pytest.raises(CliError, match='--cpus-per-task=8: partition "p" has no nodes with 8 CPUs'):
         fitted("-G1 -c8")
+
+
+def fit_on(text, project="default", labels=(), queue=None):
+    status = {"phase": "running", "capacity": {"vcpu": {"cap": 4}}, "gpus": [{}, {}]}
+    nodes = [{"metadata": {"name": name, "labels": dict.fromkeys(labels, "")}, "status": status} for name in "ab"]
+    partition = Partition("p", is_default=True, spec={"queue": queue}, nodes=nodes)
+    return fit(read_request(flags(text)), flags(text), partition, project)
+
+
+def test_a_job_that_exceeds_its_projects_limit_is_refused_unless_it_is_preemptible():
+    queue = {"projects": {"*": {"limits": {"gpu": 3}}, "big": {"limits": {"gpu": 4}}}}
+    with pytest.raises(CliError, match=r"--gres=gpu:2: the job needs 4 gpu in all, .* is limited to 3"):
+        fit_on("-N2 --gres=gpu:2", queue=queue)
+    assert fit_on("-N2 --gres=gpu:2", "big", queue=queue) == fit_on("-N2 --gres=gpu:2 -qpreemptible", queue=queue)
+
+
+@pytest.mark.parametrize(
+    ("project", "labels", "remedy"),
+    [("default", ["rmctl/driver.owner"], "rmctl login"), ("user--ana", [], "--run-as-owner")],
+)
+def test_the_wrong_kind_of_node_is_refused_with_a_remedy(project, labels, remedy):
+    with pytest.raises(CliError) as raised:
+        fit_on("", project, labels)
+    assert remedy in raised.value.hint
+
+
+def test_fewer_tasks_than_ntasks_per_node_draw_a_warning(capsys):
+    assert read_request(flags("-n1 --ntasks-per-node=2")).tasks == [1]
+    assert "--ntasks-per-node=2: only an upper bound" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["scancel 9", "scontrol requeue 9", "scontrol update JobId=9 TimeLimit=+5"])
+def test_someone_elses_job_is_refused_with_its_owner(api, rmctl, command):
+    row = {"id": 9, "project": "user--ana", "name": "job-9.primary.run", "user": "ana", "phase": "running"}
+    row |= dict.fromkeys(("gangSize", "tasks", "exit", "startedAt", "rank", "verdict", "reason", "nodes"), "")
+    api.on(
+        "GET workload", Response({"now": 0, "items": [row | {"attempt": 1, "timeLimitSeconds": 60, "finite": True}]})
+    )
+    for route in (
+        "GET namespaces/user--ana/jobs/job-9.primary.run",
+        "POST namespaces/user--ana/jobs/job-9.primary.run/control",
+    ):
+        api.on(route, status(403, "Forbidden", "select a project with -p user--ben"))
+
+    result = rmctl(*command.split())
+    assert (result.code, result.err) == (1, f"{command.split()[0]}: error: job 9 belongs to ana\n")
 
 
 def test_afterok_outranks_afterany_for_the_same_job():

@@ -74,7 +74,7 @@ class Dispenser:
         if not tasks:
             array.requeue()
             return None
-        slot = array.ledger.assign(slot, attempts, fresh=issued - counts.issued)
+        slot = array.ledger.assign(slot, attempts, fresh=issued - counts.issued, now=array.builder.now)
         return slot, TaskBatch(slot.batch, tuple(tasks), send_outputs=counts.failed < MAX_STORED_OUTPUTS)
 
 

@@ -12,8 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rmctl.api.http.projects import redact
 from rmctl.api.http.services import Caller, Members
 from rmctl.cli.server.members import check_store
+from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.names import Ref, label_problem
 from rmctl.resources.owners import account_of, personal_project
 from rmctl.resources.records.task_rows import TaskCounts, TaskRow
@@ -367,6 +369,26 @@ def test_a_workload_row_describes_an_array(lab):
         *active["tasks"]["items"],
     ]
     assert [task["index"] for task in active["tasks"]["items"]] == [2]
+
+
+def test_the_workload_says_that_a_job_is_waiting_for_its_projects_limit(lab):
+    bundle = lab.create(generateName="job-")
+    job = lab.stored("job", f"{bundle.name}.primary.web")
+    status = job.status.model_copy(update={"queue": QueueStatus(limit="gpu")})
+    lab.served.store.write(lambda tx: resources.replace_status(tx, job, status))
+
+    (row,) = lab.send("ben", "GET", f"{API}/workload", id=bundle.labels["rmctl/id"]).json()["items"]
+    assert (row["reason"], row["finite"]) == ("ProjectLimit", False)
+
+
+def test_a_member_sees_closed_nodes_and_their_own_limits_but_no_other_tenant():
+    closed = [{"reason": "draining", "by": "drain/n1"}, {"reason": "dedicated=shop"}]
+    node = redact({"kind": "node", "spec": {}, "status": {"noSchedule": closed}}, CALLERS["ana"])
+    limits = {name: {"limits": {"gpu": 3}} for name in ("*", "user--ana", "shop")}
+    pool = redact({"kind": "pool", "spec": {"queue": {"projects": limits}}}, CALLERS["ana"])
+
+    assert node["status"]["noSchedule"] == [{"reason": "draining"}, {"reason": "dedicated"}]
+    assert (list(pool["spec"]["queue"]["projects"]), len(limits)) == (["*", "user--ana"], 3)
 
 
 def test_a_member_may_enter_their_own_job(lab):
