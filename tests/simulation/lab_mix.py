@@ -113,7 +113,7 @@ class LabMix(Mix):
         if tasks is not None and (action == "requeue" or self.pick(True, True, False)):
             fields["task"] = tasks.first + self.world.random.randrange(tasks.size)
         if times > 1:
-            fields["attempt"] = job.status.attempt if tasks is None else 1
+            fields["attempt"] = max(job.status.attempt, 1) if tasks is None else 1
         send = partial(self.api.control, self.overseer(job), job.ref, action=action, **fields)
         send()
         for _ in range(times - 1):
@@ -256,6 +256,29 @@ def race_with_end(mix: LabMix) -> None:
     delay = process.began + seconds - mix.world.scheduler.monotonic + mix.pick(-0.4, -0.01, 0.01, 0.4)
     requests = (partial(mix.control, job, "requeue", times=mix.pick(1, 2)), partial(mix.control, job, "cancel"))
     mix.later(mix.pick(*requests, requests[0], partial(mix.set_time_limit, job, 20)), max(delay, 0.0))
+
+
+@register(ACTIONS, 5)
+def request_while_cut_off(mix: LabMix) -> None:
+    """The job's node is disconnected, or its agent is down, when the request arrives."""
+    if (running := mix.pick_process(entry="run")) is None:
+        return
+    agent, job = mix.world.node(running[0].name), mix.world.watcher.jobs.get(running[1].facts.uid)
+    fail, recover = mix.pick((agent.link.cut, agent.link.restore), (agent.kill, lambda: agent.up or agent.start()))
+    fail()
+    mix.world.disturb()
+    mix.later(recover, mix.pick(2.0, 6.0, 12.0))
+    if job is not None:
+        change = partial(mix.set_time_limit, job, mix.pick(3, 20, 20))
+        mix.pick(change, change, partial(mix.control, job, "requeue", times=2), partial(mix.control, job, "cancel"))()
+
+
+@register(ACTIONS, 6, requires=("scavengers",))
+def submit_large(mix: LabMix) -> None:
+    """The job needs several victims."""
+    entry = mix.pick(LabMix.entry, _gang)(mix)
+    entry["requirements"]["requiredCapacity"] = mix.pick(2, 4)
+    mix.submit(mix.pick(*OWNERS), entry | {"preemptible": False})
 
 
 @register(ACTIONS, 1.5)
