@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rmctl.controllers.kinds.job.instances import parse_id
 from rmctl.controllers.providers.agent_commands import StartJob
@@ -17,7 +17,7 @@ from rmctl.resources.records.task_report import Task
 from rmctl.store import effects, resources, tasks
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
-from rmctl.store.notifications import ResourceWritten
+from rmctl.store.notifications import ResourceDeleted, ResourceWritten
 from tests.simulation.lab_api import CALLERS
 from tests.simulation.laws import Laws
 from tests.simulation.machine import Process
@@ -49,6 +49,13 @@ def _members(world: World, work: Work) -> list[Job]:
     return [job for job in world.watcher.jobs.values() if Work.of(job, work.task) == work]
 
 
+def _forget(job: Job, *records: dict[Work, Any]) -> None:
+    """An edit can revive a bundle that is being deleted, and its new jobs start from scratch."""
+    for record in records:
+        for work in [work for work in record if work == Work.of(job, work.task)]:
+            del record[work]
+
+
 class CancelLaws(Laws):
     """Cancelled work never starts again. Only a command that was already on its way to a node can still start it."""
 
@@ -64,6 +71,10 @@ class CancelLaws(Laws):
         starts = (record for record in effects.list_all(tx) if record.kind in ("StartJob", "StartPreparedJob"))
         assigned = ((slot.number, *each[:2]) for slot in tasks.list_slots(tx, job.uid) for each in slot.attempts)
         self._in_flight.setdefault(Work.of(job, request.task), {*(r.request["instance"] for r in starts), *assigned})
+
+    def notified(self, note: object) -> None:
+        if isinstance(note, ResourceDeleted) and isinstance(note.resource, Job):
+            _forget(note.resource, self._in_flight)
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         job = self.world.watcher.jobs.get(command.job_uid)
@@ -127,6 +138,8 @@ class RequeueLaws(Laws):
 
     def notified(self, note: object) -> None:
         match note:
+            case ResourceDeleted(resource=Job() as job):
+                _forget(job, self._started, self._requeued, self._disrupted, self._failed)
             case ResourceWritten(resource=Job() as job) if (last := job.status.last_exit) is not None:
                 if job.status.verdict is not None:
                     self._failed.setdefault(Work.of(job), job.status.history_generation)

@@ -260,10 +260,12 @@ def race_with_end(mix: LabMix) -> None:
 
 @register(ACTIONS, 5)
 def request_while_cut_off(mix: LabMix) -> None:
-    """The job's node is disconnected, or its agent is down, when the request arrives."""
-    if (running := mix.pick_process(entry="run")) is None:
+    """The job is the next to reach its limit. Its node is disconnected, or its agent is down."""
+    running = [p for node in mix.world.nodes for p in node.machine.alive() if p.command.spec.runs_to_completion]
+    if not running:
         return
-    agent, job = mix.world.node(running[0].name), mix.world.watcher.jobs.get(running[1].facts.uid)
+    process = min(running, key=lambda each: each.began + (each.limit or 30))
+    agent, job = mix.world.node(process.facts.node), mix.world.watcher.jobs.get(process.facts.uid)
     fail, recover = mix.pick((agent.link.cut, agent.link.restore), (agent.kill, lambda: agent.up or agent.start()))
     fail()
     mix.world.disturb()

@@ -42,6 +42,7 @@ class PreemptionLaws(Laws):
         nomination, last = nomination_of(job), job.status.last_exit
         victims = set(nomination.victims or ()) if nomination else set()
         if nomination is not None and victims - self._victims.get(job.uid, set()):
+            self.world.counts["choices of several victims"] += len(victims) > 1
             for problem in self._misfits(job, nomination, victims):
                 self.world.fail(f"{job.ref} preempts {sorted(victims)}, but {problem}")
         self._victims[job.uid] = victims

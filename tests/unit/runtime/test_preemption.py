@@ -269,6 +269,15 @@ def test_a_job_cannot_keep_what_it_got_beyond_its_limit_by_raising_its_priority(
     assert stage.states("other/ben") == ["n1"]
 
 
+def test_a_victim_whose_priority_was_raised_returns_to_the_queue_and_is_not_preempted_again(pool, fleet, stops):
+    stage = pool(limited(gpu=4))
+    fill(stage, "a", 4)
+    fill(stage, "a", 4, priority=5)
+    stage.submit("other/ben")
+    obey(fleet, *stops)
+    assert len(stops) == 1
+
+
 @pytest.mark.parametrize("fields", [{}, {"tasks": {"total": 3}}], ids=["jobs", "array"])
 def test_beyond_its_limit_a_preemptible_job_launches_nothing(pool, fleet, fields):
     stage = pool(limited(vcpu=2), nodes=0, tiers=[FIXED, a_tier()])
