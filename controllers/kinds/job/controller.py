@@ -151,6 +151,8 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
         return stopping.wait_for_stop(builder, live)
     if builder.status.requeuing:
         return placement.join_backlog(exits.with_last_exit(builder).with_status(requeuing=False, waiting_since=None))
+    if (terms := builder.status.preemption) is not None and terms.preempted_for is not None:
+        return placement.join_backlog(exits.with_last_exit(builder))  # its terms end with the capacity that it held
     return placement.reconcile_unplaced(
         builder, None if builder.job.spec.gang_size is None else gang_placement.schedule
     )
