@@ -259,6 +259,17 @@ def race_with_end(mix: LabMix) -> None:
 
 
 @register(ACTIONS, 5)
+def extend_at_the_last_moment(mix: LabMix) -> None:
+    """The request races with the limit of each process that would time out."""
+    for process in [process for node in mix.world.nodes for process in node.machine.alive()]:
+        job, script = mix.world.watcher.jobs.get(process.facts.uid), process.command.spec.parameters
+        if job is not None and process.limit is not None and process.limit < script.get("exits", script.get("seconds")):
+            began = process.began if process.slot is None else process.slot.began
+            delay = began + process.limit - mix.world.scheduler.monotonic - mix.pick(0.0005, 0.04, 0.4)
+            mix.later(partial(mix.set_time_limit, job, 20), max(delay, 0.0))
+
+
+@register(ACTIONS, 5)
 def request_while_cut_off(mix: LabMix) -> None:
     """The job is the next to reach its limit. Its node is disconnected, or its agent is down."""
     running = [p for node in mix.world.nodes for p in node.machine.alive() if p.command.spec.runs_to_completion]
