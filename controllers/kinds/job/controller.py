@@ -147,6 +147,8 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
         builder = recovered
     builder = _with_ended_allocations(builder)
     live = stopping.live_allocations(builder)
+    if live and exits.has_succeeded(builder):  # during a move, whose new instance is still being stopped
+        return placement.reconcile_unplaced(stopping.await_exits(builder, live))
     if live:
         return stopping.wait_for_stop(builder, live)
     if builder.status.requeuing:

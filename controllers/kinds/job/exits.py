@@ -70,8 +70,15 @@ def _is_about_to_fail(builder: DecisionBuilder) -> bool:
     return allocation.node in view.evicting and evict(builder, allocation.node).status.verdict is not None
 
 
+def has_succeeded(builder: DecisionBuilder) -> bool:
+    """Return True if the job has completed by exiting, rather than by reaching its end time."""
+    return builder.status.phase == "completed" and not builder.status.ended
+
+
 def with_last_exit(builder: DecisionBuilder) -> DecisionBuilder:
-    """Record the exit of an instance that was stopped on request."""
+    """Record the exit of an instance that was stopped on request, unless the job has completed without it."""
+    if has_succeeded(builder):
+        return builder
     rows = (builder.view.instance(allocation.instance) for allocation in builder.ended_allocations)
     exits = [LastExit.of(row) for row in rows if row is not None and not row.alive]
     recorded = builder.status.last_exit

@@ -157,7 +157,7 @@ def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> Dec
         restart_note = " and will then restart" if builder.job.spec.active and not builder.status.verdict else ""
         note = " because it has reached its endDateTime" if builder.status.ended else restart_note
         ready = condition("Ready", False, "Stopping", f"is stopping on {node}{note}")
-    return _await_exits(builder, live).report(ready, placed_on=node)
+    return await_exits(builder, live).report(ready, placed_on=node)
 
 
 def delete(builder: DecisionBuilder) -> DecisionBuilder:
@@ -178,7 +178,7 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
         progress += _silent_node(builder, live[0])
         builder = builder.blocked_by("Deleting", progress)
     ready = condition("Ready", False, "Deleting", deletion.progress(progress))
-    stopping = _await_exits(builder, live).with_status(phase="stopping", node=node, next_start_at=None)
+    stopping = await_exits(builder, live).with_status(phase="stopping", node=node, next_start_at=None)
     return stopping.report(ready, placed_on=holders[0].node if holders else None)
 
 
@@ -239,7 +239,7 @@ def await_report(builder: DecisionBuilder, start: EffectRecord) -> DecisionBuild
     return builder.requeue_at(due) if builder.now < due else builder.waiting("Instance", Ref("node", start.target))
 
 
-def _await_exits(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> DecisionBuilder:
+def await_exits(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> DecisionBuilder:
     """Wait for what the agents do not report: a node's return, the time to kill, or to retry a rejected stop."""
     view = builder.view
     for instance, node in live:
