@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from rmctl.api.http.problems import TimedOut
 from rmctl.api.http.services import Services
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning import drain_preview
+from rmctl.controllers.planning.improvement import preview as improvement
+from rmctl.controllers.planning.improvement.planner import Planner
 from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.controllers.planning.survival import find_new_failures
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drain import DrainSpec
-from rmctl.store import changes
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.names import Ref
+from rmctl.store import changes, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
 
@@ -33,9 +38,28 @@ def copy_fleet(tx: Tx, services: Services) -> Fleet | None:
 
 
 def open_sandbox(tx: Tx, fleet: Fleet) -> Sandbox:
+    return Sandbox(tx, fleet, _time_limit(tx))
+
+
+def _time_limit(tx: Tx) -> Callable[[], bool]:
     """A draft's sandbox has the draft's time limit, and yields to the writer as it does. Any other is brief."""
     deadline = time.monotonic() + BRIEF_SECONDS
-    return Sandbox(tx, fleet, partial(_has_time, tx) if isinstance(tx, Draft) else lambda: time.monotonic() < deadline)
+    return partial(_has_time, tx) if isinstance(tx, Draft) else lambda: time.monotonic() < deadline
+
+
+def preview_improvement(tx: Tx, fleet: Fleet, name: str) -> Document:
+    """Raises NotFound if there is no such pool."""
+    pool = resources.get(tx, Ref("pool", name))
+    assert isinstance(pool, Pool)
+    snapshot = tx.snapshot if isinstance(tx, Draft) else tx  # it stays readable when the draft's time is up
+    return improvement.preview_improvement(Planner(snapshot, fleet, pool, _time_limit(tx)), pool)
+
+
+def explain_instance(tx: Tx, fleet: Fleet | None, node: Node) -> tuple[tuple[str, str], ...]:
+    pool = resources.by_name(tx, Pool, node.spec.pool)
+    if fleet is None or pool is None:
+        return ()
+    return tuple(improvement.explain_instance(Planner(tx, fleet, pool, _time_limit(tx)), pool, node))
 
 
 def preview_drain(tx: Tx, fleet: Fleet | None, nodes: Sequence[str], spec: DrainSpec) -> Document:

@@ -66,6 +66,7 @@ from rmctl.cli.output.terminal import colorize, out, out_lines, print_info, safe
 from rmctl.cli.reporting import restore_keys
 from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_lines, restart_lines, volume_name
 from rmctl.cli.views.editable import as_yaml, editable
+from rmctl.cli.views.improvements import improvement_lines
 from rmctl.cli.views.losses import loss_lines
 from rmctl.cli.views.previews import launch_lines, preview_lines, refuse_incomplete
 from rmctl.cli.views.wire import Document, ready, spec, title
@@ -408,6 +409,10 @@ def plan(
             "--lose", metavar="WHAT", help="predict the loss of node/NAME, zone=ZONE or tier=TIER; repeatable"
         ),
     ] = None,
+    improve: Annotated[
+        str | None,
+        typer.Option(metavar="POOL", help="show the pool's next action for each `disruption.improve` reason"),
+    ] = None,
     recursive: Recursive = False,
     offline: Annotated[bool, typer.Option("--offline", help="only validate the files, without a server")] = False,
     trace: Annotated[
@@ -421,13 +426,17 @@ def plan(
     pool: ComposePool = "",
     name: ComposeName = "",
 ) -> int:
-    """Show what `apply` would change and where jobs would run, or what losing nodes would do to the jobs.
+    """Show what `apply` would change and where jobs would run, what losing nodes would do, or how a pool could improve.
 
     With both -f and --lose, the loss follows the change. Exits 6 if a job cannot be placed or would stay down, and 7 if
     the preview is incomplete.
     """
+    if improve is not None:
+        if files or lose or offline or prune or selector or trace or exit_code:
+            raise UsageError("--improve cannot be combined with -f, --lose or their options")
+        return _plan_improvement(context.obj, improve.removeprefix("pool/"))
     if not files and not lose:
-        raise UsageError("missing -f FILE or --lose WHAT", hint="rmctl plan --help")
+        raise UsageError("missing -f FILE, --lose WHAT or --improve POOL", hint="rmctl plan --help")
     if lose and offline:
         raise UsageError("--lose needs a server, and cannot be combined with --offline")
     if not files and (prune or trace or exit_code):
@@ -445,6 +454,21 @@ def plan(
         exit_code=exit_code,
         lose=lose or (),
     )
+
+
+def _plan_improvement(session: Session, pool: str) -> int:
+    output_format, path = session.output("json", "yaml"), f"{paths.PLAN}?{urlencode({'improve': pool})}"
+    improvement = session.client.send("POST", path, None, timeout_seconds=PLAN_TIMEOUT_SECONDS).get("improvement")
+    if improvement is None:
+        raise CliError("this server cannot plan improvements; upgrade it to use --improve")
+    if output_format:
+        emit(improvement, output_format)
+    else:
+        out_lines(improvement_lines(improvement))
+    refuse_incomplete(improvement)
+    if not output_format and any("action" in each and not each["enabled"] for each in improvement["findings"]):
+        print_info(f"To enable a reason, add it to spec.disruption.improve: {session.command('edit', f'pool/{pool}')}")
+    return 0
 
 
 def validate(

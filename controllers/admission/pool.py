@@ -14,7 +14,7 @@ from rmctl.resources.validation import FieldError
 
 def validate_pool(ref: Ref, spec: PoolSpec, lookups: Lookups) -> ErrorsAndWarnings:
     errors = _lost_timeout(ref, spec, lookups) + _criteria(spec, lookups.criteria())
-    return [*errors, *_tiers_without_machine(spec), *launch_warnings(spec)]
+    return [*errors, *_tiers_without_machine(spec), *_unused_ages(spec), *launch_warnings(spec)]
 
 
 def _lost_timeout(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
@@ -36,6 +36,14 @@ def _criteria(spec: PoolSpec, known: Collection[str]) -> list[FieldError]:
         for index, level in enumerate(spec.ranking.levels)
         for name in level
         if name not in known
+    ]
+
+
+def _unused_ages(spec: PoolSpec) -> list[str]:
+    return [
+        f"spec.tiers[{index}].maxAgeHours: has no effect unless disruption.improve includes `outdated`"
+        for index, tier in enumerate(spec.tiers)
+        if tier.max_age_hours is not None and "outdated" not in spec.disruption.improve
     ]
 
 

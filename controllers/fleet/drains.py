@@ -29,11 +29,11 @@ def request(tx: Tx, node: str, document: Document) -> DrainResult:
     """Drain a node. `document` is the drain's spec, and may omit the node name.
 
     If a drain is already running, it keeps its start time, uses the earlier of the two deadlines, and is forced if
-    either request is forced. A finished drain is replaced.
+    either request is forced. A finished drain is replaced, and so is one with `targets`, which could give up.
     """
     ref = Ref("drain", node)
     existing = resources.find(tx, ref)
-    if isinstance(existing, Drain) and existing.is_active:
+    if isinstance(existing, Drain) and existing.is_active and existing.spec.targets is None:
         stored = _tighten(tx, existing, document)
         return DrainResult(stored, "unchanged" if stored is existing else "tightened")
     if existing is not None:
@@ -86,6 +86,12 @@ def reopen(tx: Tx, node: str, reason: str) -> None:
             ledger.unblock(tx, node, DRAINING, row.cause)
     if resources.contains(tx, Ref("drain", node)):
         queue.enqueue(tx, Ref("drain", node))
+
+
+def lift_own_block(tx: Tx, drain: Drain) -> None:
+    """A drain with `targets` leaves no cordon behind, even if it is deleted."""
+    if drain.spec.targets is not None:
+        ledger.unblock(tx, drain.spec.node, DRAINING, str(drain.ref))
 
 
 def sync_block(tx: Tx, drain: Drain) -> None:

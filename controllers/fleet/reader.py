@@ -45,7 +45,7 @@ from rmctl.resources.resource import Resource
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, tasks
 from rmctl.store.auth import certificates
-from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, survival, volumes
+from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, proposals, survival, volumes
 from rmctl.store.capacity.survival import Verdict
 from rmctl.store.cluster import servers, streams
 from rmctl.store.db.transaction import Tx
@@ -251,6 +251,9 @@ class FleetReader(Reader):
 
     def survival(self, pool: Pool) -> Verdict | None:
         return survival.find(self._tx, pool)
+
+    def proposal(self, pool: Pool) -> proposals.Proposal | None:
+        return proposals.find(self._tx, pool)
 
     def provisioner(self, pool: Pool) -> Provisioner:
         return Provisioner(pool, self.scheduling(), Supply.of(self, pool.name))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -140,8 +140,11 @@ class Fleet:
         return {"revision": self._revision, "placements": self._placements}
 
     def promised_pools(self) -> list[str]:
-        """Return the pools that have `survive`. The caller need not hold the lock."""
-        return sorted(name for name, spec in tuple(self._pools.items()) if spec.survive is not None)
+        return self.pools(lambda spec: spec.survive is not None)
+
+    def pools(self, where: Callable[[PoolSpec], bool]) -> list[str]:
+        """The caller need not hold the lock."""
+        return sorted(name for name, spec in tuple(self._pools.items()) if where(spec))
 
     def backlog(self, pool: str) -> Backlog:
         if pool not in self.backlogs:

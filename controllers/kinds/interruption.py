@@ -235,7 +235,7 @@ def _end(resource: Interruption, view: InterruptionView, status: InterruptionSta
 
 def _owns_drain(view: InterruptionView, status: InterruptionStatus) -> bool:
     """Return True if this interruption starts a drain now, or started one for an earlier notice."""
-    if view.drain is None or not view.drain.is_active:
+    if view.drain is None or not view.drain.is_active or view.drain.spec.targets is not None:
         return True
     return status.made_drain and (status.drain is None or status.drain.uid == view.drain.uid)
 

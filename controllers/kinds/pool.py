@@ -1,4 +1,4 @@
-"""Reconciles a pool: totals its nodes' capacity and allocations, and reports shortages."""
+"""Reconciles a pool: totals its nodes' capacity and allocations, reports shortages, and runs its actions."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from typing import TypeVar
 from rmctl.controllers.cloud.catalog_report import catalog_conditions, catalog_status
 from rmctl.controllers.cloud.provider_requests import CREDENTIALS_BACKOFF_SECONDS, UNREACHABLE_BACKOFF_SECONDS
 from rmctl.controllers.cloud.supply import Supply
-from rmctl.controllers.fleet import retained_volumes
+from rmctl.controllers.fleet import improvement, retained_volumes
+from rmctl.controllers.fleet.improvement import ImprovementView
 from rmctl.controllers.fleet.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
@@ -36,7 +37,7 @@ from rmctl.resources.kinds.pool_queue import PoolQueueStatus
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, LaunchBackoff, TierCost
 from rmctl.resources.tier_catalog import TierCatalog
-from rmctl.store.capacity import survival
+from rmctl.store.capacity import proposals, survival
 from rmctl.store.capacity.machines import clear_unavailable
 from rmctl.store.capacity.survival import Verdict
 from rmctl.store.catalogs import drop as drop_catalogs
@@ -83,6 +84,7 @@ class PoolView:
     recommendations: Sequence[Recommendation] = ()
     """The active rebalance recommendations."""
     survival: Verdict | None = None
+    improvement: ImprovementView = field(default_factory=ImprovementView)
 
     @property
     def supply(self) -> Supply:
@@ -91,11 +93,13 @@ class PoolView:
 
 def _drop_rows(tx: Tx, pool: Pool) -> None:
     drop_catalogs(tx, pool.name)
-    survival.drop(tx, pool.name)
+    survival.ROWS.drop(tx, pool.name)
+    proposals.ROWS.drop(tx, pool.name)
 
 
 class PoolController:
     kind = "pool"
+    watches = improvement.WATCHES
     hooks = Hooks[Pool](
         spec=lambda tx, pool: clear_unavailable(tx, pool.name),  # the provider may accept the new spec
         removal=_drop_rows,
@@ -121,6 +125,7 @@ class PoolController:
             costs=reader.costs(resource.name),
             spares=reader.by_name(SparePool, resource.name),
             survival=reader.survival(resource),
+            improvement=improvement.observe(resource, reader),
         )
 
     def decide(self, resource: Pool, view: PoolView, facts: Facts) -> Decision:
@@ -144,6 +149,8 @@ class PoolController:
             *catalog_conditions(resource, view.catalogs),
             *(() if resource.spec.survive is None else (_survives(view.survival),)),
         )
+        step = improvement.advance(resource, view.improvement, facts)
+        progress, events = improvement.record(resource, view.improvement, step.action, whole_milliseconds(facts.now))
         status = PoolStatus(
             observed_generation=resource.generation,
             conditions=pool_conditions,
@@ -159,6 +166,7 @@ class PoolController:
             spend=_spend(resource, view),
             reclaims=reclaims,
             recommendations=recommendations,
+            improvement=progress,
         )
         checks = [reclaim.at + HOUR - facts.now for reclaim in reclaims]
         checks += [recommendation.at + HOUR - facts.now for recommendation in recommendations]
@@ -167,7 +175,14 @@ class PoolController:
         checks += [BRAKE_POLL_SECONDS] if silent.exceeds(resource.spec.brake) else []
         changed = resource.generation != resource.status.observed_generation
         wake = (view.spares.ref,) if view.spares is not None and changed else ()
-        return Decision(status, enqueue=wake, requeue_after=min(checks, default=None))
+        return Decision(
+            status,
+            children=step.children,
+            changes=step.changes,
+            events=events,
+            enqueue=wake,
+            requeue_after=min(checks, default=None),
+        )
 
 
 def _survives(verdict: Verdict | None) -> Condition:

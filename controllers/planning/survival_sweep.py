@@ -7,20 +7,16 @@ from functools import partial
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.planning.pool_sweeper import PoolSweeper
 from rmctl.controllers.planning.survival import Case, Outcome, SurvivalCheck
-from rmctl.controllers.runtime.periodic import PeriodicTask
-from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.pool import Pool, PoolSpec
 from rmctl.store import changes, resources
 from rmctl.store.capacity import survival
 from rmctl.store.capacity.survival import Verdict
 from rmctl.store.cluster import servers
-from rmctl.store.environment import Environment
-from rmctl.store.store import Store
 
-POLL_SECONDS = 1.0
 SLICE_SECONDS = 0.5
 """How long one snapshot is used."""
-CPU_SHARE = 0.05
 MAX_AGE_SECONDS = 300.0
 """Restart limits and launch backoffs expire without a change to the fleet view."""
 PLUGINS = "is not checked, because placement plugins do not run in the background; use `rmctl plan --lose`"
@@ -39,28 +35,17 @@ class _Sweep:
     """The claims on each case's nodes when it was last tested."""
 
 
-class SurvivalSweeper:
-    """Only the leader sweeps. A pool without a promise costs no query."""
+class SurvivalSweeper(PoolSweeper[_Sweep]):
+    name = "survival"
+    poll_seconds = 1.0
+    new_state = _Sweep
 
-    def __init__(self, store: Store, environment: Environment, fleet: Fleet) -> None:
-        self._store, self._environment, self._fleet = store, environment, fleet
-        self._sweeps: dict[str, _Sweep] = {}
-        self._task = PeriodicTask(environment, "survival", self.step, POLL_SECONDS)
+    def selects(self, pool: PoolSpec) -> bool:
+        return pool.survive is not None
 
-    def start(self) -> None:
-        self._task.start()
-
-    def stop(self) -> None:
-        self._task.stop()
-
-    def step(self) -> float:
-        """Work on each pool for one slice, and return the pause that keeps the task within its share of a CPU."""
-        began = self._environment.monotonic()
-        self._sweeps = {pool: self._sweeps.get(pool) or _Sweep() for pool in self._fleet.promised_pools()}
-        for pool, sweep in self._sweeps.items():
-            if (verdict := self._advance(pool, sweep)) is not None:
-                self._store.write(partial(survival.put, pool=pool, verdict=verdict))
-        return max((self._environment.monotonic() - began) * (1 / CPU_SHARE - 1), POLL_SECONDS)
+    def advance(self, name: str, sweep: _Sweep) -> None:
+        if (verdict := self._advance(name, sweep)) is not None:
+            self._store.write(partial(survival.ROWS.put, pool=name, value=verdict))
 
     def _advance(self, name: str, sweep: _Sweep) -> Verdict | None:
         """Return the verdict if it has changed."""
@@ -100,11 +85,9 @@ class SurvivalSweeper:
         deadline = self._environment.monotonic() + SLICE_SECONDS
         sweep.outcomes = {name: outcome for name, outcome in sweep.outcomes.items() if name in cases}
         sweep.claims = {name: claims for name, claims in sweep.claims.items() if name in cases}
-        while sweep.remaining and self._environment.monotonic() < deadline:
+        while sweep.remaining and self.has_time(deadline):
             if (case := cases.get(sweep.remaining.pop())) is not None:
                 sweep.outcomes[case.name], sweep.claims[case.name] = check.test(case), _claims(fleet, case)
-            with self._fleet.planning():  # let a write finish, which would otherwise wait for the GIL at each statement
-                pass
 
 
 def _urgency(sweep: _Sweep, fleet: Fleet, case: Case) -> tuple[bool, bool]:

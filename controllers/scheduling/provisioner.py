@@ -122,7 +122,7 @@ class Provisioner:
         planned = planned_shape(shape, tier.machine)
         capacity = planned.capacity
         return LaunchRequest(
-            node=f"{_name_prefix(tier.name)}{hashlib.sha256(identity.encode()).hexdigest()[:8]}",
+            node=node_name(tier.name, identity),
             pool=self.pool.name,
             tier=tier.name,
             spec={**_spec(self.pool, tier, shape, (allowed or places)[0], supply), **(fields or {})},
@@ -149,6 +149,10 @@ class Provisioner:
             idle = was_spare and node.booted and all(claim.service for claim in node.claims.values())
             if idle and node.name not in request.excluded and request.images & spare.images <= node.images:
                 yield node.name
+
+
+def node_name(tier: str, identity: str) -> str:
+    return f"{_name_prefix(tier)}{hashlib.sha256(identity.encode()).hexdigest()[:8]}"
 
 
 def _name_prefix(tier: str) -> str:

@@ -9,6 +9,7 @@ from pydantic import Field
 
 from rmctl.resources.kinds.migration import JobName, Strategy
 from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Text
+from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.resource import Resource, Spec, Status
 
 DRAIN_TIMEOUT_MS = 600_000
@@ -40,6 +41,17 @@ class Cancel(Frozen):
     """Why the drain is being cancelled."""
 
 
+class DrainTarget(Frozen):
+    """The node that one job must move to."""
+
+    job: JobName
+    """The job, as BUNDLE/ROLE/JOB."""
+    project: Text = "default"
+    """The job's project."""
+    node: Annotated[Text, Field(min_length=1)]
+    """The node to move to."""
+
+
 class DrainSpec(Spec):
     """A request to move all jobs off a node and then terminate its instance."""
 
@@ -60,6 +72,9 @@ class DrainSpec(Spec):
     """Whether to terminate the instance once the node is empty. Self-registered machines are never terminated."""
     move_volumes: Bool = False
     """Move the node's volumes too, each with its jobs. Otherwise, only volumes with `movable` are moved."""
+    targets: tuple[DrainTarget, ...] | None = None
+    """Move only these jobs, and only to these nodes. Such a drain never launches an instance or moves a volume, cancels
+    itself at the first obstacle, and uncordons the node unless its instance is terminated."""
     cancel: Cancel | None = None
     """Cancels the drain. Set by `rmctl uncordon`."""
 
@@ -67,6 +82,12 @@ class DrainSpec(Spec):
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
         if document.get("force") is True and not str(document.get("reason") or "").strip():
             yield BrokenRule("reason", "required with force, for the audit log", "reasonRequired", missing=True)
+        for field in ("force", "moveVolumes") if document.get("targets") is not None else ():
+            if document.get(field) is True:
+                yield BrokenRule(field, "must be false in a drain with targets")
+
+    def target_of(self, job: Ref) -> str | None:
+        return next((each.node for each in self.targets or () if job_ref(each.job, each.project) == job), None)
 
 
 class DrainedJob(Frozen):
@@ -126,7 +147,7 @@ class DrainStatus(Status):
     """`migrating`: jobs are moving. `waiting`: the remaining jobs cannot currently be moved. `terminating`: the
     instance, or the last jobs of a forced drain, are being terminated. `done`: no jobs remain. `partial`: some jobs
     remained at the timeout. `failed`: the provider rejected the termination, or did not complete it within 10
-    minutes."""
+    minutes; in a drain with `targets`, also a move that failed or timed out."""
     started: Instant | None = None
     """When the drain started."""
     timeout_ms: int = DRAIN_TIMEOUT_MS

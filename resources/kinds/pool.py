@@ -13,6 +13,7 @@ from pydantic import AfterValidator, Field, model_validator
 from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.catalog_status import CatalogStatus
+from rmctl.resources.kinds.pool_improvement import ImprovementStatus, Reason
 from rmctl.resources.kinds.pool_queue import PoolQueueStatus, QueuePolicy, broken_queue_rules
 from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by
 from rmctl.resources.records.permissions import check_permission
@@ -175,6 +176,8 @@ class Tier(Frozen):
     300000."""
     idle_seconds: Count = 600
     """How long a launched instance may be idle before it is terminated. 0 disables idle termination."""
+    max_age_hours: Annotated[Number, Field(ge=24)] | None = None
+    """The age at which an instance counts as outdated, for the reason `outdated` in `disruption.improve`."""
     candidate_instance_types: tuple[InstanceShape, ...] = ()
     """The instance types to launch, with explicitly declared sizes and prices. An elastic tier needs either this field
     or `instanceTypes`."""
@@ -376,6 +379,12 @@ class Disruption(Frozen):
     windows: tuple[Window, ...] = ()
     """The maintenance windows in which drains move jobs. Empty means at any time. `rmctl migrate`, forced drains and
     interruptions do not wait for a window."""
+    improve: tuple[Reason, ...] = ()
+    """The reasons for which the pool moves `movable` jobs by itself. `separate`: to restore a resilience rule.
+    `outdated`: to replace an instance that no longer matches its tier. `makeRoom`: to start a waiting GPU job.
+    `return`: to empty an instance onto your own machines. `consolidate`: onto any nodes, or a cheaper instance."""
+    quiet_seconds: Count = 900
+    """How long `return` and `consolidate` wait after an instance has received a job, or the pool has launched one."""
 
 
 class InterruptionRule(Frozen):
@@ -549,6 +558,8 @@ class PoolStatus(Status):
     """The instances that providers reclaimed within the last hour."""
     recommendations: tuple[Recommendation, ...] = ()
     """The rebalance recommendations received within the last hour."""
+    improvement: ImprovementStatus | None = None
+    """The actions of `disruption.improve`."""
 
 
 class Pool(Resource[PoolSpec, PoolStatus]):

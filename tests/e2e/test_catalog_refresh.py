@@ -10,7 +10,10 @@ from typing import Any
 import pytest
 
 from rmctl.cli.server.clouds import catalog_sources
+from rmctl.controllers.cloud.outdated import find_difference
 from rmctl.controllers.cloud.provider_requests import MachineRequest
+from rmctl.controllers.cloud.supply import Supply
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.replay import replay
 from rmctl.controllers.providers.machines.audit import MachineAudit
@@ -270,6 +273,27 @@ def test_the_memory_that_an_instance_reports_replaces_the_estimate_until_the_ima
     server.apply_pool({**DISCOVERED, "machine": {**STOCK, "tags": {"image": "2"}}})
     until(lambda: server.stored().catalog.image == NEWER_AMI)
     assert memory() == 7577
+
+
+def test_a_new_release_of_a_stock_image_makes_no_instance_outdated(server: Server, ec2: CatalogEc2) -> None:
+    """Karpenter's issue 6952: every node was replaced overnight."""
+
+    def difference() -> str:
+        with server.store.read() as tx:
+            supply = Supply.of(FleetReader(tx, server.manager.fleet, 0.0), POOL.name)
+            return find_difference(node, resources.get(tx, POOL).spec, supply, tx.now)
+
+    server.apply_pool(DISCOVERED)
+    server.refresh()
+    server.run_job()
+    (node,) = server.launched()
+    ec2.parameters[DEBIAN] = NEWER_AMI
+    server.refresh(after=3600)
+    assert difference() == ""
+    server.apply_pool({**DISCOVERED, "machine": {**STOCK, "tags": {"image": "2"}}})
+    assert difference() == ""
+    server.refresh()
+    assert difference() == "its tier's machine.image has changed"
 
 
 def test_a_spare_pool_waits_for_a_discovered_type(server: Server) -> None:

@@ -52,6 +52,8 @@ class Sources(NamedTuple):
     """Returns status rows for a pool's nodes and pending jobs. Provided by callers that have an index."""
     announces_pause: bool = False
     """True if the caller shows its own notice when the server is paused, so the summary sentence can omit it."""
+    explain_instance: Callable[[Any], Sequence[Row]] | None = None
+    """Returns what the planner makes of a node's instance."""
 
 
 class Findings(NamedTuple):

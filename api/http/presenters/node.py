@@ -100,6 +100,9 @@ class NodePresenter(Presenter[Node]):
     def explain(self, tx: Tx, sources: Sources) -> Findings:
         node = self.resource
         termination = _failing_termination(tx, node)
+        is_rented = node.spec.provider != "agent" and not node_data.is_draining(node) and not node.status.terminate
+        stays = tuple(sources.explain_instance(node)) if sources.explain_instance and is_rented else ()
+        # The advice comes last, because its preview uses up the copy of the fleet.
         drain_advice = _drain_advice(tx, node, sources.preview_drain) if sources.preview_drain else ()
         sections = [
             Section(
@@ -108,6 +111,7 @@ class NodePresenter(Presenter[Node]):
                 _remedies(node, termination, tx.now) if termination else (),
             ),
             *_evidence(tx, node),
+            Section("stays", "Why the instance stays", stays),
             Section("drain-advice", "To stop paying for the instance", drain_advice),
         ]
         steps = (f"rmctl drain {node.name}",) if drain_advice else _next_steps(tx, node)

@@ -8,14 +8,16 @@ from rmctl.api.http.presenters import machines
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
 from rmctl.api.http.presenters.job import JobPresenter
 from rmctl.api.http.presenters.report import Fact, Link, Row, Section
+from rmctl.controllers.fleet.improvement import HISTORY_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.scheduling.queue_messages import describe_use
 from rmctl.resources.commands import command
-from rmctl.resources.durations import format_duration
+from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.instants import instant, utc_time
 from rmctl.resources.kinds.catalog_status import CatalogStatus, TypeStatus
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool, Tier, TierStatus
+from rmctl.resources.kinds.pool_improvement import ImprovementStatus
 from rmctl.resources.kinds.pool_queue import ProjectStatus
 from rmctl.resources.quantities import format_number, format_price, format_spend
 from rmctl.store import resources
@@ -41,8 +43,12 @@ class PoolPresenter(Presenter[Pool]):
             yield from _tier_facts(tier, statuses.get(tier.name))
         if (spend := status.spend) is not None:
             yield Fact("Spend", format_spend(spend.per_hour, spend.ceiling, spend.unpriced), wide=True)
+        if spec.disruption.improve:
+            yield Fact("Improve", joined(*spec.disruption.improve), wide=True)
 
     def details(self, _tx: Tx) -> Iterable[Section]:
+        if (improvement := self.resource.status.improvement) is not None:
+            yield from self._actions(improvement)
         if (queue := self.resource.status.queue) is not None and queue.projects:
             header = ("PROJECT", "SHARE", "WEIGHT", "USING", "QUEUED")
             yield Section("projects", "Projects", (header, *map(_project_row, queue.projects)))
@@ -69,6 +75,21 @@ class PoolPresenter(Presenter[Pool]):
             return Findings(sections, (command("why", first.ref),))
         needs_node = not nodes and pool.spec.elastic_tier is None
         return Findings(sections, (f"rmctl node join NAME --pool {pool.name}",) if needs_node else ())
+
+    def _actions(self, state: ImprovementStatus) -> Iterator[Section]:
+        upcoming = tuple((finding.reason, finding.describe()) for finding in state.findings)
+        yield Section("next-actions", "Next actions", upcoming)
+        recent = (past for past in state.history if self.now < (past.since or 0.0) + HISTORY_SECONDS)
+        rows = tuple(
+            (
+                format_age(self.now - (action.since or self.now)),
+                action.reason,
+                action.phase,
+                joined(action.summary, action.message, separator=": "),
+            )
+            for action in filter(None, (state.current, *recent))
+        )
+        yield Section("actions", "Actions of the last week (newest first)", rows)
 
     def _catalog_age(self, catalog: CatalogStatus) -> str:
         at = catalog.refreshed_at

@@ -19,7 +19,7 @@ from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources import batch, pruning, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.resources.placement_preview import AdmissionPreview, preview_admission, preview_losses
-from rmctl.api.http.sandboxes import copy_fleet
+from rmctl.api.http.sandboxes import copy_fleet, preview_improvement
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.cloud.catalog_report import catalog_status
@@ -29,6 +29,7 @@ from rmctl.controllers.planning.survival import find_new_failures
 from rmctl.controllers.scheduling.current_catalogs import Catalogs
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.names import label_problem
 from rmctl.store.db.transaction import Tx
 
 CATALOG_TIMEOUT_SECONDS = 20.0
@@ -79,6 +80,8 @@ class PlanRoutes(RouteGroup):
     async def plan(self, request: Request) -> Response:
         """Apply the batch to a draft, outside the writer, and run the controllers on it in a sandbox."""
         caller, traced = messages.caller(request), queries.flag(request.query_params, "trace")
+        if "improve" in request.query_params:
+            return await self._improve(request, caller)
         losses = _read_losses(request.query_params.getlist("lose"), caller)
         has_documents = not losses or request.headers.get("content-length", "1") != "0"
         options, submissions, _, prune = (
@@ -119,6 +122,22 @@ class PlanRoutes(RouteGroup):
             return messages.json_response(plan | pruned, warnings=warnings)
 
         return await self._threads.write(apply_and_preview, dry_run=True)
+
+    async def _improve(self, request: Request, caller: Caller) -> Response:
+        pool = request.query_params["improve"]
+        if caller.is_limited:
+            raise projects.denied(caller, "plan the improvement of a pool")
+        if label_problem(pool):
+            raise bad_request(f'improve: expected the name of a pool, got "{printable(pool)}"')
+        if "lose" in request.query_params or request.headers.get("content-length", "0") != "0":
+            raise bad_request("improve: cannot be combined with documents or with lose")
+
+        def preview(tx: Tx) -> Response:
+            fleet = copy_fleet(tx, self._services)
+            improvement = {"improvement": preview_improvement(tx, fleet, pool)} if fleet else {}
+            return messages.json_response({"kind": "Plan", "apiVersion": "rmctl/v1", "items": [], **improvement})
+
+        return await self._threads.write(preview, dry_run=True)
 
     async def survival(self, request: Request) -> Response:
         """Briefly check for promised losses that pools have stopped surviving since a revision, as after an apply."""

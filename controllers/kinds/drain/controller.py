@@ -9,7 +9,7 @@ from typing import NamedTuple
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volume_requests import MoveVolume
-from rmctl.controllers.kinds.drain import jobs, report
+from rmctl.controllers.kinds.drain import fixed_targets, jobs, report
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, find_obstacles
 from rmctl.controllers.kinds.drain.targets import MoveTarget, find_targets
@@ -55,7 +55,7 @@ class DrainController:
 
     kind = "drain"
     watches = (Watches(Migration, _drain_of_source, on=("status",), debounce_seconds=_debounce_seconds),)
-    hooks = Hooks(spec=drains.sync_block)
+    hooks = Hooks(spec=drains.sync_block, removal=drains.lift_own_block)
 
     def observe(self, resource: Drain, reader: FleetReader) -> DrainView:
         return observe(resource, reader)
@@ -66,6 +66,9 @@ class DrainController:
             return Decision()
         if resource.spec.cancel is not None:
             return _cancelled(resource, view)
+        has_targets = resource.spec.targets is not None
+        if has_targets and not resource.is_active:
+            return Decision()
         status = _with_limits(resource, now)
         view = _without_abandoned_arrivals(view, status)
         context = _ReconcileContext(resource, view, status, now)
@@ -73,6 +76,8 @@ class DrainController:
         state = _observe_state(context, entries)
         phase = next_phase(status.phase, state)
         status = report.with_phase(status.model_copy(update={"jobs": entries}), phase, view, now)
+        if has_targets and (ending := fixed_targets.end(resource, status, view, now)) is not None:
+            return ending
         status = report.with_conditions(resource, status, view)
         is_migrating = any(entry.status == "migrating" for entry in entries)
         is_finished = phase in DRAIN_ENDS and not (phase == "partial" and is_migrating)
@@ -170,7 +175,7 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
             for observed in waiting
             if (entry := previous.get((observed.ref.project, jobs.name_of(observed))))
         }
-        targets = find_targets(waiting, context.view, node, context.now, reasons)
+        targets = find_targets(waiting, context.view, context.drain.spec, context.now, reasons)
     entries: list[DrainedJob] = []
     migrations: list[Apply] = []
     for observed in context.view.jobs:
@@ -247,7 +252,8 @@ class DrainState(NamedTuple):
     """The inputs to a drain's phase transitions."""
 
     occupied: bool = True
-    """The node still has jobs. If its machine is to be terminated, reservations count as well."""
+    """The node still has jobs. If its machine is to be terminated, reservations count as well. With `targets`, so does
+    a job that has left but is not ready yet, because it may have to come back."""
     moving: bool = False
     """A job is moving or stopping."""
     timed_out: bool = False
@@ -297,6 +303,7 @@ def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) 
     keep_machine = keeps_machine(context.drain, view)
     occupied = any(observed.on_node for observed in view.jobs)
     occupied |= bool(view.volume_moves) and not (context.late and status.force)
+    is_unproven = context.drain.spec.targets is not None and any(observed.active_migration for observed in view.jobs)
     since = status.terminating_since
     leaving = [
         entry
@@ -304,8 +311,8 @@ def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) 
         if observed.on_node and entry.status != "stuck"
     ]
     return DrainState(
-        occupied=occupied or (not keep_machine and bool(view.reservations)),
-        moving=bool(leaving) or any(not move.problem for move in view.volume_moves),
+        occupied=occupied or is_unproven or (not keep_machine and bool(view.reservations)),
+        moving=bool(leaving) or is_unproven or any(not move.problem for move in view.volume_moves),
         timed_out=context.late,
         forced=status.force,
         keep_machine=keep_machine,

@@ -174,10 +174,11 @@ def migration_for(drain: Drain, observed: ObservedJob) -> Apply:
     )
     strategy = spec.strategies.get(name, spec.strategy)
     forced = {"force": True} if spec.force or drain.status.force else {}
+    target = {"targetNodeId": node} if (node := spec.target_of(job.ref)) else {}
     reason = str(drain.ref)  # the job's project can read this, and the drain's own reason may concern other projects
     return Apply(
         Ref("migration", next(candidate for candidate in candidates if candidate not in names), job.project),
-        {"job": name, **({} if strategy is None else {"strategy": strategy}), **forced, "reason": reason},
+        {"job": name, **({} if strategy is None else {"strategy": strategy}), **forced, **target, "reason": reason},
         labels={JOB_UID_LABEL: job.uid, DRAIN_LABEL: drain.uid},
         finalizers=(MIGRATION_FINALIZER,),
         owned=False,

@@ -49,8 +49,9 @@ def remaining_reservation(reservation: Reservation) -> StayingReservation:
     return StayingReservation(name=reservation.name, project=reservation.project, reason=reason)
 
 
-def with_conditions(drain: Drain, status: DrainStatus, view: DrainView) -> DrainStatus:
-    ready = _ready(drain, status, view)
+def with_conditions(drain: Drain, status: DrainStatus, view: DrainView, problem: str = "") -> DrainStatus:
+    """`problem` is why the drain has cancelled itself."""
+    ready = _ready(drain, status, view, problem)
     drain_conditions = [ready]
     if status.phase in ("partial", "failed") and not status.cancelled:
         reason = "Partial" if status.phase == "partial" else "TerminateFailed"
@@ -64,11 +65,11 @@ def with_conditions(drain: Drain, status: DrainStatus, view: DrainView) -> Drain
     )
 
 
-def _ready(drain: Drain, status: DrainStatus, view: DrainView) -> Condition:
+def _ready(drain: Drain, status: DrainStatus, view: DrainView, problem: str) -> Condition:
     node = drain.spec.node
     if status.cancelled:
-        why = f": {drain.spec.cancel.reason}" if drain.spec.cancel and drain.spec.cancel.reason else ""
-        return condition("Ready", True, "Cancelled", f"was cancelled{why}")
+        why = problem if drain.spec.cancel is None else drain.spec.cancel.reason
+        return condition("Ready", True, "Cancelled", "was cancelled" + (why and f": {why}"))
     counts, keep_machine = status.counts, keeps_machine(drain, view)
     progress = f"{counts.moved} of {counted(counts.total, 'job')} moved off {node}"
     until = "" if status.ends_at is None else f" until {rfc3339(float(int(status.ends_at)))}"

@@ -10,9 +10,10 @@ from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.view import DrainView
 from rmctl.controllers.messages import missing_pool, refused_start
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, owner_of, request_for
-from rmctl.controllers.scheduling.schedule import Ask, Granted, Trial
+from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, Trial
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.explain.suggestions import would_fit
+from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 
@@ -32,12 +33,13 @@ class MoveTarget:
 
 
 def find_targets(
-    jobs: Sequence[ObservedJob], view: DrainView, node: str, now: float, known: Mapping[Ref, MoveTarget]
+    jobs: Sequence[ObservedJob], view: DrainView, spec: DrainSpec, now: float, known: Mapping[Ref, MoveTarget]
 ) -> dict[Ref, MoveTarget]:
-    """Find a target for each job, assuming that all of the jobs have already left `node`.
+    """Find a target for each job, assuming that all of the jobs have already left the drained node.
 
     `known` holds earlier results. A suggested fix is not recomputed while the reason is unchanged.
     """
+    node = spec.node
     owners, drained = {owner_of(observed.ref) for observed in jobs}, view.fleet.node(node)
     leaving = [] if drained is None else [key for key, claim in drained.claims.items() if claim.owner in owners]
     targets, suggestions_left = {}, MAX_SUGGESTIONS_PER_RECONCILE
@@ -47,7 +49,12 @@ def find_targets(
                 targets[job.ref] = MoveTarget(None, missing_pool(job.spec.pool, "bundle"))
                 continue
             provisioner = view.provisioners[job.spec.pool].for_job(job, job.status, now)
-            result = trial.schedule([Ask(_request(job, siblings, fleet, node, now), f"drain/{job.uid}")], provisioner)
+            request = _request(job, siblings, fleet, node, now)
+            request = replace(request, pin=spec.target_of(job.ref) or request.pin)
+            result = trial.schedule([Ask(request, f"drain/{job.uid}")], provisioner)
+            if spec.targets is not None and isinstance(result, NoFit):
+                targets[job.ref] = MoveTarget(None, f"cannot move: {request.pin} {result.pin_rejection or 'is gone'}")
+                continue
             if isinstance(result, Granted):
                 machine = trial.launched.get(result.placed.node)
                 targets[job.ref] = MoveTarget(result.placed.node if machine is None else machine.describe())

@@ -43,6 +43,7 @@ class DrainView:
     volume_moves: Sequence[VolumeMove] = ()
     has_persistent_data: bool = False
     """Whether persistent volumes stay on the node, and so keep its instance."""
+    has_data: bool = False
 
 
 def keeps_machine(drain: Drain, view: DrainView) -> bool:
@@ -55,6 +56,9 @@ def observe(drain: Drain, reader: FleetReader) -> DrainView:
     node = reader.by_name(Node, drain.spec.node)
     allocations = reader.allocations(node=drain.spec.node)
     owners = {allocation.owner for allocation in allocations if not allocation.service}
+    if drain.spec.targets is not None and drain.spec.when_empty == "keep":
+        owners = {ref for ref in owners if drain.spec.target_of(ref)}
+    data = () if node is None else reader.data_on(node.name)
     on_node = {ref for ref in owners if ref.kind == "job"}
     recorded = {job_ref(entry.job_id, entry.project) for entry in drain.status.jobs}
     jobs = observe_jobs(on_node, recorded, reader)
@@ -66,7 +70,8 @@ def observe(drain: Drain, reader: FleetReader) -> DrainView:
         pool=None if node is None else reader.by_name(Pool, node.spec.pool),
         jobs=jobs,
         volume_moves=moves,
-        has_persistent_data=node is not None and must_stay(node, reader.data_on(node.name)),
+        has_persistent_data=node is not None and must_stay(node, data),
+        has_data=bool(data),
         reservations=tuple(resource for resource in reservations if isinstance(resource, Reservation)),
         fleet=reader.fleet(),
         provisioners={name: reader.provisioner(pool) for name in pools if (pool := reader.by_name(Pool, name))},

@@ -34,7 +34,7 @@ class VolumeMove(NamedTuple):
 def read_volume_moves(node: str, spec: DrainSpec, started: float | None, reader: FleetReader) -> Sequence[VolumeMove]:
     """Return the movable volumes that are on the node, or whose move still has its source there."""
     moves = []
-    for volume in reader.volumes_on(node):
+    for volume in reader.volumes_on(node) if spec.targets is None else ():
         is_leaving = any(
             c.node == node and (c.state == "moved" or c.remove_if == "sealed") for c in volume.status.copies
         )

@@ -91,7 +91,7 @@ def drains(
     node: Node, drain: Drain | None, allocations: Sequence[Allocation], *, idle: bool
 ) -> tuple[RequestDrain, ...]:
     """Return the drain that precedes terminating an idle instance, or a deleted node that still has jobs."""
-    is_draining = drain is not None and drain.is_active
+    is_draining = drain is not None and drain.is_active and drain.spec.targets is None
     if is_managed(node) and node.deleting and allocations and not is_draining and node.status.terminate is None:
         return (RequestDrain(node.name, {"force": True, "reason": "the node is being deleted"}),)
     return (RequestDrain(node.name, {"reason": "no jobs"}),) if idle else ()

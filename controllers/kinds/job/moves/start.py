@@ -23,6 +23,7 @@ from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import Move
 from rmctl.resources.kinds.job_references import format_peers
 from rmctl.resources.kinds.migration import Migration, Strategy
+from rmctl.resources.kinds.pool_improvement import IMPROVES_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.move_slot import MoveSlot
@@ -108,6 +109,8 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
     reason = explain(verdict, "update" if move.is_replacement else "move")
     if move.is_replacement:  # the update starts a new move once it is allowed to
         return move_record.end(builder, "aborted", reason)
+    if migration is not None and IMPROVES_LABEL in migration.labels:  # it would block the pool's other actions
+        return move_record.end(builder, "aborted", reason)
     if verdict.reason == "RunningToCompletion" and verdict.job.uid == builder.job.uid:
         if migration is None or not migration.spec.force or DRAIN_LABEL in migration.labels:
             return move_record.end(builder, "aborted", reason)
@@ -185,14 +188,20 @@ def _allocations_left_behind(builder: DecisionBuilder) -> list[str]:
 
 
 def _candidate(builder: DecisionBuilder) -> scheduling.Candidate:
-    """A migration may use any spare. Leaving a draining node matters more than the migration's destination."""
+    """A migration may use any spare. Leaving a draining node matters more than a destination that a user chose."""
     migration = move_record.migration_of(builder)
     if migration is None:
         return scheduling.Candidate(builder)
     target, overrides = migration.spec.target_node_id, builder.job.spec.override_reservation
     fields = {"override_reservation": overrides or migration.spec.override_reservation, "spare": "any"}
     is_leaving = is_draining_node(builder, move_record.current_move(builder).source_node)
-    return scheduling.Candidate(builder, target, fields if is_leaving else {**fields, "pin": target})
+    is_free = is_leaving and not _has_fixed_target(migration)
+    return scheduling.Candidate(builder, target, fields if is_free else {**fields, "pin": target})
+
+
+def _has_fixed_target(migration: Migration) -> bool:
+    is_planned = DRAIN_LABEL in migration.labels or IMPROVES_LABEL in migration.labels
+    return is_planned and migration.spec.target_node_id is not None
 
 
 def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:

@@ -170,3 +170,4 @@ def test_only_an_unlimited_token_may_ask_about_losses(rmctl: Callable[..., CliRe
     result = rmctl("limited", "plan", "--lose", "node/n1")
     assert (result.code != 0, "plan the loss of nodes" in result.err) == (True, True), result
     assert ana.get(f"{API}/survival").status_code == 403
+    assert ana.post(f"{API}/plan?improve=default").status_code == 403

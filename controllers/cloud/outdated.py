@@ -1,0 +1,45 @@
+"""Decides whether a running instance still matches its tier."""
+
+from __future__ import annotations
+
+from pydantic.alias_generators import to_camel
+
+from rmctl.controllers.cloud.instance_description import describe
+from rmctl.controllers.cloud.instance_types import is_declared
+from rmctl.controllers.cloud.supply import Supply
+from rmctl.resources.durations import HOUR
+from rmctl.resources.kinds.node import InstanceDescription, Node
+from rmctl.resources.kinds.pool import Machine, PoolSpec
+from rmctl.resources.type_patterns import matches
+
+NOT_COMPARED = ("stock_image", "subnets", "tags")
+"""The resolved image and the instance's own subnet are compared instead. Tags do not affect an instance."""
+
+
+def find_difference(node: Node, pool: PoolSpec, supply: Supply, now: float) -> str:
+    """Return why the node's instance is outdated, or an empty string. A value that is not known never counts."""
+    spec, tier = node.spec, pool.tier(node.spec.tier or "")
+    if spec.provider == "agent":
+        return ""
+    if tier is None or tier.kind != spec.provider or tier.scale_out != "elastic":
+        return f"tier {spec.tier} was removed"
+    if tier.max_age_hours is not None and now >= node.created_at + tier.max_age_hours * HOUR:
+        return f"it is older than {tier.max_age_hours:g} hours"
+    if spec.instance is None or supply.obstacle(tier):
+        return ""
+    wanted, name = describe(tier, spec.instance.shape, supply.catalog(tier)), spec.instance.shape.instance_type
+    if not is_declared(tier, name) and not matches(name, tier.instance_types):
+        return f"its tier no longer has the type {name}"
+    places = (("region", spec.region, tier.region and (tier.region,)), ("subnet", spec.subnet, wanted.machine.subnets))
+    for noun, place, allowed in (*places, ("zone", spec.zone, () if tier.launch_subnets else tier.zones)):
+        if place and allowed and place not in allowed:
+            return f"its tier no longer has the {noun} {place}"
+    old, new = _settings(spec.instance), _settings(wanted)
+    return next((f"its tier's {field} has changed" for field in new if old[field] != new[field]), "")
+
+
+def _settings(instance: InstanceDescription) -> dict[str, object]:
+    """The order of a list does not matter."""
+    values = ((name, getattr(instance.machine, name)) for name in Machine.model_fields if name not in NOT_COMPARED)
+    machine = {f"machine.{to_camel(name)}": set(value) if isinstance(value, tuple) else value for name, value in values}
+    return {**machine, "launchMode": instance.launch_mode, "rootVolume": instance.root_volume}

@@ -1,0 +1,246 @@
+"""Carries out the planner's proposal in a pool's reconcile: an optional launch, and then a drain or migrations."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+from rmctl.controllers.fleet.changes import AddNode, RequestDrain
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.runtime.decision import Apply, Change, Facts
+from rmctl.controllers.runtime.watches import Watches
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.workloads.disruption import is_available
+from rmctl.placement import NodeView, Provision
+from rmctl.resources.durations import HOUR
+from rmctl.resources.kinds.drain import DRAIN_TIMEOUT_MS, Drain
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, Migration
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.pool_improvement import (
+    IMPROVES_LABEL,
+    Action,
+    Finding,
+    ImprovementStatus,
+    PlannedLaunch,
+    PlannedMove,
+)
+from rmctl.resources.model import updated
+from rmctl.resources.names import Ref, job_ref
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.machine import LaunchRequest
+from rmctl.resources.records.messages import NOT_READY
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+
+MAX_PROPOSAL_AGE_SECONDS = 60.0
+HISTORY_SECONDS = 7 * 24 * HOUR
+MAX_HISTORY = 50
+
+
+@dataclass(frozen=True)
+class ImprovementView:
+    """`action` is in progress, or is the proposal to start. The remaining fields describe what it involves."""
+
+    findings: tuple[Finding, ...] = ()
+    action: Action | None = None
+    jobs: Mapping[PlannedMove, Job] = field(default_factory=dict)
+    nodes: Mapping[str, NodeView | None] = field(default_factory=dict)
+    launched: Node | None = None
+    provisioner: Provisioner | None = None
+    drain: Drain | None = None
+    migrations: Sequence[Migration | None] = ()
+
+
+class Step(NamedTuple):
+    """The action after one reconcile, and the writes that take it there."""
+
+    action: Action | None
+    changes: tuple[Change, ...] = ()
+    children: tuple[Apply, ...] = ()
+
+
+def _pool_of_drain(tx: Tx, drain: Drain) -> list[Ref]:
+    node = None if drain.spec.targets is None else resources.by_name(tx, Node, drain.spec.node)
+    return [] if node is None else [Ref("pool", node.spec.pool)]
+
+
+def _pool_of_migration(_tx: Tx, migration: Migration) -> list[Ref]:
+    return [Ref("pool", migration.labels[IMPROVES_LABEL])] if IMPROVES_LABEL in migration.labels else []
+
+
+WATCHES: tuple[Watches[Any], ...] = (
+    Watches(Drain, _pool_of_drain, when=lambda _, drain: not drain.is_active),
+    Watches(Migration, _pool_of_migration, when=lambda _, migration: migration.status.is_finished),
+)
+
+
+def observe(pool: Pool, reader: FleetReader) -> ImprovementView:
+    state, proposal = pool.status.improvement, reader.proposal(pool)
+    findings, action = () if proposal is None else proposal.findings, None if state is None else state.current
+    if action is None and proposal and 0 <= reader.now - (proposal.rehearsed_at or 0.0) < MAX_PROPOSAL_AGE_SECONDS:
+        action = next((finding.action for finding in findings if finding.is_ready), None)
+    if action is None:
+        return ImprovementView(findings)
+    jobs = {move: reader.find(job_ref(move.job, move.project)) for move in action.moves}
+    migrations = [_migration_ref(pool, move) for move in action.moves if action.reason == "separate"]
+    return ImprovementView(
+        findings,
+        action,
+        jobs={move: job for move, job in jobs.items() if isinstance(job, Job)},
+        nodes={name: reader.fleet().node(name) for name in (action.node, *(move.node for move in action.moves))},
+        launched=reader.by_name(Node, action.launch.node) if action.launch else None,
+        provisioner=reader.provisioner(pool) if action.launch else None,
+        drain=reader.by_name(Drain, action.node),
+        migrations=[reader.by_name(Migration, ref.name, ref.project) for ref in migrations],
+    )
+
+
+def advance(pool: Pool, view: ImprovementView, facts: Facts) -> Step:
+    """A proposal that no longer holds is ignored, and the planner replaces it."""
+    action = view.action
+    if action is None:
+        return Step(None)
+    if action.phase == "moving":
+        return _follow_moves(action, view)
+    problem = _find_change(pool, action, view)
+    if action.phase == "launching":
+        return _follow_launch(pool, action, view, problem)
+    if problem or facts.excluded:
+        return Step(None)
+    if action.launch is None or view.provisioner is None:
+        return _move(pool, action, view)
+    machine = plan_launch(action.launch, view.provisioner)
+    return Step(None) if machine is None else Step(updated(action, phase="launching"), (AddNode(machine),))
+
+
+def plan_launch(launch: PlannedLaunch, provisioner: Provisioner) -> LaunchRequest | None:
+    """Return None if the tier cannot launch the type now."""
+    tiers = (tier for tier in provisioner.policy.tiers if tier.name == launch.tier and not tier.closed)
+    shape = next(
+        (shape for tier in tiers for shape in tier.shapes if shape.instance_type == launch.instance_type), None
+    )
+    if shape is None or shape.closed:
+        return None
+    provision = Provision(launch.tier, shape, (launch.zone,) if launch.zone else ())
+    return replace(provisioner.launch(provision, ""), node=launch.node)
+
+
+def _find_change(pool: Pool, action: Action, view: ImprovementView) -> str:
+    """Return why the rehearsed plan no longer holds, or an empty string."""
+    if pool.generation != pool.status.observed_generation or pool.deleting:
+        return "the pool has changed"
+    for name, node in view.nodes.items():
+        is_new = action.launch is not None and name == action.launch.node
+        if node.no_schedule if node is not None else not is_new:
+            return f"{name} is no longer schedulable"
+    for move in action.moves:
+        job = view.jobs.get(move)
+        is_same = job and is_available(job) and (job.generation, job.status.node) == (move.generation, action.node)
+        if job is None or not is_same or job.deleting or job.status.move or job.status.protection:
+            return f"a job on {action.node} has changed"
+    source = view.nodes[action.node]
+    if action.terminates and source is not None and len(source.owners) > len(action.moves):
+        return f"{action.node} has received another job"
+    return ""
+
+
+def _follow_launch(pool: Pool, action: Action, view: ImprovementView, problem: str) -> Step:
+    node = view.launched
+    failure = "its node was removed" if node is None else node.status.machine and node.status.machine.problem
+    if node is None or failure:
+        phase = "cancelled" if node is not None and node.deleting else "failed"
+        return Step(updated(action, phase=phase, message=f"the new instance did not start: {failure}"))
+    if problem:
+        return _abandon(action, view, "cancelled", problem)
+    return _move(pool, action, view) if node.status.phase == "running" else Step(action)
+
+
+def _move(pool: Pool, action: Action, view: ImprovementView) -> Step:
+    """`separate` uses no drain, whose cordon would take the floating addresses from the node's primary replica."""
+    moving, reason = updated(action, phase="moving"), f"{pool.ref}: {action.reason}"
+    if action.reason == "separate":
+        migrations = (
+            Apply(
+                _migration_ref(pool, move),
+                {"job": move.job, "targetNodeId": move.node, "reason": reason},
+                labels={JOB_UID_LABEL: job.uid, IMPROVES_LABEL: pool.name},
+                finalizers=(MIGRATION_FINALIZER,),
+                owned=False,
+            )
+            for move, job in view.jobs.items()
+        )
+        return Step(moving, children=tuple(migrations))
+    graces_ms = sum(round(job.spec.stop_grace_seconds * 1000) for job in view.jobs.values())
+    spec = {
+        "reason": reason,
+        "targets": [{"job": move.job, "project": move.project, "node": move.node} for move in action.moves],
+        "whenEmpty": "terminate" if action.terminates else "keep",
+        "timeoutMs": DRAIN_TIMEOUT_MS + graces_ms + len(action.moves) * pool.spec.migration.starting_target_ms,
+    }
+    return Step(moving, (RequestDrain(action.node, spec),))
+
+
+def _migration_ref(pool: Pool, move: PlannedMove) -> Ref:
+    """The name is the same from the action's proposal to its end."""
+    state = pool.status.improvement or ImprovementStatus()
+    number = state.started + (state.current is None)
+    return Ref("migration", hashlib.sha256(f"{pool.uid} {number} {move.job}".encode()).hexdigest()[:8], move.project)
+
+
+def _follow_moves(action: Action, view: ImprovementView) -> Step:
+    drain = view.drain
+    if action.reason == "separate":
+        if any(each is not None and not each.status.is_finished for each in view.migrations):
+            return Step(action)
+        for move, each in zip(action.moves, view.migrations, strict=True):
+            if each is None or each.status.outcome != "done" or each.status.reason == NOT_READY:
+                has_failed = each is not None and each.status.target_node and not each.spec.abort and move in view.jobs
+                message = "its migration was deleted" if each is None else each.status.reason
+                return _abandon(action, view, "failed" if has_failed else "cancelled", message)
+    elif drain is None or drain.spec.targets is None:
+        return _abandon(action, view, "cancelled", "its drain was replaced or deleted")
+    elif drain.is_active:
+        return Step(action)
+    elif drain.spec.cancel is not None:
+        return _abandon(action, view, "cancelled", drain.spec.cancel.reason)
+    elif drain.status.phase != "done":
+        return _abandon(action, view, "failed" if drain.status.phase == "failed" else "cancelled", drain.status.reason)
+    return Step(updated(action, phase="done"))
+
+
+def _abandon(action: Action, view: ImprovementView, phase: str, message: str) -> Step:
+    """End the action, and terminate its new instance if that is unused. A tier may have no idle timeout."""
+    node = view.nodes.get(action.launch.node) if action.launch else None
+    is_unused = node is not None and not node.in_use and not node.no_schedule
+    drains = (RequestDrain(node.name, {"reason": "not needed", "targets": []}),) if node and is_unused else ()
+    return Step(updated(action, phase=phase, message=message), drains)
+
+
+def record(
+    pool: Pool, view: ImprovementView, action: Action | None, now: float
+) -> tuple[ImprovementStatus | None, tuple[Event, ...]]:
+    """Return the status after `advance` has returned this action, and the events to add."""
+    state = pool.status.improvement or ImprovementStatus()
+    history = tuple(past for past in state.history if now < (past.since or 0.0) + HISTORY_SECONDS)
+    if not (pool.spec.disruption.improve or action or state.started):
+        return None, ()
+    failures = state.failures if pool.generation == pool.status.observed_generation else {}
+    state = updated(state, history=history, failures=failures, findings=() if action else view.findings)
+    if action is None or action == state.current:
+        return state, ()
+    action = updated(action, since=now)
+    message = f"{action.reason}: {action.summary}" + (action.message and f": {action.message}")
+    if action.phase in ("launching", "moving"):
+        events = () if state.current else (Event("ImprovementStarted", message),)
+        return updated(state, current=action, started=state.started + len(events)), events
+    count = {"done": 0, "failed": failures.get(action.reason, 0) + 1}.get(action.phase, failures.get(action.reason))
+    failures = {reason: number for reason, number in {**failures, action.reason: count}.items() if number}
+    history = (updated(action, moves=()), *history)[:MAX_HISTORY]
+    event = Event(
+        f"Improvement{action.phase.capitalize()}", message, "Warning" if action.phase == "failed" else "Normal"
+    )
+    return updated(state, current=None, history=history, failures=failures), (event,)

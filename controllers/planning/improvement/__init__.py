@@ -1,0 +1,1 @@
+"""The planner behind `disruption.improve`, which proposes and rehearses one action at a time."""

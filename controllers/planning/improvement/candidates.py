@@ -1,0 +1,181 @@
+"""Lists the possible actions for each reason, best first, and what prevents the others."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import islice
+from typing import NamedTuple
+
+from rmctl.controllers.planning.explanation import request_of
+from rmctl.controllers.planning.improvement.relocation import Relocation, claims_of, size_of
+from rmctl.controllers.planning.improvement.survey import Survey, needs_gpus, price_of
+from rmctl.controllers.workloads.disruption import co_located, is_available
+from rmctl.placement import NodeView, Request
+from rmctl.placement.filters import may_host_with_devices
+from rmctl.resources import conditions
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool_improvement import Action, Reason
+from rmctl.resources.names import Ref
+
+MAX_TRIALS = 20
+"""The number of nodes or jobs for which targets are sought, per reason."""
+MAX_REPLACEMENT_PRICE = 0.8
+"""As a fraction of the replaced instance's price."""
+MAX_MOVES_FOR_ROOM = 4
+MAX_JOBS_TO_MAKE_ROOM_FOR = 5
+WAIT_FOR_ROOM_SECONDS = 300.0
+
+
+class Blocked(NamedTuple):
+    node: str
+    problem: str
+
+
+Options = Callable[[], Iterable[Action | str]]
+"""Seeks targets, which is the expensive part."""
+Source = tuple[str, Options | str]
+"""A node, and either how jobs could leave it or why they may not."""
+
+
+def list_candidates(survey: Survey, reason: Reason, only: str = "") -> Iterator[Action | Blocked]:
+    """`only` limits the search to one node."""
+    trials = 0
+    for node, options in SOURCES[reason](survey, only):
+        for option in (options,) if isinstance(options, str) else options():
+            if isinstance(option, str):
+                yield Blocked(node, option)
+            elif option.terminates and (data := survey.reader.data_on(node)):  # last, because it scans all jobs
+                yield Blocked(node, f"it holds {data[0].describe()}")
+            else:
+                yield option
+        if (trials := trials + callable(options)) >= MAX_TRIALS:
+            return
+
+
+def _separate(survey: Survey, _only: str) -> Iterator[Source]:
+    """A standby may restart while the active replica is ready. An active job moves only to spread its entry."""
+    for bundle in _degraded_bundles(survey):
+        jobs, active = survey.jobs_of(bundle.ref), bundle.status.active.role if bundle.status.active else "primary"
+        is_covered = all(
+            is_available(job) for job in jobs if job.spec.role == active and not job.spec.runs_to_completion
+        )
+        for job in sorted(jobs, key=lambda job: job.spec.role == active):
+            node, is_standby = job.status.node, job.spec.role != active
+            if node is not None and (is_standby or job.spec.member > 1):
+                refs = [job.ref, *(other.ref for other in co_located(job, jobs) if other.status.node == node)]
+                group = survey.check_jobs(node, refs, may_restart=is_standby and is_covered)
+                yield node, group if isinstance(group, str) else partial(_move_apart, survey, node, group)
+
+
+def _degraded_bundles(survey: Survey) -> Iterator[Bundle]:
+    owners = (owner for node in survey.view.pool(survey.pool.name) for owner in node.owners)
+    sizes = Counter(owner.partition(".")[0] for owner in owners)
+    for project, name in sorted(key.split("/", 1) for key, size in sizes.items() if size > 1):
+        bundle = survey.reader.by_name(Bundle, name, project)
+        degraded = bundle and conditions.find(bundle.status.conditions, "ResilienceDegraded")
+        if bundle and degraded and degraded.status == "True" and survey.count_broken_rules([bundle.ref]):
+            yield bundle
+
+
+def _move_apart(survey: Survey, node: str, jobs: Sequence[Job]) -> Iterator[Action | str]:
+    yield Relocation(survey, "separate", node, jobs).onto_nodes()
+    if survey.pool.spec.elastic_tier is not None:
+        yield Relocation(survey, "separate", node, jobs).onto_new_instance()
+
+
+def _outdated(survey: Survey, only: str) -> Iterator[Source]:
+    for node, why in survey.outdated.items():
+        if only in ("", node):
+            jobs = survey.check_jobs(node, survey.owners_on(node))
+            yield node, f"{why}, but {jobs}" if isinstance(jobs, str) else partial(_replace, survey, node, jobs, why)
+
+
+def _replace(survey: Survey, node: str, jobs: Sequence[Job], why: str) -> Iterator[Action | str]:
+    """If no replacement can be launched, the jobs may still fit on up-to-date nodes."""
+    relocation = Relocation(survey, "outdated", node, jobs, f" ({why})")
+    if jobs:
+        yield relocation.onto_new_instance()
+    yield relocation.onto_nodes()
+
+
+def _make_room(survey: Survey, _only: str) -> Iterator[Source]:
+    due = survey.now - WAIT_FOR_ROOM_SECONDS
+    single = (job for job in survey.waiting if needs_gpus(job) and not job.spec.gang_size and not job.spec.tasks)
+    shapes: dict[object, Job] = {}
+    for job in (job for job in single if (job.status.waiting_since or survey.now) <= due):
+        shapes.setdefault(size_of(job), job)
+    for job in islice(shapes.values(), MAX_JOBS_TO_MAKE_ROOM_FOR):
+        request = request_of(job, survey.jobs_of(job.belongs_to), survey.view, survey.now)
+        nodes = [
+            node for node in survey.view.pool(survey.pool.name) if node.board and node.name not in request.excluded
+        ]
+        for node in sorted(nodes, key=lambda node: (len(node.owners), -sum(node.free_units))):
+            if _fits_without(
+                survey, request, node.name, [key for key, each in node.claims.items() if not each.service]
+            ):
+                jobs = _jobs_in_the_way(survey, node.name, job, request)
+                yield node.name, jobs if isinstance(jobs, str) else partial(_clear, survey, node.name, jobs, job.ref)
+
+
+def _jobs_in_the_way(survey: Survey, node: str, waiting: Job, request: Request) -> list[Job] | str:
+    """Start with every job that may leave, and keep each one that can stay, smallest first."""
+    checked = [survey.check_jobs(node, [ref]) for ref in survey.owners_on(node)]
+    jobs = [each[0] for each in checked if not isinstance(each, str) and each[0].spec.priority <= waiting.spec.priority]
+    if not _fits_without(survey, request, node, claims_of(survey, node, jobs)):
+        return next((each for each in checked if isinstance(each, str)), f"its jobs outrank {waiting.ref}")
+    for job in sorted(jobs, key=size_of):
+        others = [other for other in jobs if other is not job]
+        jobs = others if _fits_without(survey, request, node, claims_of(survey, node, others)) else jobs
+    if not 0 < len(jobs) <= MAX_MOVES_FOR_ROOM:
+        return f"moving up to {MAX_MOVES_FOR_ROOM} of its jobs would not let {waiting.ref} start"
+    holders = (owner for owner in map(survey.reader.find, survey.owners_on(node)) if isinstance(owner, Job))
+    return next((f"a drain would take the address of {job.ref}" for job in holders if job.spec.address), jobs)
+
+
+def _fits_without(survey: Survey, request: Request, name: str, claims: Sequence[str]) -> bool:
+    with survey.view.without(claims) as view:
+        return (node := view.node(name)) is not None and may_host_with_devices(request, node)
+
+
+def _clear(survey: Survey, node: str, jobs: Sequence[Job], waiting: Ref) -> Iterator[Action | str]:
+    yield Relocation(survey, "makeRoom", node, jobs, f", so that {waiting} can start").onto_nodes()
+
+
+def _save(reason: Reason, survey: Survey, only: str) -> Iterator[Source]:
+    """Try the instances with the most unused cost per job first. An empty one is left to its idle timeout."""
+    views = {node.name: view for node in survey.instances if (view := survey.view.node(node.name)) and view.in_use}
+
+    def waste_per_job(name: str) -> float:
+        view = views[name]
+        used = max(used / total for used, total in zip(view.used, view.capacity, strict=True) if total)
+        return price_of(survey.nodes[name]) * (1 - used) / len(view.owners)
+
+    for name in sorted((name for name in views if only in ("", name)), key=waste_per_job, reverse=True):
+        jobs = survey.check_jobs(name, survey.owners_on(name), quiet_seconds=survey.pool.spec.disruption.quiet_seconds)
+        yield name, jobs if isinstance(jobs, str) else partial(_empty, reason, survey, survey.nodes[name], jobs)
+
+
+def _empty(reason: Reason, survey: Survey, node: Node, jobs: Sequence[Job]) -> Iterator[Action | str]:
+    """A spot instance is never replaced for its price, since the cheapest types are reclaimed most often."""
+
+    def accepts(target: NodeView) -> bool:
+        return survey.nodes[target.name].spec.provider == "agent" or (reason == "consolidate" and target.in_use)
+
+    relocation = Relocation(survey, reason, node.name, jobs)
+    yield (deletion := relocation.onto_nodes(accepts))
+    is_on_demand = node.spec.instance is not None and node.spec.instance.launch_mode == "on-demand"
+    if reason == "consolidate" and is_on_demand and isinstance(deletion, str):
+        yield relocation.onto_new_instance(MAX_REPLACEMENT_PRICE * price_of(node))
+
+
+SOURCES: Mapping[Reason, Callable[[Survey, str], Iterator[Source]]] = {
+    "separate": _separate,
+    "outdated": _outdated,
+    "makeRoom": _make_room,
+    "return": partial(_save, "return"),
+    "consolidate": partial(_save, "consolidate"),
+}

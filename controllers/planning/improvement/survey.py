@@ -1,0 +1,170 @@
+"""Reads what the planner needs to know about a pool: its score, and which jobs and nodes it must leave alone."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from functools import cached_property
+from typing import NamedTuple
+
+from rmctl.controllers.cloud.instance_description import GPU
+from rmctl.controllers.cloud.outdated import find_difference
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.kinds.drain.obstacles import DrainContext, find_obstacles
+from rmctl.controllers.kinds.drain.view import observe_jobs
+from rmctl.controllers.planning.explanation import request_of
+from rmctl.controllers.scheduling.backlog import is_unschedulable
+from rmctl.controllers.scheduling.placement_requests import asks_of, owner_of
+from rmctl.controllers.workloads.disruption import Urgency, is_available
+from rmctl.placement.criteria import violations
+from rmctl.resources import conditions
+from rmctl.resources.durations import HOUR
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.drain import DrainSpec
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.pool_improvement import ImprovementStatus
+from rmctl.resources.names import Ref
+
+REST_SECONDS = HOUR
+"""How long a job is left alone after a move, and a node after an action that did not complete."""
+
+
+class Score(NamedTuple):
+    """Lower is better. Every action must lower it, which is why the planner cannot oscillate."""
+
+    broken_rules: int
+    outdated_instances: int
+    waiting_gpu_jobs: int
+    price_per_hour: float
+    instances: int
+
+
+class Survey:
+    """`fleet` must be a copy that matches the reader, because candidates are tried out on it."""
+
+    def __init__(self, reader: FleetReader, fleet: Fleet, pool: Pool) -> None:
+        self.reader, self.fleet, self.view, self.pool, self.now = reader, fleet, fleet.view, pool, reader.now
+        self.state = pool.status.improvement or ImprovementStatus()
+        self.provisioner = reader.provisioner(pool)
+        self.nodes = {node.name: node for node in fleet.nodes.list_all(pool.name) if node.status.terminate is None}
+        self.instances = [node for node in self.nodes.values() if node.spec.provider != "agent"]
+        self._bundles: dict[Ref, Sequence[Job]] = {}
+
+    @cached_property
+    def outdated(self) -> dict[str, str]:
+        """Why each outdated instance is outdated, oldest first."""
+        nodes, supply = sorted(self.instances, key=lambda node: node.created_at), self.provisioner.supply
+        return {node.name: why for node in nodes if (why := find_difference(node, self.pool.spec, supply, self.now))}
+
+    @cached_property
+    def waiting(self) -> list[Job]:
+        """The jobs that lack capacity, in the backlog's order."""
+        jobs = (entry for entry in self.fleet.backlog(self.pool.name) if isinstance(entry, Job))
+        return [job for job in jobs if is_unschedulable(job) or (job.status.queue and not job.status.queue.limit)]
+
+    def score(self, bundles: Iterable[Ref]) -> Score:
+        """Rules are counted only in the given bundles, since a move affects no others."""
+        price = round(sum(map(price_of, self.instances)), 6)
+        waiting = sum(map(needs_gpus, self.waiting))
+        return Score(self.count_broken_rules(bundles), len(self.outdated), waiting, price, len(self.instances))
+
+    def count_broken_rules(self, bundles: Iterable[Ref]) -> int:
+        """Count the `forbid` flags that backups violate, and the entries with `count` that are all on one node."""
+        broken = 0
+        for jobs in map(self.jobs_of, set(bundles)):
+            members = defaultdict(list)
+            for job in jobs:
+                for node in filter(None, map(self.view.node, self.view.nodes_of(owner_of(job.ref)))):
+                    if job.spec.role == "backup":
+                        broken += len(violations(request_of(job, jobs, self.view, self.now), node))
+                    if not job.spec.co_locate_with and not job.spec.runs_to_completion:
+                        members[job.spec.role, job.spec.entry].append(node.name)
+            broken += sum(len(nodes) > 1 and len(set(nodes)) == 1 for nodes in members.values())
+        return broken
+
+    def jobs_of(self, bundle: Ref) -> Sequence[Job]:
+        if bundle not in self._bundles:
+            self._bundles[bundle] = self.reader.bundle_jobs(bundle.name, bundle.project)
+        return self._bundles[bundle]
+
+    def owners_on(self, node: str) -> list[Ref]:
+        return sorted({each.owner for each in self.reader.allocations(node=node) if not each.service})
+
+    def is_durable(self, node: Node) -> bool:
+        tier = self.pool.spec.tier(node.spec.tier or "") if node.spec.tier else self.pool.spec.fixed_tier
+        is_spot = node.spec.instance is not None and node.spec.instance.launch_mode == "spot"
+        return not is_spot if tier is None or tier.reliability is None else tier.durable
+
+    def drain_terms(self, node: str, pool: Pool | None = None) -> DrainContext:
+        return DrainContext(DrainSpec(node=node), Urgency.NORMAL, 0.0, self.nodes.get(node), pool, self.now)
+
+    def _check_source(self, name: str) -> str:
+        """Return why no job may be moved off the node, or an empty string."""
+        node, view = self.nodes.get(name), self.view.node(name)
+        if node is None or view is None or view.no_schedule or node.status.phase != "running":
+            return "it is not schedulable"
+        if node.is_spare:
+            return "it is a spare"
+        for past in self.state.history:
+            if past.node == name and past.phase != "done" and self.now < (until := (past.since or 0) + REST_SECONDS):
+                return f"its last action did not complete, so it is left alone until {moment(until)}"
+        return ""
+
+    def _check_job(self, ref: Ref, *, may_restart: bool) -> Job | str:
+        """Return the job, or why it must stay. `may_restart` makes it movable unless its spec says otherwise."""
+        job = self.reader.find(ref)
+        if not isinstance(job, Job):
+            return f"{ref} holds capacity on it"
+        spec, status = job.spec, job.status
+        if spec.runs_to_completion:
+            return f"{ref} runs to completion"
+        is_movable = (
+            (may_restart or spec.migration_strategy != "stopThenStart") if spec.movable is None else spec.movable
+        )
+        if not is_movable:
+            return f"{ref} is not movable" + "; set `movable: true` if it may be restarted" * (spec.movable is None)
+        if spec.volumes or job.data_node or spec.node or spec.single_use or spec.launch_tier or status.reservation:
+            return f"{ref} is tied to it by its data, its spec or a reservation"
+        ready, bundle = conditions.find(status.conditions, "Ready"), self.reader.find(job.belongs_to)
+        is_steady = ready is not None and ready.reason == "Running" and is_available(job) and not status.move
+        if not is_steady or not spec.active or job.deleting or len(self.view.nodes_of(owner_of(ref))) != 1:
+            return f"{ref} is not ready, or is being changed"
+        if not isinstance(bundle, Bundle) or bundle.deleting or (bundle.status.rollout.phase != "idle"):
+            return f"{job.belongs_to} is being updated"
+        migrations = self.reader.migrations(job) if status.moves_made else ()
+        moved_at = max((each.created_at for each in migrations), default=None)
+        if moved_at is not None and self.now < moved_at + REST_SECONDS:
+            return f"{ref} was moved recently, and stays until {moment(moved_at + REST_SECONDS)}"
+        return job
+
+    def check_jobs(
+        self, node: str, refs: Sequence[Ref], *, may_restart: bool = False, quiet_seconds: float = 0
+    ) -> list[Job] | str:
+        """Return the jobs if all of them may leave the node now, and otherwise the first obstacle."""
+        if problem := self._check_source(node):
+            return problem
+        jobs = []
+        for ref in refs:
+            if isinstance(job := self._check_job(ref, may_restart=may_restart), str):
+                return job
+            if quiet_seconds and self.now < (until := (job.status.started_at or 0.0) + quiet_seconds):
+                return f"it received a job recently, and quietSeconds lasts until {moment(until)}"
+            jobs.append(job)
+        obstacles = find_obstacles(observe_jobs(refs, (), self.reader), self.drain_terms(node))
+        return next((f"{ref} {obstacle.predicate}" for ref, obstacle in obstacles.items()), jobs)
+
+
+def price_of(node: Node) -> float:
+    return (node.spec.instance and node.spec.instance.shape.price_per_hour) or 0.0
+
+
+def needs_gpus(job: Job) -> bool:
+    return any(ask.kind == GPU for ask in asks_of(job.spec))
+
+
+def moment(seconds: float) -> str:
+    return rfc3339(float(int(seconds)))

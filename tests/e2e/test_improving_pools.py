@@ -1,0 +1,42 @@
+"""`plan --improve` and `disruption.improve` as a user sees them, with a real server and agents."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.e2e.test_losing_nodes import a_service, send, set_up
+from tests.support.builders import a_pool
+from tests.support.fleet import Fleet, a_fleet
+from tests.support.waiting import until
+
+
+@pytest.fixture
+def fleet() -> Iterator[Fleet]:
+    with a_fleet() as fleet:
+        fleet.server()
+        yield fleet
+
+
+def words(fleet: Fleet, *arguments: str) -> str:
+    return " ".join(fleet.rmctl(*arguments).out.split())
+
+
+def test_a_previewed_action_runs_once_it_is_enabled(fleet: Fleet) -> None:
+    set_up(fleet, 4)
+    bundle = a_service() | {"resiliencePolicy": {"sameNode": "forbid"}}
+    assert send(fleet, "apply", "bundle", "tv", bundle, "--wait").code == 0
+    fleet.agent("n2", "--capacity", "4")
+    action = "move job/tv/backup/web from n1 to n2"
+    until(lambda: words(fleet, "plan", "--improve", "default"), lambda text: f"separate no {action} outdated" in text)
+    for arguments, code, error in [
+        (["nope"], 3, 'pool "nope" not found'),
+        ([""], 2, 'expected the name of a pool, got ""'),
+        (["default", "--lose", "node/n1"], 2, "--improve cannot be combined"),
+    ]:
+        result = fleet.rmctl("plan", "--improve", *arguments)
+        assert (result.code, error in result.err) == (code, True), result
+    assert send(fleet, "apply", "pool", "default", a_pool(disruption={"improve": ["separate"]})).code == 0
+    until(lambda: words(fleet, "describe", "pool/default"), lambda text: f"separate done {action}" in text)
+    assert "n2" in words(fleet, "get", "job/tv/backup/web")
