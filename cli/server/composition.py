@@ -40,6 +40,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.explanation import explain
+from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper
 from rmctl.controllers.planning.overlap_preview import find_crowded
 from rmctl.controllers.planning.replay import replay
 from rmctl.controllers.planning.survival_sweep import SurvivalSweeper
@@ -161,6 +162,7 @@ class Server:
             secrets=self._secrets,
         )
         self._survival = SurvivalSweeper(self._store, self._environment, self._manager.fleet)
+        self._improvement = ImprovementSweeper(self._store, self._environment, self._manager.fleet)
         definition_settings = settings.definitions
         self._definitions = DefinitionHost(
             self._store,
@@ -200,6 +202,7 @@ class Server:
         self._audit.start()
         self._catalogs.start()
         self._survival.start()
+        self._improvement.start()
         token = _listener_token(self._settings.directory) if http else ""
         if self._backups:
             self._backups.start()
@@ -280,6 +283,7 @@ class Server:
         if self._plugins is not None:
             await asyncio.to_thread(self._plugins.close)
         await asyncio.to_thread(self._survival.stop)
+        await asyncio.to_thread(self._improvement.stop)
         if self._backups:
             await asyncio.to_thread(self._backups.stop)
         await asyncio.to_thread(self._audit.stop)

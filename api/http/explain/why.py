@@ -18,7 +18,7 @@ from rmctl.api.http.presenters.registry import present
 from rmctl.api.http.presenters.report import Report, Section
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.roles import action_paths
-from rmctl.api.http.sandboxes import copy_fleet, preview_drain
+from rmctl.api.http.sandboxes import copy_fleet, explain_instance, preview_drain
 from rmctl.controllers.messages import counted
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
@@ -48,7 +48,8 @@ class Why(RouteGroup):
             resource, explanation = resources.get(tx, ref), None
             if isinstance(resource, Job) and resource.status.phase == "pending" and not resource.deleting:
                 explanation = self._services.explain(tx, resource)
-            return build_report(tx, resource, Sources(explanation, partial(preview_drain, tx, fleet)))
+            sources = Sources(explanation, partial(preview_drain, tx, fleet))
+            return build_report(tx, resource, sources._replace(explain_instance=partial(explain_instance, tx, fleet)))
 
         report = await self._threads.read(read)
         return messages.json_response(
