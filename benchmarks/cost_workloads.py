@@ -10,6 +10,8 @@ MINUTE, HOUR, DAY = 60.0, 3600.0, 86_400.0
 VCPU_WEIGHTS = {0.25: 20, 0.5: 25, 1: 25, 2: 15, 4: 10, 8: 5}
 GIB_PER_VCPU_WEIGHTS = {1: 25, 2: 35, 4: 30, 6: 10}
 DURATION_SIGMA = 0.8
+GPU_WEIGHTS: dict[float, int] = {1: 65, 2: 25, 8: 10}
+GPU_NODES, GPUS_PER_NODE, GPU_LOAD = 16, 8, 0.72
 
 
 class Job(NamedTuple):
@@ -19,6 +21,8 @@ class Job(NamedTuple):
     seconds: float
     vcpu: float
     memory_mib: int
+    movable: bool = False
+    gpus: int = 0
 
 
 def burst(random: Random) -> list[Job]:
@@ -27,21 +31,35 @@ def burst(random: Random) -> list[Job]:
 
 
 def day(random: Random) -> list[Job]:
-    """570 long and short jobs arrive at a rate that follows a cosine, peaking at noon. None runs past midnight."""
+    """570 long and short jobs arrive at a rate that follows a cosine, peaking at noon. None runs past midnight.
+
+    The long ones are movable.
+    """
     jobs: list[Job] = []
     while len(jobs) < 570:
         at = random.uniform(0, DAY)
         if random.random() < (1 - math.cos(2 * math.pi * at / DAY)) / 2:
             seconds = _duration(random, median=4 * HOUR if len(jobs) % 2 else 20 * MINUTE)
-            jobs.append(_job(random, at, min(seconds, DAY - at)))
+            jobs.append(_job(random, at, min(seconds, DAY - at))._replace(movable=bool(len(jobs) % 2)))
     return sorted(jobs)
 
 
 def shrink(random: Random) -> list[Job]:
-    """200 services start together. 70 % of them end in the ninth hour, and the others after a day."""
+    """200 movable services start together. 70 % of them end in the ninth hour, and the others after a day."""
     durations = [random.uniform(8 * HOUR, 9 * HOUR) for _ in range(140)] + [DAY] * 60
     random.shuffle(durations)
-    return [_job(random, 0.0, seconds) for seconds in durations]
+    return [_job(random, 0.0, seconds)._replace(movable=True) for seconds in durations]
+
+
+def gpu_week(random: Random) -> list[Job]:
+    """GPU jobs arrive at random for a week, and need `GPU_LOAD` of the GPUs on average. The small ones are movable."""
+    mean_gpus = sum(gpus * weight for gpus, weight in GPU_WEIGHTS.items()) / sum(GPU_WEIGHTS.values())
+    mean_seconds = 4 * HOUR * math.exp(DURATION_SIGMA**2 / 2)
+    rate, at, jobs = GPU_LOAD * GPU_NODES * GPUS_PER_NODE / (mean_gpus * mean_seconds), 0.0, []
+    while (at := at + random.expovariate(rate)) < 7 * DAY:
+        gpus = int(_draw(random, GPU_WEIGHTS))
+        jobs.append(Job(at, _duration(random, median=4 * HOUR), gpus, 1024, gpus < GPUS_PER_NODE, gpus))
+    return jobs
 
 
 def _duration(random: Random, *, median: float) -> float:

@@ -115,16 +115,18 @@ class SingleThreadedServer:
         self.clock.time += seconds
         self.store.write(lambda _tx: None)
 
-    def run(self, jobs: int = BATCH) -> None:
+    def run(self, jobs: int = BATCH, **fields: Any) -> None:
         """Create single-job bundles in one write, and drive the jobs to the running phase."""
-        self.create(jobs)
+        self.create(jobs, **fields)
         started = self.report()
         assert started == jobs, f"{started} of {jobs} jobs were started"
         self.store_responses()
 
-    def create(self, jobs: int) -> None:
+    def create(self, jobs: int, **fields: Any) -> None:
         self.clock.time += GATHER_SECONDS
-        self.store.write_all([partial(_create, name=f"b{self._bundles + number}") for number in range(jobs)])
+        self.store.write_all(
+            [partial(_create, name=f"b{self._bundles + number}", fields=fields) for number in range(jobs)]
+        )
         self._bundles += jobs
 
     def delete(self) -> None:
@@ -196,8 +198,8 @@ def measure(jobs: int = 1000) -> Iterator[Result]:
     yield Result("  of which", f"{ms_per_job * share:.2f} ms in its four pure decisions", "", None)
 
 
-def _create(tx: Tx, name: str) -> None:
-    entry = a_job_entry("j", requirements={"requiredCapacity": 0.1})
+def _create(tx: Tx, name: str, fields: dict[str, Any]) -> None:
+    entry = a_job_entry("j", requirements={"requiredCapacity": 0.1}, **fields)
     resources.create(tx, Ref("bundle", name, "default"), a_bundle(entry, pool="default"))
 
 

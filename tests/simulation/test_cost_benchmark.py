@@ -45,7 +45,8 @@ def test_a_run_pays_for_boot_work_and_idle_time_on_the_cheapest_type_that_fits()
 @pytest.mark.parametrize(("goal", "code"), [(2.0, 0), (1.1, 1)])
 def test_a_missed_goal_fails_the_command(monkeypatch: pytest.MonkeyPatch, goal: float, code: int) -> None:
     """The job fills an m6i.large for an hour, so boot and idle time make the bill 1.2 times the bound."""
-    monkeypatch.setattr(cost, "GOALS", ((lambda _random: [Job(0, HOUR, 2, 7577)], goal),))
+    monkeypatch.setattr(cost, "GOALS", ((lambda _random: [Job(0, HOUR, 2, 7577)], goal, goal),))
+    monkeypatch.setattr(cost, "GPU_WORKLOADS", ())
     monkeypatch.setattr(cost, "SEEDS", 1)
     monkeypatch.setattr(bench, "configure_like_server", lambda: None)
     assert bench.main(["cost=1"]) == code
