@@ -1,0 +1,170 @@
+"""Invariants of `disruption.improve`, which continue those of prediction_laws.py.
+
+4. Under constant load the planner stops, and each completed action lowers the score.
+5. It never moves an unmovable or protected job, or breaks `survive`. A crash leaves no node cordoned.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.planning.survival import SurvivalCheck
+from rmctl.resources.durations import HOUR
+from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.pool_improvement import IMPROVES_LABEL, Action, ImprovementStatus
+from rmctl.resources.records.allocation import DRAINING
+from rmctl.store import resources
+from rmctl.store.capacity import ledger
+from rmctl.store.db.transaction import Tx
+from rmctl.store.notifications import ResourceDeleted, ResourceWritten
+from tests.simulation.laws import Laws
+from tests.simulation.machine import always_exits
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+MAX_HOURS = 8
+IDLE_SECONDS = 14.0
+"""Long enough for two proposals."""
+
+
+class ImprovementLaws(Laws):
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._pool: Pool | None = None
+        self._nodes: dict[str, Node] = {}
+        self._migrations: dict[str, Migration] = {}
+        self._is_load_constant = False
+        self._unjudged: tuple[Action, tuple[float, ...]] | None = None
+        """The latest action under constant load, and the score when it started."""
+
+    @property
+    def _state(self) -> ImprovementStatus:
+        return (self._pool and self._pool.status.improvement) or ImprovementStatus()
+
+    def notified(self, note: object) -> None:
+        match note:
+            case ResourceWritten(resource=Pool() as pool):
+                before, self._pool = self._state, pool
+                if self._state.history[:1] != before.history[:1] and before.current:
+                    self.world.counts[f"{before.current.reason} {self._state.history[0].phase}"] += 1
+                    self._unjudged = self._unjudged if self._state.history[0].phase == "done" else None
+                if self._state.started > before.started and self._state.current and self._is_load_constant:
+                    self._judge_last_action()
+                    self._unjudged = self._state.current, self._score(without=self._state.current)
+            case ResourceWritten(resource=Node() as node):
+                self._nodes[node.name] = node
+            case ResourceDeleted(resource=Node() as node):
+                del self._nodes[node.name]
+            case ResourceWritten(resource=Migration() as migration) if migration.spec.target_node_id:
+                is_planned = IMPROVES_LABEL in migration.labels or DRAIN_LABEL in migration.labels
+                if is_planned and self._migrations.setdefault(migration.name, migration) is migration:
+                    self._check_move(self.world.watcher.jobs[migration.labels[JOB_UID_LABEL]], migration)
+                if is_planned and migration.status.target_node not in (None, migration.spec.target_node_id):
+                    self.world.fail(f"{migration.ref} goes to {migration.status.target_node} instead of its target")
+            case _:
+                pass
+
+    def _check_move(self, job: Job, migration: Migration) -> None:
+        spec = job.spec
+        may_restart = IMPROVES_LABEL in migration.labels and (spec.role == "backup" or spec.is_standby)
+        is_movable = spec.movable or (spec.movable is None and (may_restart or spec.migration_strategy == "overlap"))
+        if not is_movable or spec.runs_to_completion or spec.volumes:
+            self.world.fail(f"the planner moves {job.ref}, which is not movable")
+        if job.status.protection is not None:
+            self.world.fail(f"the planner moves {job.ref}, which is protected")
+
+    def check_convergence(self) -> None:
+        """Let one hour pass at a time, since a job moves at most once per hour, until an hour has no action."""
+        world = self.world
+        self._await_idleness()
+        is_steady = not any(always_exits(job.spec) and job.status.phase != "completed" for job in self._jobs())
+        self._is_load_constant = is_steady
+        for _ in range(MAX_HOURS):
+            started, survived = self._state.started, self._survives()
+            world.scheduler.offset += HOUR + 1
+            world.disturb(IDLE_SECONDS)
+            self._await_idleness()
+            self._judge_last_action()
+            if self._state.started == started or not is_steady:
+                return
+            if survived and all(past.phase == "done" for past in self._state.history[: self._state.started - started]):
+                world.counts["promises kept"] += 1
+                if not self._survives():
+                    world.fail(f"the pool no longer survives a loss after: {self._state.history[0].summary}")
+        world.fail(f"the planner is still acting after {MAX_HOURS} hours: {self._state.history[0].summary}")
+
+    def _await_idleness(self) -> None:
+        started = None
+        while started != self._state.started or self._state.current is not None:
+            started = self._state.started
+            self.world.scheduler.sleep(IDLE_SECONDS)
+
+    def _judge_last_action(self) -> None:
+        if self._unjudged is not None:
+            (action, before), self._unjudged = self._unjudged, None
+            self.world.counts["scored actions"] += 1
+            if (after := self._score(without=self._state.current)) >= before:
+                self.world.fail(f"the score went from {before} to {after} with: {action.summary}")
+
+    def _score(self, without: Action | None) -> tuple[float, ...]:
+        """Computed independently of the planner. `without` has just started, so its instance does not count yet."""
+        assert self._pool is not None
+        new = without and without.launch and without.launch.node
+        rented = [node for node in self._nodes.values() if node.spec.instance and not node.status.terminate]
+        instances = [(node.spec.instance, self._pool.spec.tier(node.spec.tier)) for node in rented if node.name != new]
+        return (
+            sum(self._broken_rules()),
+            sum(instance.machine.labels != tier.machine.labels for instance, tier in instances),
+            sum(
+                job.status.phase == "pending" and bool(job.spec.requirements.required_gpu_model) for job in self._jobs()
+            ),
+            sum(instance.shape.price_per_hour for instance, _ in instances),
+            len(instances),
+        )
+
+    def _broken_rules(self) -> Iterator[bool]:
+        placed = [job for job in self._jobs() if job.status.node in self._nodes and not job.spec.node_service]
+        entries = defaultdict(list)
+        for job in placed:
+            entries[job.spec.bundle, job.spec.role, job.spec.entry].append(job.status.node)
+            primaries = (
+                other for other in placed if (other.spec.bundle, other.spec.role) == (job.spec.bundle, "primary")
+            )
+            nodes, own = [self._nodes[other.status.node] for other in primaries], self._nodes[job.status.node]
+            yield job.spec.forbid.same_node == "forbid" and own in nodes
+            yield job.spec.forbid.same_az == "forbid" and own.status.zone in {node.status.zone for node in nodes}
+        yield from (len(nodes) > 1 and len(set(nodes)) == 1 for nodes in entries.values())
+
+    def _survives(self) -> bool:
+        """False for a pool without a promise."""
+        server, pool = self.world.server, self._pool
+        assert server is not None
+        assert pool is not None
+
+        def test_every_case() -> bool:
+            fleet = server.manager.fleet.copy()
+            with server.store.read() as tx:
+                check = SurvivalCheck(FleetReader(tx, fleet, 0.0), fleet, pool)
+                return not any(check.test(case).down for case in check.cases())
+
+        return pool.spec.survive is not None and server.call(test_every_case, 60.0) is True
+
+    def _jobs(self) -> list[Job]:
+        return list(self.world.watcher.jobs.values())
+
+    def leftovers(self, tx: Tx) -> Iterator[str]:
+        if (action := self._state.current) is not None:
+            yield f"the pool is still {action.phase}: {action.summary}"
+        for drain in resources.list_all(tx, "drain"):
+            assert isinstance(drain, Drain)
+            causes = [row.cause for row in ledger.block_rows(tx, drain.name) if row.reason == DRAINING]
+            if drain.spec.targets is not None and str(drain.ref) in causes:
+                yield f"{drain.name} is still cordoned by its drain, which is {drain.status.phase}"
