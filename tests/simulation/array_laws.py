@@ -109,5 +109,5 @@ class ArrayLaws(Laws):
             elif counts.pending(job.spec.tasks.size):
                 if ready is None or (ready.reason not in IDLE_REASONS and job.status.verdict is None):
                     yield f"{job.ref} has pending tasks, but is {ready}"
-            elif job.status.phase != ("dropped" if counts.failed else "completed"):
+            elif job.status.phase != ("dropped" if counts.failed or job.status.cancellation else "completed"):
                 yield f"{job.ref} has run all of its tasks, but is {job.status.phase}"

@@ -197,6 +197,26 @@ def restore(mix: LabMix) -> None:
     """See `IdLaws`."""
 
 
+@register(TRAITS, 0.3)
+def late_extensions(mix: LabMix) -> None:
+    """A request for more time races with the limit of each process or task that is about to time out."""
+
+    def extend(job: Job, delay: float) -> None:
+        mix.world.scheduler.sleep(delay)
+        mix.set_time_limit(job, 20)
+
+    def watch() -> None:
+        while True:
+            mix.world.scheduler.sleep(1.0)
+            for process in [process for node in mix.world.nodes for process in node.machine.alive()]:
+                began = process.began if process.slot is None else process.slot.began
+                left = began + (process.limit or 0) - mix.world.scheduler.monotonic
+                if 0 < left <= 1 and (job := mix.world.watcher.jobs.get(process.facts.uid)) is not None:
+                    mix.world.outside.spawn("extend", partial(extend, job, left - mix.pick(0.0005, 0.04, 0.4)))
+
+    mix.world.outside.spawn("extensions", watch)
+
+
 # Actions
 
 
@@ -256,17 +276,6 @@ def race_with_end(mix: LabMix) -> None:
     delay = process.began + seconds - mix.world.scheduler.monotonic + mix.pick(-0.4, -0.01, 0.01, 0.4)
     requests = (partial(mix.control, job, "requeue", times=mix.pick(1, 2)), partial(mix.control, job, "cancel"))
     mix.later(mix.pick(*requests, requests[0], partial(mix.set_time_limit, job, 20)), max(delay, 0.0))
-
-
-@register(ACTIONS, 5)
-def extend_at_the_last_moment(mix: LabMix) -> None:
-    """The request races with the limit of each process that would time out."""
-    for process in [process for node in mix.world.nodes for process in node.machine.alive()]:
-        job, script = mix.world.watcher.jobs.get(process.facts.uid), process.command.spec.parameters
-        if job is not None and process.limit is not None and process.limit < script.get("exits", script.get("seconds")):
-            began = process.began if process.slot is None else process.slot.began
-            delay = began + process.limit - mix.world.scheduler.monotonic - mix.pick(0.0005, 0.04, 0.4)
-            mix.later(partial(mix.set_time_limit, job, 20), max(delay, 0.0))
 
 
 @register(ACTIONS, 5)
