@@ -116,6 +116,7 @@ class RequeueLaws(Laws):
         self._disrupted: dict[Work, set[int]] = defaultdict(set)
         self._failed: dict[Work, int] = {}
         """The generation of its bundle under which the work failed, if that was after its latest start."""
+        self._runs: dict[str, tuple[int, tuple[str, ...]]] = {}
         self._abandoned: set[str] = set()
         """The instances that were on a node when it was lost."""
 
@@ -137,6 +138,8 @@ class RequeueLaws(Laws):
             self._requeued[work].add(attempt)
 
     def notified(self, note: object) -> None:
+        if isinstance(note, ResourceWritten) and isinstance(note.resource, Job):
+            self._follow_run(note.resource)
         match note:
             case ResourceDeleted(resource=Job() as job):
                 _forget(job, self._started, self._requeued, self._disrupted, self._failed)
@@ -148,6 +151,15 @@ class RequeueLaws(Laws):
             case ResourceWritten(resource=Node() as node) if node.status.phase == "lost":
                 claims = self.world.watcher.allocations.values()
                 self._abandoned.update(claim.instance for claim in claims if claim.node == node.name)
+
+    def _follow_run(self, job: Job) -> None:
+        """The run of a new command numbers its attempts from 1 again, and is the attempt that a requeue was owed."""
+        run = (job.status.run_generation, job.spec.command)
+        before = self._runs.setdefault(job.uid, run)
+        if run[0] != before[0]:
+            self._runs[job.uid] = run
+            if run[1] != before[1] and job.spec.tasks is None and job.spec.log.keep_mib != RUN_KEEP_MIB:
+                _forget(job, self._started, self._requeued, self._disrupted)
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         job = self.world.watcher.jobs.get(command.job_uid)
