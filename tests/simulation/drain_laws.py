@@ -52,7 +52,7 @@ class DrainLaws:
                 self._drains[resource.name] = resource
                 if resource.is_active:
                     self._blocked_by[resource.name].add("drain")
-                elif resource.spec.cancel is not None:
+                elif resource.spec.cancel is not None or resource.spec.targets is not None:
                     self._blocked_by[resource.name].discard("drain")
             case Interruption():
                 if resource.is_active:

@@ -112,6 +112,7 @@ def boot(request: MachineRequest, address: str) -> BootedAgent | None:
                     "env-references",
                     "streams",
                     "traffic",
+                    "control",
                     "volumes",
                     *(["container"] if has_engine else []),
                 ),

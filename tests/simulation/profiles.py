@@ -124,6 +124,8 @@ class Profile:
     """Whether a `mixed` workload is replaced by that of lab_mix.py."""
     advice: bool = False
     """Whether a `mixed` workload is replaced by that of advice_mix.py."""
+    improvement: bool = False
+    """Whether a `mixed` workload is that of improvement_mix.py, and the server runs the planner."""
     excluded: tuple[str, ...] = ()
     """Traits that a `mixed` workload never selects."""
     predictions: bool = False
@@ -344,6 +346,16 @@ PROFILES = {
             predictions=True,
             excluded=(*PROVIDER_FAILURES, "final_drain"),
             **{**MIXED, "nodes": 2, "changes": 0},
+        ),
+        Profile(
+            "improvements",
+            Rates(kills=2.5, cuts=0.3, agent_kills=0.4, reboots=0.1, crashes=0.3, torn=0.05, refusals=0.03),
+            cloud=a_fast_cloud,
+            capacity_milli=2000,
+            settle_seconds=1200.0,
+            improvement=True,
+            excluded=(*PROVIDER_FAILURES, "final_drain", "cron", "any_zone"),
+            **{**MIXED, "nodes": 2, "changes": 3, "span_seconds": 45.0, "pauses": (1.0, 3.0, 6.0, 10.0)},
         ),
         Profile(
             "advice",

@@ -24,6 +24,7 @@ from rmctl.store.errors import StoreError
 from rmctl.store.specs import texts
 from tests.simulation.agent import HEARTBEAT_SECONDS
 from tests.simulation.environment import Simulated
+from tests.simulation.improvement_mix import EagerSweeper
 from tests.simulation.machines import join_token
 from tests.simulation.messages import Mailbox
 from tests.simulation.network import Ack, Beat, Result, Session
@@ -124,6 +125,8 @@ class SimServer:
         self.manager.start()
         self.audit.start()
         self.catalogs.start()
+        if self.world.profile.improvement:
+            EagerSweeper(self.store, self.environment, self.manager.fleet).start()
         self.world.server = self
         if self.world.cluster is not None:
             self.world.cluster.servers.append(self)

@@ -29,6 +29,8 @@ from tests.simulation.failover_laws import FailoverLaws
 from tests.simulation.faults import Faults
 from tests.simulation.final_checks import FinalChecks
 from tests.simulation.images import Registry
+from tests.simulation.improvement_laws import ImprovementLaws
+from tests.simulation.improvement_mix import ImprovementMix
 from tests.simulation.lab_mix import LAB_LAWS, LabMix
 from tests.simulation.machine import Process
 from tests.simulation.machines import Machines
@@ -97,10 +99,12 @@ class World:
         mix = ComposeMix if self.profile.compose else AdviceMix if self.profile.advice else mix
         mix = VolumeMix if self.profile.volumes else TrafficMix if self.profile.traffic else mix
         mix = LabMix if self.profile.lab else mix
+        mix = ImprovementMix if self.profile.improvement else mix
         self.mix = mix(self) if self.profile.mixed else None
         feature_laws = LAWS if self.profile.batch else COMPOSE_LAWS if self.profile.compose else ()
         feature_laws = (FailoverLaws, TrafficLaws) if self.profile.traffic else feature_laws
         feature_laws = LAB_LAWS if self.profile.lab else feature_laws
+        feature_laws = (ImprovementLaws,) if self.profile.improvement else feature_laws
         self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws]
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
