@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from rmctl.cli.client.fetching import fetch, fetch_all, fetch_summaries, served_kinds
-from rmctl.cli.client.kinds import ALL_KINDS_ALIASES
+from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, JOB
 from rmctl.cli.client.projects import all_projects_with_name_error, other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, targets
-from rmctl.cli.commands.workload import is_workload, list_workload
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.formats import FORMATS, as_list, emit
 from rmctl.cli.output.tables import print_table
@@ -69,7 +68,10 @@ def list_resources(
     revision = ""
     if output_format in ("", "wide"):
         results = fetch_summaries(session, requested, query, full_objects=bool(output_format or sort_by))
-        if is_workload(session, requested) and not (query or problems or sort_by):
+        is_everyones = requested == [Target(JOB, project=ALL_PROJECTS)] and not (query or problems or sort_by)
+        if is_everyones and session.client.server.knows_member:  # which is known only after a first request
+            from rmctl.cli.commands.workload import list_workload
+
             return list_workload(session, ended=everything, headers=not no_headers)
     else:
         documents, revision = _documents(session, requested, query)

@@ -5,9 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import ALL_PROJECTS, Target
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out_lines, print_info
 from rmctl.resources.durations import format_age, format_duration
@@ -17,11 +15,6 @@ if TYPE_CHECKING:
     from rmctl.resources.records.workload import WorkloadRow
 
 HEADER = ("USER", "NAME", "TITLE", "POOL", "STATE", "AGE", "LIMIT", "VCPU", "GPUS", "NODES")
-
-
-def is_workload(session: Session, requested: list[Target]) -> bool:
-    """Return True if a member has asked for everyone's jobs. The role is known only after a first request."""
-    return session.client.server.knows_member and requested == [Target(JOB, project=ALL_PROJECTS)]
 
 
 def list_workload(session: Session, *, ended: bool, headers: bool) -> int:

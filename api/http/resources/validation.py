@@ -13,11 +13,7 @@ from rmctl.api.http.queries import Validation
 from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.instants import rfc3339, timestamp
-from rmctl.resources.kinds.bundle import BundleSpec
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL, protection_problem
 from rmctl.resources.labels import SYSTEM
-from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.resource import Spec
 from rmctl.resources.validation import FieldError, Invalid, parse
@@ -79,28 +75,6 @@ def system_label_errors(live: AnyResource | None, labels: Mapping[str, str]) -> 
         for key, value in labels.items()
         if key.startswith(SYSTEM) and current.get(key) != value
     ]
-
-
-def protection_errors(
-    ref: Ref, live: AnyResource | None, annotations: Mapping[str, str], now: float
-) -> list[FieldError]:
-    text = annotations.get(PROTECTED_UNTIL)
-    is_new = text is not None and (live is None or live.annotations.get(PROTECTED_UNTIL) != text)
-    problem = protection_problem(ref.kind, text or "", now) if is_new else ""
-    return [FieldError(f"metadata.annotations[{PROTECTED_UNTIL}]", problem)] if problem else []
-
-
-def past_end_errors(spec: Spec | None, live: AnyResource | None, now: float) -> list[FieldError]:
-    """Reject each new or changed `endDateTime` that has passed. `spec` must have been admitted."""
-    if not isinstance(spec, BundleSpec):
-        return []
-    errors = []
-    for index, entry in enumerate(spec.jobs):
-        end, before = spec.end_of(entry.job_name), live and live.spec.end_of(entry.job_name)
-        if end and timestamp(end) <= now and (not before or timestamp(before) != timestamp(end)):
-            path = f"spec.jobs[{index}].endDateTime" if entry.end_date_time else "spec.endDateTime"
-            errors.append(FieldError(path, f"must be in the future, got {end}; it is now {rfc3339(int(now))}"))
-    return list(dict.fromkeys(errors))
 
 
 def removed_system_label_errors(live: AnyResource, labels: Mapping[str, str]) -> list[FieldError]:

@@ -22,7 +22,14 @@ from rmctl.api.http.problems import (
     stale,
 )
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import caller_limits, deletion_checks, field_ownership, generated_names, validation
+from rmctl.api.http.resources import (
+    caller_limits,
+    deadlines,
+    deletion_checks,
+    field_ownership,
+    generated_names,
+    validation,
+)
 from rmctl.api.http.resources.affected_jobs import UNINTERRUPTED, Interrupted
 from rmctl.api.http.resources.attached_secrets import SecretChange
 from rmctl.api.http.resources.extensions import check_extension, record_adjustment
@@ -37,6 +44,7 @@ from rmctl.controllers.runtime.pausing import describe_pause
 from rmctl.resources import canonical_json, conditions, merge
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
+from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined
 from rmctl.resources.kinds.custom import status_of
@@ -327,10 +335,11 @@ def _store(
     spec, labels, annotations = (desired.get(part) or {} for part in ("spec", "labels", "annotations"))
     if moved is None:
         moved = live is None or not merge.same(live.document, spec)
-    if live is not None and live.deletion_timestamp is not None and not (moved and hooks_of(ref.kind).revivable):
+    revives = moved and hooks_of(ref.kind).revivable and options.manager != EXTEND_MANAGER
+    if live is not None and live.deletion_timestamp is not None and not revives:
         raise deletion_checks.still_deleting(tx, live, options.caller)
     checked = _ValidatedSpec(spec)
-    errors = validation.system_label_errors(live, labels) + validation.protection_errors(ref, live, annotations, tx.now)
+    errors = validation.system_label_errors(live, labels) + deadlines.protection_errors(ref, live, annotations, tx.now)
     if moved:
         check = partial(_check_spec, ref, live, spec, options)
         inputs = (spec, None if live is None else live.document)
@@ -340,7 +349,7 @@ def _store(
             else check(lookups)
         )
     if generation == 1:  # a restored bundle may have ended
-        errors += validation.past_end_errors(checked.parsed, live, tx.now)
+        errors += deadlines.past_end_errors(checked.parsed, live, tx.now)
     if errors or checked.errors:
         raise invalid([*errors, *checked.errors], ref)
     spec, warnings = checked.document, list(checked.warnings)

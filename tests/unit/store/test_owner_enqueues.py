@@ -34,7 +34,10 @@ from rmctl.resources.kinds.job import (
     Verdict,
     Wait,
 )
+from rmctl.resources.kinds.job_control import Cancellation, Control
 from rmctl.resources.kinds.job_gang import GangProgress
+from rmctl.resources.kinds.job_preemption import PreemptionStatus
+from rmctl.resources.kinds.job_protection import Protection
 from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.kinds.job_tasks import TaskProgress
 from rmctl.resources.kinds.pool_queue import QueueStatus
@@ -115,6 +118,15 @@ CHANGED_VALUES: dict[str, Any] = {
     "blocker": Blocker(reason="NoFit", message="is full"),
     "terminal": "Dropped: exit 1",
     "schedule": Clock(runs=(Run(time=7.0, outcome="failed"),)),
+    "preemption": PreemptionStatus(queued_at=7.0, preempted_for="other"),
+    "protection": Protection(until=NOW + 7, by="bundle/ch"),
+    "cancellation": Cancellation(at=7.0, by="ana"),
+    "ends_at": 7.0,
+    "ended": True,
+    "requests": (Control(action="requeue", attempt=1),),
+    "requeuing": True,
+    "time_limit_seconds": 7.0,
+    "time_limit_pending": "waiting",
     "extra": {"a": "b"},
     "observed_generation": 7,
     "conditions": (condition("Ready", False, "NoFit", "waits"), condition("Moving", True, "Placing", "moves")),

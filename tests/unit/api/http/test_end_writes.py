@@ -66,3 +66,12 @@ def test_an_extension_alone_retries_nothing(served):
     assert [patch(99, "rmctl-verbs", priority=2), patch(100)] == [7, 7]
     apply(served, {"timeLimitSeconds": 120}).raise_for_status()
     assert history_generation() == 9
+
+
+def test_an_extension_does_not_revive_a_bundle_that_is_being_deleted(served):
+    spec = a_bundle(a_job_entry("run", timeLimitSeconds=60))
+    created = served.store.write(lambda tx: resources.create(tx, BUNDLE, spec, finalizers=("rmctl/jobs",)))
+    served.store.write(lambda tx: resources.request_deletion(tx, created))
+    body = {"spec": {"jobs": [{"jobName": "run", "timeLimitSeconds": 70}]}}
+    response = served.patch("bundles/ch-1", body, "strategic-merge-patch+json", fieldManager=EXTEND_MANAGER)
+    assert response.status_code == 409
