@@ -70,7 +70,7 @@ class DependencyLaws(Laws):
             (other := replica.get(name)) is not None
             and has_version(other, entry)
             and (other.spec.is_cron or (other.spec.restarted_at or 0) >= (bundle.spec.restarted_at or 0))
-            and other.spec.history_generation == bundle.generation
+            and other.spec.history_generation == bundle.history_generation
             and _has_reached(other, job.spec.after[entry.job_name])
             for entry in bundle.spec.jobs
             if entry.job_name in job.spec.after
