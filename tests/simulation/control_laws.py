@@ -178,6 +178,12 @@ class RequeueLaws(Laws):
             with self.world.committed() as tx:
                 rows = tasks.list_attempts(tx, job.uid, task.index)
             self._disrupted[work].update(row.attempt for row in rows if row.cause in DISRUPTIONS)
+        is_first_start = self._started.get(work, (0,))[0] < task.attempt
+        if is_first_start and task.attempt in self._requeued[work]:
+            with self.world.committed() as tx:
+                (row,) = (row for row in tasks.list_attempts(tx, job.uid, task.index) if row.attempt == task.attempt)
+            if row.state == "running" and all(request.task != task.index for request in job.status.requests):
+                self._requeued[work].remove(task.attempt)  # its slot gave it back to the queue without starting it
         busy = (p for p in self._processes() if p.facts.uid == job.uid and p.slot and p.slot.task)
         self._start(work, task.attempt, slot.command, [p for p in busy if p.slot.task.index == task.index])
 
