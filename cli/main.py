@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import atexit
 import errno
 import gc
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from types import TracebackType
 
 CLOSED_PIPE = 0
@@ -17,6 +19,23 @@ GC_THRESHOLD = 50_000
 
 def main(words: Sequence[str] | None = None) -> int:
     """Run a command line and return its exit code. An unexpected exception prints one line and exits 1."""
+    codes: list[int] = []
+    if words is None:
+        atexit.register(_exit_before_openssl, codes)  # first, so that it runs last
+    codes.append(_main(words))
+    return codes[0]
+
+
+def _exit_before_openssl(codes: Sequence[int]) -> None:
+    """OpenSSL's exit handler frees state that a watch's thread may still be using, which would crash the process."""
+    if codes and "ssl" in sys.modules and "threading" in sys.modules and sys.modules["threading"].active_count() > 1:
+        with suppress(OSError, ValueError):
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os._exit(codes[0])
+
+
+def _main(words: Sequence[str] | None) -> int:
     sys.excepthook = _report_unhandled
     args = list(sys.argv[1:] if words is None else words)
     if args == ["slurm-run"]:  # not a verb, so that it loads none of their libraries: it starts once per task

@@ -235,12 +235,14 @@ def record(
     action = updated(action, since=now)
     message = f"{action.reason}: {action.summary}" + (action.message and f": {action.message}")
     if action.phase in ("launching", "moving"):
-        events = () if state.current else (Event("ImprovementStarted", message),)
-        return updated(state, current=action, started=state.started + len(events)), events
+        started = () if state.current else (Event("ImprovementStarted", message),)
+        return updated(state, current=action, started=state.started + len(started)), started
     count = {"done": 0, "failed": failures.get(action.reason, 0) + 1}.get(action.phase, failures.get(action.reason))
     failures = {reason: number for reason, number in {**failures, action.reason: count}.items() if number}
     history = (updated(action, moves=()), *history)[:MAX_HISTORY]
-    event = Event(
-        f"Improvement{action.phase.capitalize()}", message, "Warning" if action.phase == "failed" else "Normal"
-    )
-    return updated(state, current=None, history=history, failures=failures), (event,)
+    events = {
+        "done": Event("ImprovementDone", message),
+        "failed": Event("ImprovementFailed", message, "Warning"),
+        "cancelled": Event("ImprovementCancelled", message),
+    }
+    return updated(state, current=None, history=history, failures=failures), (events[action.phase],)

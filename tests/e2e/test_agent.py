@@ -56,6 +56,7 @@ async def test_the_hello_that_redeems_the_token_creates_the_node(world: World):
         "rmctl/cap.nvenc": "1",
         "rmctl/driver.batch": VERSION,
         "rmctl/driver.container-options": VERSION,
+        "rmctl/driver.control": VERSION,
         "rmctl/driver.edge": VERSION,
         "rmctl/driver.env-references": VERSION,
         "rmctl/driver.streams": VERSION,

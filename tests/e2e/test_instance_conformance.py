@@ -135,6 +135,7 @@ def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
                     "rmctl/driver.batch",
                     "rmctl/driver.container",
                     "rmctl/driver.container-options",
+                    "rmctl/driver.control",
                     "rmctl/driver.edge",
                     "rmctl/driver.env-references",
                     "rmctl/driver.process",

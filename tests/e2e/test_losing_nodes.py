@@ -113,7 +113,7 @@ def test_a_broken_promise_is_reported_everywhere_and_a_loss_happens_as_predicted
         (["--lose", "zone=x"], 3, 'no node is in zone "x"; zones: a'),
         (["--lose", "n1"], 2, 'expected node/NAME, zone=ZONE or tier=TIER, got "n1"'),
         (["--lose", "node/n1", "--offline"], 2, "cannot be combined with --offline"),
-        ([], 2, "missing -f FILE or --lose WHAT"),
+        ([], 2, "missing -f FILE, --lose WHAT or --improve POOL"),
     ):
         result = fleet.rmctl("plan", *flags)
         assert (result.code, error in result.err) == (code, True), result

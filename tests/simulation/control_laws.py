@@ -165,6 +165,11 @@ class RequeueLaws(Laws):
         job = self.world.watcher.jobs.get(command.job_uid)
         if job is None or job.project not in CALLERS or job.spec.tasks is not None:
             return
+        if (
+            parse_id(command.instance).generation < job.status.run_generation
+            and command.spec.command != job.spec.command
+        ):
+            return  # a delayed start of an earlier command, whose attempts are no longer counted
         work, uids = Work.of(job), {member.uid for member in _members(self.world, Work.of(job))}
         others = (p for p in self._processes() if p.facts.uid in uids and p.facts.attempt != command.attempt)
         is_retried = self._failed.pop(work, job.spec.history_generation) < job.spec.history_generation

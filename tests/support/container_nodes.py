@@ -187,7 +187,9 @@ class ContainerFleet(Fleet):
     def agent(self, name: str, *flags: str, host: ContainerNode | None = None) -> Process:
         """Start a new agent on `host`, or else on a new node."""
         self.hosts[name] = host or self._engines.enter_context(a_container_node(f"192.0.2.{len(self.hosts) + 1}"))
-        return super().agent(name, *flags)
+        started = super().agent(name, *flags)
+        assert started.line, (self.directory / "agent.log").read_text()
+        return started
 
     def kill_agent(self, name: str) -> None:
         self.agents[name].popen.kill()

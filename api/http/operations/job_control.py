@@ -89,7 +89,7 @@ def _check_controllable(job: Job, request: Control, now: float) -> None:
 def _control_gang(tx: Tx, job: Job, members: list[Job], request: Control, by: str) -> bool:
     """A job that is not part of a gang is its only member."""
     is_running = any(member.status.phase == "running" for member in members)
-    attempt = _latest_attempt(job)
+    attempt = max(filter(None, map(_latest_attempt, members)), default=None)  # one may still be stopping
     if job.status.cancellation is not None or request.attempt not in (None, attempt):
         return False
     if request.action == "cancel":

@@ -17,6 +17,7 @@ from rmctl.controllers.scheduling.turn import TooLarge, total_demand
 from rmctl.placement import Claim, FleetView, Placed, Request
 from rmctl.placement.usage import demand_of
 from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.pool_queue import Nomination, QueueStatus
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.progress import QUEUED
@@ -91,9 +92,11 @@ def preempt_for_slots(
     builder: DecisionBuilder, request: Request, wanted: int, fleet: FleetView, provisioner: Provisioner
 ) -> DecisionBuilder:
     """Nominate a running array for as many further slots as it can get by preemption. `fleet` has `held_claims`."""
-    turn = builder.view.turn
+    turn, terms = builder.view.turn, builder.status.preemption
     if turn is None or not turn.preemptible:
         return builder
+    if terms is not None and terms.exempt and builder.job.spec.priority > PREEMPTIBLE_PRIORITY:
+        return builder  # it is still preemptible at its earlier priority, so its victims would take the slots back
 
     @cache
     def nominate(slots: int) -> Nomination | None:

@@ -498,3 +498,18 @@ def test_a_context_token_is_not_sent_to_another_server_implicitly(
 def test_the_help_of_node_lost_warns_that_it_abandons_data(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["node", "lost", "--help"]) == 0
     assert "This abandons the data on the node" in capsys.readouterr().out
+
+
+def test_a_thread_that_is_using_tls_does_not_crash_the_exit() -> None:
+    """A watch's thread may still be connecting when its command ends, while OpenSSL's exit handler frees its state."""
+    program = """if True:
+        import ctypes, ssl, sys, threading
+        from rmctl.cli.main import main
+
+        libc = ctypes.CDLL(None)
+        libc["__cxa_atexit"](libc.abort, None, None)  # like that handler, but it always crashes
+        threading.Thread(target=threading.Event().wait, daemon=True).start()
+        sys.exit(main())
+    """
+    done = subprocess.run([sys.executable, "-c", program, "--version"], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout.split()[:1]) == (0, ["rmctl"])

@@ -202,6 +202,13 @@ def test_a_gang_is_requeued_as_a_whole(fleet, first_exit):
     assert (fleet.is_running(), sorted(attempt for _, attempt in starts(fleet))) == (True, [1, 1, 2, 2])
 
 
+def test_a_rank_that_is_being_stopped_can_requeue_its_failed_gang(fleet):
+    submit(fleet, gang=True, count=2, requirements=DROP)
+    intercept(fleet, StopJob)
+    fleet.exit(RANK_1, 1)
+    assert (fleet.get(JOB).status.phase, control(fleet, "requeue", attempt=1)) == ("stopping", "requested")
+
+
 def test_a_gang_is_signalled_cancelled_and_restarted_as_a_whole(fleet):
     submit(fleet, gang=True, count=2, requirements=DROP)
     signals = intercept(fleet, SignalJob)

@@ -278,6 +278,14 @@ def test_a_victim_whose_priority_was_raised_returns_to_the_queue_and_is_not_pree
     assert len(stops) == 1
 
 
+def test_an_exempt_array_whose_priority_was_raised_preempts_nothing(pool, fleet, stops):
+    stage = pool(limited(gpu=9))
+    stage.submit("other/ben", 2, preemptible=True, priority=0)
+    stage.submit("sweep", tasks={"total": 9}, **SPOT)
+    stage.submit("sweep", tasks={"total": 9}, **{**SPOT, "priority": 5})
+    assert (stops, stage.job("sweep").status.tasks.slots) == ([], 2)
+
+
 @pytest.mark.parametrize("fields", [{}, {"tasks": {"total": 3}}], ids=["jobs", "array"])
 def test_beyond_its_limit_a_preemptible_job_launches_nothing(pool, fleet, fields):
     stage = pool(limited(vcpu=2), nodes=0, tiers=[FIXED, a_tier()])
