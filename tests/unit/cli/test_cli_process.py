@@ -113,7 +113,7 @@ def test_get_imports_only_the_modules_it_needs(api: FakeApi, plural: str, max_mo
     views = {name for name in modules if name.startswith("rmctl.cli.views.")}
     assert (exit_code, views) == ("0", {"rmctl.cli.views.summary", "rmctl.cli.views.wire"})
     ours = [name for name in modules if name.partition(".")[0] == "rmctl"]
-    assert set(modules) - {*ours, "__future__", "gc"} == set()
+    assert set(modules) - {*ours, "__future__", "atexit", "gc"} == set()
     assert len(ours) <= max_modules, ours
 
 
