@@ -31,7 +31,9 @@ class TimeLimitLaws(Laws):
         was_wanted = before.instance_id == wanted(job.uid, before) and last.attempt == before.attempt
         is_same_run = status.run_generation == before.run_generation and job.spec.active and not job.deleting
         is_requeued = any((each.action, each.attempt) == ("requeue", last.attempt) for each in before.requests)
-        if was_wanted and is_same_run and status.verdict is None and not is_requeued:
+        gang = (other for other in self.world.watcher.jobs.values() if job.spec.gang_size and other.owner == job.owner)
+        is_stopped = any(other.spec.entry == job.spec.entry and not other.spec.active for other in gang)
+        if was_wanted and is_same_run and status.verdict is None and not (is_requeued or is_stopped):
             self.world.fail(f"{job.ref} is restarted after its time limit")
 
     def timing_out(self, process: Process, seconds: float) -> None:

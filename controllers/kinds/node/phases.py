@@ -108,7 +108,8 @@ def assess_liveness(
 
 
 def _is_unheard(node: Node, facts: NodeFacts) -> bool:
-    return not facts.connected and unheard.is_marked(node.status.conditions)
+    """A server that stopped right after a node's first Hello has left it prospective, and so without the mark."""
+    return not facts.connected and (unheard.is_marked(node.status.conditions) or node.status.phase == "prospective")
 
 
 def _is_still_silent(node: Node, facts: NodeFacts) -> bool:

@@ -30,6 +30,12 @@ def test_connected_node_is_running_and_schedulable() -> None:
     assert env.run().events == ()
 
 
+def test_a_node_that_joined_just_before_the_server_stopped_is_not_called_connected() -> None:
+    env = NodeStage(facts=facts(connected=False))
+    env.run()
+    assert env.condition_tuple()[:2] == ("Unknown", "Unheard")
+
+
 def test_jobs_with_the_same_name_in_two_projects_are_counted_separately() -> None:
     other = replace(an_allocation(), id="v.1.1", uid="v", owner=JOB._replace(project="team-b"))
     env = NodeStage(allocations=[an_allocation(), other])
