@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.cli.client.fetching import fetch, fetch_all, fetch_summaries, served_kinds
-from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, JOB
+from rmctl.cli.client.kinds import ALL_KINDS_ALIASES
 from rmctl.cli.client.projects import all_projects_with_name_error, other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, targets
@@ -68,8 +68,7 @@ def list_resources(
     revision = ""
     if output_format in ("", "wide"):
         results = fetch_summaries(session, requested, query, full_objects=bool(output_format or sort_by))
-        is_everyones = requested == [Target(JOB, project=ALL_PROJECTS)] and not (query or problems or sort_by)
-        if is_everyones and session.client.server.knows_member:  # which is known only after a first request
+        if all_projects and not (query or problems or sort_by) and _is_workload(session, requested):
             from rmctl.cli.commands.workload import list_workload
 
             return list_workload(session, ended=everything, headers=not no_headers)
@@ -103,6 +102,15 @@ def list_resources(
     single = documents and len(requested) == 1 and requested[0].name
     emit(documents[0] if single else as_list(documents, revision=revision), output_format)
     return 0
+
+
+def _is_workload(session: Session, requested: list[Target]) -> bool:
+    """Return True if a member has asked for everyone's jobs. The role is known only after a first request."""
+    if not session.client.server.knows_member:
+        return False
+    from rmctl.cli.commands.workload import ALL_JOBS
+
+    return requested == [ALL_JOBS]
 
 
 def _targets(session: Session, what: list[str]) -> list[Target]:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.session import Session
+from rmctl.cli.client.targets import ALL_PROJECTS, Target
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out_lines, print_info
 from rmctl.resources.durations import format_age, format_duration
@@ -14,6 +16,7 @@ from rmctl.resources.names import job_display_name
 if TYPE_CHECKING:
     from rmctl.resources.records.workload import WorkloadRow
 
+ALL_JOBS = Target(JOB, project=ALL_PROJECTS)
 HEADER = ("USER", "NAME", "TITLE", "POOL", "STATE", "AGE", "LIMIT", "VCPU", "GPUS", "NODES")
 
 
