@@ -40,7 +40,7 @@ def find_instances(cgroup: str = "") -> dict[str, int | None]:
         for variable in read_environment(pid):
             if variable.startswith(MARK):
                 instances.setdefault(os.fsdecode(variable.removeprefix(MARK)), None)
-    return instances
+    return {name: pid for name, pid in instances.items() if name.isascii()}  # a Hello must be valid UTF-8
 
 
 def _read_command(pid: int) -> list[bytes]:

@@ -304,3 +304,9 @@ def test_a_previous_agents_probes_are_killed_but_not_its_jobs_or_other_agents_pr
     ours, foreign = start_beside("a", RM_PROBE="1"), start_beside("b", RM_PROBE="2")
     kill_leftover_probes([jobs.directory("a").path.name])
     assert (ours.wait(), foreign.poll(), alive(job)) == (-signal.SIGKILL, None, True)
+
+
+def test_a_process_whose_mark_is_not_text_is_no_instance() -> None:
+    """The agent could not send its Hello, so any local process could keep it from starting."""
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env={b"RM_INSTANCE": b"\xff"}):
+        assert [name for name in find_instances() if not name.isascii()] == []
