@@ -51,7 +51,7 @@ class Health(NamedTuple):
 
     @property
     def is_cancelled(self) -> bool:
-        """True for work that a user has given up. It is no problem, but unlike a finished resource it stays listed."""
+        """True for work that a user has cancelled. It is no problem, but unlike a finished resource it stays listed."""
         return self.kind in ("job", "bundle") and self.reason == "Cancelled"
 
     @property

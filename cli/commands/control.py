@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -37,7 +38,7 @@ def cancel(
     """
     session: Session = context.obj
     if signal is not None:
-        send = lambda job: control.signal(session, job, signal, task=task)  # noqa: E731
+        send = partial(control.signal, session, name=signal, task=task)
         return _act(session, names, task, send, "signalled", "it is not running")
     return _act(session, names, task, lambda job: control.cancel(session, job, task=task), "cancelled", "it has ended")
 

@@ -124,7 +124,7 @@ def run(
     warning: Annotated[
         str,
         typer.Option(
-            "--warn", metavar="SIGNAL[@DURATION]", help="signal to send this long (or 1m) before the time limit"
+            "--warn", metavar="SIGNAL[@DURATION]", help="signal to send DURATION (or 1m) before the time limit"
         ),
     ] = "",
     requeue: Annotated[

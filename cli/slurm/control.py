@@ -116,10 +116,10 @@ def scontrol(session: Session, words: Sequence[str]) -> int:
 
 
 def _get_jobs(session: Session, ids: str) -> list[Job]:
-    found = find_jobs(session, parse_references(ids))
-    if not (found and all(found)):
+    matches = find_jobs(session, parse_references(ids))
+    if not (matches and all(matches)):
         raise CliError(f"Invalid job id specified: {ids}")
-    return [job for jobs in found for job in jobs]
+    return [job for jobs in matches for job in jobs]
 
 
 def _requeue(session: Session, jobs: Sequence[Job]) -> None:

@@ -15,7 +15,6 @@ from rmctl.cli.errors import ApiStatusError, CliError
 from rmctl.cli.slurm.allocation import INDEXES_NOTE, NAME_PREFIX, format_ranges, parse_ranges
 
 Row = dict[str, Any]
-WORKLOAD = f"{paths.ROOT}/workload"
 STATES = {
     "PENDING": "PD",
     "RUNNING": "R",
@@ -126,7 +125,7 @@ def parse_states(text: str) -> set[str]:
 
 
 def list_jobs(session: Session, query: Mapping[str, str]) -> list[Job]:
-    response = session.client.get(WORKLOAD, {"tasks": "true", **query})
+    response = session.client.get(paths.WORKLOAD, {"tasks": "true", **query})
     gangs: dict[object, list[Row]] = {}
     for position, row in enumerate(response["items"]):
         entry = row["name"].removesuffix(f"-{row['rank'] + 1}") if row["rank"] else row["name"]
@@ -148,7 +147,7 @@ def find_jobs(session: Session, references: Sequence[Reference]) -> list[list[Jo
             hint = session.command("why", Target(BUNDLE, f"{NAME_PREFIX}{new[0]}"))
             raise CliError(f"job {new[0]} has not been created yet", hint=hint)
         time.sleep(POLL_SECONDS)
-    for row in session.client.get(WORKLOAD)["items"] if missing else ():
+    for row in session.client.get(paths.WORKLOAD)["items"] if missing else ():
         is_new_array = row["id"] and row["tasks"] and row["id"] not in numbers
         if is_new_array and any(0 < number - row["id"] <= row["tasks"]["total"] for number in missing):
             jobs += list_jobs(session, {"id": str(row["id"])})

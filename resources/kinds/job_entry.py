@@ -684,7 +684,7 @@ class JobEntry(GivenWork):
     """Let queued jobs of higher priority evict the job. Implies `requeue`, and lowers the default priority to -100. The
     job is exempt from its project's limits."""
     submit_dir: Text | None = None
-    """The absolute path of the directory that a personal project's job starts in. Set by `rmctl run` and `sbatch`."""
+    """The absolute path of the directory that a personal project's job starts in. Set by `rmctl run`."""
     movable: Bool | None = None
     """Whether the pool's `disruption.improve` may move the job. Defaults to true if `migrationStrategy` is `overlap` or
     `handover`. Other drains and interruptions ignore it."""
