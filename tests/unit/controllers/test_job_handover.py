@@ -87,6 +87,19 @@ def test_an_instance_that_became_ready_during_the_move_is_paused_with_a_permit()
     assert (phase(env), env.job.status.disruption.instance) == ("cutover", OLD)
 
 
+@pytest.mark.parametrize(("strategy", "disruptive"), [("handover", "cutover"), ("overlap", "stoppingSource")])
+def test_an_instance_that_became_ready_during_the_move_waits_for_the_other_replica(strategy, disruptive):
+    env = stage(migrationStrategy=strategy).up().report("ready", ready=False).migrate()
+    env.run()
+    env.report("ready", OLD, ready=True).peer(permit="update")
+    env.respond("start/1/2", "applied").report("ready", NEW, handover="warm" if strategy == "handover" else None)
+    env.after(3600).run()
+    assert (env.job.status.disruption, env.job.status.deferred.reason) == (None, "Busy")
+    assert (stopped(env), "pause/1" in env.effects) == ([], False)
+    env.peer().run()
+    assert (phase(env), env.job.status.deferred) == (disruptive, None)
+
+
 def test_a_rejected_pause_leaves_the_job_ready():
     env = pausing()
     env.respond("pause/1", "rejected", code="HANDOVER_NO_ANSWER", error="it did not pause").run()

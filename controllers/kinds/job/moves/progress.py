@@ -197,9 +197,12 @@ def _pass_gates(builder: DecisionBuilder, phase: MovePhase) -> tuple[DecisionBui
             return builder, False
     if move.phase == "preparing":
         return move_start.take_turn(builder)
-    if is_disruptive and builder.status.disruption is None:  # the old instance has since become ready
-        builder = permits.override(builder, move_start.request_of(builder).cause)
-    return builder, True
+    if not is_disruptive or builder.status.disruption is not None:
+        return builder, True
+    request = move_start.request_of(builder)  # the old instance was not ready at its turn, but may be now
+    if move.phase == "cutover":  # its output is already paused
+        return permits.override(builder, request.cause), True
+    return move_start.take_permit(builder, request, permits.check(builder, request))
 
 
 def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:

@@ -17,7 +17,7 @@ from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.scheduling.schedule import NoFit
-from rmctl.controllers.workloads.disruption import Request, Urgency, Wait, explain, move_request
+from rmctl.controllers.workloads.disruption import Proceed, Request, Urgency, Wait, explain, move_request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import Move
@@ -261,6 +261,11 @@ def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
             return move_record.with_fields(queued, reason=reason), False
         if not isinstance(verdict, Wait):
             builder = builder.adding(guards=(TakeSlot(slot, limit),))
+    return take_permit(builder, request, verdict)
+
+
+def take_permit(builder: DecisionBuilder, request: Request, verdict: Proceed | Wait) -> tuple[DecisionBuilder, bool]:
+    """Take the permit or record the wait for it. Return the builder and whether the move may proceed."""
     if isinstance(verdict, Wait):
         waiting = permits.wait(builder, request.cause, verdict)
         return move_record.with_fields(waiting, reason=f"is waiting: {explain(verdict, request.cause)}"), False
