@@ -34,7 +34,7 @@ class ResourceDeleted:
 
 @dataclass(slots=True)
 class RevisionAdded:
-    """A revision was appended to the change log."""
+    """The change log has reached this revision. Earlier ones of the same transaction may go unannounced."""
 
     revision: int
 

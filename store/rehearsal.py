@@ -177,7 +177,7 @@ def _replay(tx: Tx, recording: _Recording[T]) -> AnyResource | None:
             if "id" in values:
                 row["id"] += id_shift
         events.defer_row(tx, statement, row, about)
-    tx.notifications += [RevisionAdded(revision + shift) for revision in revisions]
+    tx.notifications += [RevisionAdded(revision + shift) for revision in revisions[-1:]]
     tx.notifications += recording.events
     if recording.written is None:
         return None

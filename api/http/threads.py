@@ -159,8 +159,12 @@ class Threads:
         with_read_ahead = partial(_with_read_ahead, fn, reads)
         while True:
             await self._rehearsals.run(fn, reads)
-            with suppress(RehearsalOutdated):
-                return await self.run_writing(partial(_write_resolved, self._store.write, with_read_ahead))
+            gc.disable()  # the transaction allocates enough to start several collections, and other writes would wait
+            try:
+                with suppress(RehearsalOutdated):
+                    return await self.run_writing(partial(_write_resolved, self._store.write, with_read_ahead))
+            finally:
+                gc.enable()
 
     async def _write_grouped(self, fn: Callable[[Tx], T]) -> T:
         """A write that has to evaluate a definition file leaves its group, so that the others do not wait for it."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -200,12 +201,22 @@ def test_a_plan_that_exceeds_its_deadline_times_out(served, monkeypatch):
 def test_only_a_large_plan_collects_its_garbage(monkeypatch, limit, collections):
     calls = []
     monkeypatch.setattr(threads, "LARGE_PLAN_CPU_SECONDS", limit)
-    monkeypatch.setattr(threads, "gc", SimpleNamespace(collect=lambda: calls.append(1)))
+    monkeypatch.setattr(threads, "gc", SimpleNamespace(**vars(gc) | {"collect": lambda: calls.append(1)}))
     with serving() as served:
         served.put_pool()
         served.apply(*bundles("large", 100))
         served.client.post(f"{API}/plan", json={"documents": [a_document()]}).raise_for_status()
     assert len(calls) == collections
+
+
+def test_no_garbage_is_collected_while_a_large_apply_holds_the_writer():
+    with serving() as served:
+        served.put_pool()
+        enabled = []
+        served.store.subscribe(lambda notifications: enabled.append((len(notifications) > 100, gc.isenabled())))
+        served.apply(*bundles("large", 100))
+        assert (True, False) in enabled
+        assert gc.isenabled()
 
 
 def test_many_templates_read_each_bundle_once_per_attempt(monkeypatch):
