@@ -20,7 +20,7 @@ from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
 from rmctl.resources.records.effect import ApplyResult
 from rmctl.resources.records.task_report import SlotProgress
 from rmctl.store.cluster.servers import Server
-from rmctl.store.errors import StoreError
+from rmctl.store.errors import Full, StoreError
 from rmctl.store.specs import texts
 from tests.simulation.agent import HEARTBEAT_SECONDS
 from tests.simulation.environment import Simulated
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 HELLO_SECONDS = 10.0
 QUIET_HEARTBEATS = 6
+RESTART_SECONDS = 2.0
 TICK_SECONDS = (0.000_001, 0.000_05, 0.000_2)
 """How far the clock advances when a transaction reads it. No prediction may depend on that."""
 LOST = object()
@@ -122,7 +123,12 @@ class SimServer:
         else:
             resync = partial(self.connections.close, "effects were resumed")
             self.store.subscribe(partial(follow_servers, self.store.server, self.connections, resync))
-        self.manager.start()
+        while True:
+            try:
+                self.manager.start()
+                break
+            except Full:  # the real server exits, and its service manager starts it again
+                self.world.scheduler.sleep(RESTART_SECONDS)
         self.audit.start()
         self.catalogs.start()
         if self.world.profile.improvement:
