@@ -371,7 +371,8 @@ def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str
         for type_, condition in conditions.items()
         if (condition["status"] != "True") == (type_ in POSITIVE_CONDITIONS)
         and not progress.is_queued(row.kind, condition["reason"])
-        and (row.kind, condition["reason"]) not in (("node", UNHEARD), ("job", "Protected"), ("bundle", "Protected"))
+        and not progress.is_protected(row.kind, condition["reason"])
+        and (row.kind, condition["reason"]) != ("node", UNHEARD)
     )
 
 

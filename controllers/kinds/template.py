@@ -13,7 +13,7 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.workloads.expansion import TEMPLATE_LABEL
 from rmctl.controllers.workloads.rollout_inputs import describe_halt
-from rmctl.controllers.workloads.template_progress import stage_of
+from rmctl.controllers.workloads.template_progress import protection_wait, stage_of
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
@@ -69,6 +69,9 @@ def _conditions(template: Template, unfinished: Users, paused: Sequence[str]) ->
             advice = describe_halt(problem, user, user.status.rollout.cause, has_held_jobs=False)
             return condition("Ready", False, "RollingOut", problem), condition("Stalled", True, "RolloutFailed", advice)
     more = f" and {len(unfinished) - 1} more" if len(unfinished) > 1 else ""
+    if all(stage_of(user, template) == "protected" for user in unfinished):
+        message = f"is waiting for {unfinished[0].ref}{more}: {protection_wait(unfinished[0].status)}"
+        return (condition("Ready", False, "Protected", message),)
     promote = quoted("promote", unfinished[0].ref)
     pause = f"; paused after the canary: run {promote} to continue" if paused else ""
     return (condition("Ready", False, "RollingOut", f"is being rolled out to {unfinished[0].ref}{more}{pause}"),)

@@ -7,13 +7,13 @@ from typing import Literal
 
 from rmctl.controllers.workloads.expansion import template_names
 from rmctl.controllers.workloads.service_jobs import template_name
+from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle, BundleStatus
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, NodeServiceStatus
-from rmctl.resources.kinds.rollout import RolloutProgress
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.names import Ref
 
-Stage = Literal["rolling", "paused", "halted", "done"]
+Stage = Literal["rolling", "paused", "protected", "halted", "done"]
 
 
 def stage_of(user: Bundle | NodeService, template: Template) -> Stage:
@@ -22,7 +22,7 @@ def stage_of(user: Bundle | NodeService, template: Template) -> Stage:
         return "done"
     if user.status.templates.get(template.name) != template.generation:
         return "rolling"
-    return _stage(user.status.rollout)
+    return _stage(user.status)
 
 
 def templates_to_enqueue(
@@ -34,15 +34,25 @@ def templates_to_enqueue(
     enqueued only by the user that it is waiting for.
     """
     before, project = user.status, user.project or PROJECT
-    stages = {_stage(before.rollout), _stage(status.rollout)}
+    stages = {_stage(before), _stage(status)}
     names = {name for name in before.templates if user.deleting or name not in status.templates}
-    if len(stages) > 1 or before.templates != status.templates:
+    if len(stages) > 1 or before.templates != status.templates or protection_wait(before) != protection_wait(status):
         names |= {template.name for template in templates if template.status.awaited == str(user.ref)}
-        names |= set(status.templates) if stages & {"paused", "halted"} else set()
+        names |= set(status.templates) if stages & {"paused", "protected", "halted"} else set()
     return tuple(Ref("template", name, project) for name in sorted(names))
 
 
-def _stage(rollout: RolloutProgress) -> Stage:
-    if rollout.halt is not None:
+def protection_wait(status: BundleStatus | NodeServiceStatus) -> str:
+    """Return the message of a user that is waiting for nothing but a protection, or an empty string."""
+    ready = conditions.find(status.conditions, "Ready")
+    return ready.message if ready is not None and ready.reason == "Protected" else ""
+
+
+def _stage(status: BundleStatus | NodeServiceStatus) -> Stage:
+    if status.rollout.halt is not None:
         return "halted"
-    return "paused" if rollout.is_paused else "rolling" if rollout.is_active else "done"
+    if status.rollout.is_paused:
+        return "paused"
+    if not status.rollout.is_active:
+        return "done"
+    return "protected" if protection_wait(status) else "rolling"

@@ -22,6 +22,7 @@ interruption whose jobs have moved, because the instance still exists.
 IN_PROGRESS: Mapping[str, frozenset[str]] = {
     "job": frozenset({QUEUED, "WaitingForJob", "WaitingForGang", "WaitingForReservation", "Protected"}),
     "bundle": frozenset({QUEUED, "WaitingForJob", "WaitingForReservation", "Protected"}),
+    "template": frozenset({"Protected"}),
     "reservation": frozenset({"NotYet", QUEUED}),
     "migration": frozenset(
         {"Pending", "Placing", "Preparing", "StartingTarget", "AwaitingTarget", "Cutover", "StoppingSource"}
@@ -41,6 +42,11 @@ def is_finished(kind: str, reason: str) -> bool:
 def is_queued(kind: str, reason: str) -> bool:
     """Return True if the resource is waiting its turn. Custom kinds may use the same reason for something else."""
     return reason == QUEUED and reason in IN_PROGRESS.get(kind, NONE)
+
+
+def is_protected(kind: str, reason: str) -> bool:
+    """Return True if a change to the resource is waiting for a protection to end."""
+    return reason == "Protected" and is_in_progress(kind, reason)
 
 
 def is_in_progress(kind: str, reason: str) -> bool:

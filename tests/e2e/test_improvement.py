@@ -229,7 +229,7 @@ def test_nothing_moves_by_default_and_return_empties_the_instance(fleet: Elastic
         assert changes.head(tx) == head
     assert why_it_stays(fleet, node)[0][1].startswith("is not enabled; `rmctl plan --improve local` shows")
     improve(fleet, "return")
-    assert why_it_stays(fleet, node) == (("return", f"may be next, within five minutes: {action}"),)
+    assert why_it_stays(fleet, node) == (("return", f"may be next: {action}"),)
     play(fleet)
     assert (set(nodes_of(fleet).values()), instances(fleet)) == ({"n1"}, [])
     assert fleet.get(f"drain/{node}").spec.reason == "pool/local: return"

@@ -36,6 +36,6 @@ def explain_instance(planner: Planner, pool: Pool, node: Node) -> Iterator[tuple
     for reason in (each for each in INSTANCE_REASONS if each in pool.spec.disruption.improve):
         finding = planner.find(reason, node.name)
         if text := finding.describe():
-            yield reason, "may be next, within five minutes: " * finding.is_ready + text
+            yield reason, "may be next: " * finding.is_ready + text
     if node.status.jobs and set(SAVING).isdisjoint(pool.spec.disruption.improve):
         yield "consolidate", f"is not enabled; `rmctl plan --improve {pool.name}` shows what it would save"

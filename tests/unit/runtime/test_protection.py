@@ -138,6 +138,25 @@ def test_a_restart_that_waits_for_a_protection_raises_no_alert(stage):
     assert (stage.fleet.condition("bundle/tv")[0], problems) == ("Protected", [])
 
 
+@pytest.mark.parametrize("is_cleared", [False, True])
+def test_a_template_that_waits_for_a_protection_says_until_when_and_raises_no_alert(stage, is_cleared):
+    stage.fleet.apply("template/base", {"env": {"VERSION": "1"}})
+    stage.submit("tv", template="base")
+    protect(stage, 50)
+    stage.fleet.apply("template/base", {"env": {"VERSION": "2"}})
+    stage.fleet.advance(10, step=5)
+    until = protect(stage, 100)
+    stage.fleet.advance(10, step=5)
+    with stage.fleet.store.read() as tx:
+        problems = stage.fleet.manager.fleet.status_index.read(tx).alertable(None)
+    reason, message = stage.fleet.condition("template/base")
+    assert (reason, f"is protected until {until}" in message, problems) == ("Protected", True, [])
+    if is_cleared:
+        protect(stage, None)
+    stage.fleet.advance(30 if is_cleared else 120, step=10)
+    assert stage.fleet.condition("template/base")[0] == "Valid"
+
+
 def test_a_partial_drain_ends_when_its_node_is_deleted(stage):
     stage.submit("tv")
     protect(stage, 3600)
