@@ -380,6 +380,7 @@ PROFILES = {
             batch=True,
             **MIXED,
         ),
+        Profile("resets", Rates(kills=1.2, reboots=5), settle_seconds=400.0, batch=True, **MIXED),
         Profile(
             "lab",
             Rates(kills=1.2, cuts=0.4, agent_kills=0.6, reboots=0.3, crashes=0.4, torn=0.1, slow=0.02, refusals=0.03),
