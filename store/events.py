@@ -6,7 +6,7 @@ Identical events are merged into one row with a count.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from json.encoder import encode_basestring
 from typing import Any, NamedTuple
@@ -21,10 +21,10 @@ from rmctl.store import changes
 from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.json_text import json_text
 from rmctl.store.db.numbering import Numbering
-from rmctl.store.db.scopes import Scope
 from rmctl.store.db.statements import Statement, prepared
 from rmctl.store.db.tables import events as table
 from rmctl.store.db.transaction import Tx
+from rmctl.store.db.write_buffer import Row as DeferredRow
 from rmctl.store.errors import TooLarge
 from rmctl.store.notifications import EventRecorded
 
@@ -150,17 +150,20 @@ def add_new(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
         "last_at": tx.now,
         "revision": revision,
     }
-    defer_row(tx, _insert, values, _tags(event))
+    if event.message.isprintable():  # the database may alter unprintable characters
+        TITLES.put(tx, _insert, values, Title(number, event.type, event.message), _tags(event))
+    else:
+        tx.defer(_insert, values, _tags(event))
     tx.notify(EventRecorded(ref, event.type))
     return number
 
 
-def defer_row(tx: Tx, statement: Statement, values: dict[str, Any], about: Scope | None) -> None:
-    """Like `Tx.defer`, but keep a resource's titles cached if the row is a new event."""
-    if statement is _insert and values["message"].isprintable():  # the database may alter unprintable characters
-        TITLES.put(tx, statement, values, Title(values["id"], values["type"], values["message"]), about)
-    else:
-        tx.defer(statement, values, about)
+def cache_titles(tx: Tx, uid: str, rows: Iterable[DeferredRow]) -> None:
+    """Cache the titles of a new resource, given all rows that were written for it."""
+    added = (values for statement, values, _ in rows if statement is _insert and values["uid"] == uid)
+    titles = tuple(Title(values["id"], values["type"], values["message"]) for values in added)
+    if len(titles) <= TITLES.max_rows and all(title.message.isprintable() for title in titles):
+        tx.cache.put_list(table.name, uid, titles)
 
 
 def _increment(tx: Tx, summary: Row[Any], ref: Ref, uid: str, event: Event) -> None:

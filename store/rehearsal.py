@@ -14,8 +14,9 @@ from rmctl.resources.values import changed
 from rmctl.store import changes, events, resources
 from rmctl.store.db import tables
 from rmctl.store.db.scopes import Scope
-from rmctl.store.db.statements import Statement
+from rmctl.store.db.statements import Statement, Values
 from rmctl.store.db.transaction import Tx
+from rmctl.store.db.write_buffer import Row
 from rmctl.store.draft import Draft, Journal
 from rmctl.store.errors import Corrupt, RehearsalOutdated
 from rmctl.store.notifications import EventRecorded, KeyDue, ResourceWritten, RevisionAdded
@@ -38,11 +39,12 @@ MAX_REHEARSALS = 5
 REPLAYABLE_NOTIFICATIONS = (EventRecorded, KeyDue, ResourceWritten, RevisionAdded)
 
 
-class _Row(NamedTuple):
-    statement: Statement
+class _Number(NamedTuple):
+    """A revision or an event ID in a row's values, as the draft assigned it."""
+
     values: dict[str, Any]
-    about: Scope | None
-    revision_column: str
+    column: str
+    drafted: int
 
 
 class _Recording(NamedTuple, Generic[T]):
@@ -54,7 +56,8 @@ class _Recording(NamedTuple, Generic[T]):
     result: T
     uid: str | None
     owners: dict[str, str] | None
-    rows: list[_Row]
+    rows: list[Row]
+    numbers: list[_Number]
     written: ResourceWritten | None
     events: list[EventRecorded]
     revisions: range
@@ -87,6 +90,8 @@ class Rehearsal(Generic[T]):
             outdated = sum(self._is_touched(ref, recording) for ref, recording in self._recordings.items())
             if outdated > MAX_OUTDATED and self._attempts < MAX_REHEARSALS:
                 raise RehearsalOutdated
+            if self._touched is not None:
+                self._touched |= self._find_changed_owners(tx)
 
     def run(self, tx: Tx, ref: Ref, write: Callable[[], T], is_current: Callable[[], bool]) -> T:
         """Call `write`, or replay its recording if that is still valid.
@@ -100,12 +105,7 @@ class Rehearsal(Generic[T]):
             if recording.written is not None:
                 RESOURCES.adopt(tx, recording.written.resource, recording.written.before)
             return recording.result
-        if (
-            recording is None
-            or self._is_touched(ref, recording)
-            or not _has_same_owners(tx, recording)
-            or not is_current()
-        ):
+        if recording is None or self._is_touched(ref, recording) or not is_current():
             return write()
         stored = _replay(tx, recording)
         return recording.result if stored is None else self._with_resource(recording.result, stored)
@@ -117,14 +117,16 @@ class Rehearsal(Generic[T]):
             result = write()
         written = [notification for notification in journal.notifications if isinstance(notification, ResourceWritten)]
         if len(written) <= 1 and _is_replayable(journal):
+            rows = [row for row in journal.rows if row[0].table != tables.queue.name]
             self._recordings[ref] = _Recording(
                 result,
                 None if live is None else live.uid,
                 None if live is None else managed_fields.texts(draft, live.uid),
+                [_with_scope(*row) for row in rows],
                 [
-                    _Row(*row, REVISION_COLUMNS[row[0].table])
-                    for row in journal.rows
-                    if row[0].table != tables.queue.name
+                    _Number(values, column, values[column])
+                    for statement, values, _ in rows
+                    for column in _numbered_columns(statement, values)
                 ],
                 written[0] if written else None,
                 [notification for notification in journal.notifications if isinstance(notification, EventRecorded)],
@@ -132,6 +134,12 @@ class Rehearsal(Generic[T]):
                 range(event_id + 1, events.IDS.last(draft) + 1),
             )
         return result
+
+    def _find_changed_owners(self, tx: Tx) -> set[str]:
+        """Return the UIDs of the resources whose field managers have changed."""
+        recorded = {each.uid: each.owners for each in self._recordings.values() if each.uid is not None}
+        stored = managed_fields.texts_by_uid(tx, list(recorded))
+        return {uid for uid, owners in recorded.items() if stored.get(uid, {}) != owners}
 
     def _is_touched(self, ref: Ref, recording: _Recording[T]) -> bool:
         return self._touched is None or ref in self._touched or recording.uid in self._touched
@@ -147,8 +155,15 @@ def _expect_reads(draft: Draft, refs: Sequence[Ref]) -> None:
                 managed_fields.expect_texts(draft.read_set, live.uid)
 
 
-def _has_same_owners(tx: Tx, recording: _Recording[T]) -> bool:
-    return recording.uid is None or managed_fields.texts(tx, recording.uid) == recording.owners
+def _numbered_columns(statement: Statement, values: Values) -> list[str]:
+    column = REVISION_COLUMNS[statement.table]
+    return [name for name in (column, "id") if name in values] if column in values else []
+
+
+def _with_scope(statement: Statement, values: Values, about: Scope | None) -> Row:
+    """Compute the row's scope in advance. It omits the numbers that the writer will assign."""
+    scope, numbered = {**(about or {}), **statement.scope(values)}, _numbered_columns(statement, values)
+    return statement, values, {column: value for column, value in scope.items() if column not in numbered}
 
 
 def _is_replayable(journal: Journal) -> bool:
@@ -168,15 +183,14 @@ def _replay(tx: Tx, recording: _Recording[T]) -> AnyResource | None:
     revisions, event_ids = recording.revisions, recording.event_ids
     shift = changes.REVISIONS.take(tx, len(revisions)) - revisions.start
     id_shift = events.IDS.take(tx, len(event_ids)) - event_ids.start
-    if recording.written is not None and recording.written.before is None:
-        RESOURCES.expect_new(tx, recording.written.resource.uid)
-    for statement, values, about, column in recording.rows:
-        row = values
-        if column in values:
-            row = {**values, column: values[column] + shift}
-            if "id" in values:
-                row["id"] += id_shift
-        events.defer_row(tx, statement, row, about)
+    for values, column, number in recording.numbers:
+        values[column] = number + (id_shift if column == "id" else shift)
+    new_uid = recording.written.resource.uid if recording.written and recording.written.before is None else None
+    if new_uid is not None:
+        RESOURCES.expect_new(tx, new_uid)
+    tx.defer_all(recording.rows)
+    if new_uid is not None:
+        events.cache_titles(tx, new_uid, recording.rows)
     tx.notifications += [RevisionAdded(revision + shift) for revision in revisions[-1:]]
     tx.notifications += recording.events
     if recording.written is None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, Literal, Protocol, TypeVar
 
 from sqlalchemy import Connection
@@ -18,7 +18,7 @@ from rmctl.store.db.read_ahead import Lookup, ReadAhead
 from rmctl.store.db.scopes import Scope
 from rmctl.store.db.statements import Statement
 from rmctl.store.db.tables import labels, resources
-from rmctl.store.db.write_buffer import WriteBuffer
+from rmctl.store.db.write_buffer import Row, WriteBuffer
 from rmctl.store.errors import Failed, Full, ReadOnly, TransactionLost
 
 T = TypeVar("T")
@@ -241,13 +241,19 @@ class Tx:
         if not (certain and self.writable and self.buffer.deferring):
             return bool(self.write(statement, values).rowcount)
         scope = statement.scope(values) if about is None else {**about, **statement.scope(values)}
-        self.buffer.add(statement, values, scope)
-        self.cache.invalidate(statement.table, scope)
-        if self.read_ahead is not None:
-            self.read_ahead.invalidate(statement.table, scope)
-        if statement.cascades:
-            self._invalidate_cascades(statement, scope)
+        self.defer_all(((statement, values, scope),))
         return True
+
+    def defer_all(self, rows: Iterable[Row]) -> None:
+        """Buffer rows that are certain to change, and whose scopes are known. The buffer must be deferring."""
+        for row in rows:
+            statement, _, scope = row
+            self.buffer.add(row)
+            self.cache.invalidate(statement.table, scope)
+            if self.read_ahead is not None:
+                self.read_ahead.invalidate(statement.table, scope)
+            if statement.cascades:
+                self._invalidate_cascades(statement, scope)
 
     def _invalidate_cascades(self, statement: Statement, scope: Scope) -> None:
         for table, column, referenced in statement.cascades:

@@ -67,9 +67,9 @@ class WriteBuffer:
         self.numbers.clear()
         self._clear_rows()
 
-    def add(self, statement: Statement, values: Values, scope: Scope) -> None:
-        self._rows.append((statement, values, scope))
-        self._scopes[statement.table].append(scope)
+    def add(self, row: Row) -> None:
+        self._rows.append(row)
+        self._scopes[row[0].table].append(row[2])
 
     def flush_for(self, query: Statement, parameters: Any) -> None:
         """Flush the buffer if any buffered row could affect the query's result."""

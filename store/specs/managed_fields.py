@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from sqlalchemy import bindparam, select
 from sqlalchemy.dialects.sqlite import insert
@@ -16,6 +16,7 @@ from rmctl.store.db.transaction import Tx
 
 LAST_APPLIED_PREFIX = "\x01"
 """The manager name prefix for the row that holds a manager's last applied document. Real names cannot contain it."""
+UIDS_PER_QUERY = 1000
 
 _find = prepared(
     select(table.c.document).where(table.c.uid == bindparam("u"), table.c.manager == bindparam("m")),
@@ -23,6 +24,9 @@ _find = prepared(
 )
 _all = prepared(
     select(table.c.manager, table.c.document).where(table.c.uid == bindparam("u")), key=["uid"], batchable=True
+)
+_of_uids = select(table.c.uid, table.c.manager, table.c.document).where(
+    table.c.uid.in_(bindparam("uids", expanding=True))
 )
 _put = insert(table)
 _upsert = prepared(
@@ -53,6 +57,15 @@ def put_texts(tx: Tx, uid: str, rows: Mapping[str, str]) -> None:
 def texts(tx: Tx, uid: str) -> dict[str, str]:
     """Return the same rows as `everything`, as unparsed JSON."""
     return dict(sorted(tx.execute(_all, {"u": uid})))
+
+
+def texts_by_uid(tx: Tx, uids: Sequence[str]) -> dict[str, dict[str, str]]:
+    """Return `texts` for many resources. Those without rows are left out."""
+    found: dict[str, dict[str, str]] = {}
+    for start in range(0, len(uids), UIDS_PER_QUERY):
+        for uid, manager, text in tx.execute(_of_uids, {"uids": uids[start : start + UIDS_PER_QUERY]}):
+            found.setdefault(uid, {})[manager] = text
+    return found
 
 
 def expect_texts(expected: ReadSet, uid: str) -> None:

@@ -140,6 +140,22 @@ def test_a_replay_respects_writes_since_its_rehearsal(store, plain, meanwhile):
     apply_to_both(store, plain, [template("b"), *bundles(3, "b", "b")], meanwhile)
 
 
+def test_a_replay_can_be_repeated_after_a_rollback(store, plain):
+    def roll_back(request: Apply, tx: Tx) -> None:
+        events.add(tx, POOL, "other", Event("Noted", "rolled back"))
+        request(tx)
+        raise InterruptedError
+
+    apply_to_both(store, plain, [a_document("pool", "local"), *bundles(2)])
+    rehearsed = Apply(bundles(3, "b")).rehearse(store)
+    for target, request in ((store, rehearsed), (plain, Apply(bundles(3, "b")))):
+        with pytest.raises(InterruptedError):
+            target.write(partial(roll_back, request))
+    assert store.write(rehearsed) == plain.write(Apply(bundles(3, "b")))
+    assert content(store) == content(plain)
+    assert memory_audit.verify(store.writer) == ()
+
+
 def test_a_replay_is_rejected_if_its_pool_was_deleted_since_the_rehearsal(store):
     store.write(Apply([a_document("pool", "local")]))
     rehearsed = Apply(bundles(2)).rehearse(store)
