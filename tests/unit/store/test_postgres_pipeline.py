@@ -172,6 +172,8 @@ def test_a_prefetched_query_shares_the_next_round_trip(store, round_trips) -> No
         assert (meta.find(tx, "x/a"), tx.execute(LABELS, {"u": "u"}).all()) == (None, [])
         return len(round_trips) - before
 
+    # A query's first run in a process waits for its column names.
+    store.write(lambda tx: (meta.find(tx, "x/other"), tx.execute(LABELS, {"u": "other"}).all()))
     assert store.write(read) == 1
 
 
