@@ -162,8 +162,8 @@ def cache_titles(tx: Tx, uid: str, rows: Iterable[DeferredRow]) -> None:
     """Cache the titles of a new resource, given all rows that were written for it."""
     added = (values for statement, values, _ in rows if statement is _insert and values["uid"] == uid)
     titles = tuple(Title(values["id"], values["type"], values["message"]) for values in added)
-    if len(titles) <= TITLES.max_rows and all(title.message.isprintable() for title in titles):
-        tx.cache.put_list(table.name, uid, titles)
+    if all(title.message.isprintable() for title in titles):
+        TITLES.fill(tx, uid, titles)
 
 
 def _increment(tx: Tx, summary: Row[Any], ref: Ref, uid: str, event: Event) -> None:

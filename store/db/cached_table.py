@@ -62,6 +62,11 @@ class CachedTable(Generic[T]):
         if len(first_rows) <= min(MAX_PRELOADED_ROWS, self.max_rows):
             tx.cache.put_list(self._name, key, tuple(map(self._parse, first_rows)))
 
+    def fill(self, tx: Tx, key: str, rows: tuple[T, ...]) -> None:
+        """Cache a list that the caller has just written in full, in its order."""
+        if len(rows) <= self.max_rows:
+            tx.cache.put_list(self._name, key, rows)
+
     def peek(self, tx: Tx, key: str) -> tuple[T, ...] | None:
         """Like `list`, but return None on a cache miss, for callers that have a cheaper query to fall back on."""
         rows: tuple[T, ...] | None = tx.cache.find_list(self._name, key)
