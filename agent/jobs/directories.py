@@ -194,7 +194,10 @@ class InstanceDirectory:
 
     def is_shim_running(self) -> bool:
         """Return True if a shim is running. This checks the lock rather than the PID, which may have been reused."""
-        handle = self.lock()
+        try:
+            handle = self.lock()
+        except FileNotFoundError:  # the directory has been removed
+            return False
         if handle is None:
             return True
         os.close(handle)

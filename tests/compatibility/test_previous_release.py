@@ -49,7 +49,7 @@ def previous(current: Fleet, tmp_path: Path) -> Iterator[Fleet]:
     fleet.environment["PYTHONPATH"] = str(tmp_path)
     fleet.environment.pop("PYTHONDONTWRITEBYTECODE", None)  # compile each module once, not once per command
     yield fleet
-    fleet.end()
+    fleet.stop_processes()
 
 
 def output(fleet: Fleet, *args: str, stdin: str = "") -> str:

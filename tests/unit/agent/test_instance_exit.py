@@ -65,3 +65,7 @@ async def test_an_exit_that_cannot_be_written_is_reported_immediately_and_writte
     assert [(update.state, update.reason, update.at) for update in reported] == [
         ("exited", "its shim was killed", exit_status.at)
     ]
+
+
+def test_a_directory_that_has_been_removed_has_no_shim(tmp_path: Path) -> None:
+    assert not InstanceDirectory(tmp_path / "removed").is_shim_running()
