@@ -146,6 +146,16 @@ def test_stop_now_ends_a_run_to_completion_job_and_warns_that_none_is_left():
     assert warnings == ["ch/primary/web is being stopped, and no other job in its entry is ready"]
 
 
+def test_a_forced_drain_ends_the_wait_of_a_job_that_became_ready_during_its_move():
+    env = stage("node-a", "node-b", migrationStrategy="overlap").up().report("ready", ready=False).migrate()
+    env.run()
+    env.report("ready", "u-1.1.1", ready=True).peer(permit="update")
+    drain(env, "node-a", force=True).respond("start/1/2", "applied").report("ready", "u-1.1.2").run()
+    assert (env.job.status.move.phase, waits(env)) == ("startingTarget", "Busy")
+    env.after(61).run()
+    assert env.job.status.move.phase == "stoppingSource"
+
+
 def test_a_forced_drain_stops_waiting_for_permits_in_the_last_third_of_its_timeout():
     env = drain(service().peer(PEER, permit="move"), "node-a", force=True).migrate(force=True, reason="r")
     env.run()

@@ -157,6 +157,19 @@ def test_a_template_that_waits_for_a_protection_says_until_when_and_raises_no_al
     assert stage.fleet.condition("template/base")[0] == "Valid"
 
 
+def test_a_template_is_rolled_out_to_its_other_users_during_a_protection(stage):
+    stage.fleet.apply("template/base", {"env": {"VERSION": "1"}})
+    for name in ("radio", "tv", "web"):
+        stage.submit(name, template="base")
+    before = {name: stage.job(name).status.instance_id for name in ("radio", "tv", "web")}
+    protect(stage, 100)
+    stage.fleet.apply("template/base", {"env": {"VERSION": "2"}})
+    stage.fleet.advance(40, step=5)
+    assert [name for name, instance in before.items() if stage.job(name).status.instance_id == instance] == ["tv"]
+    reason, message = stage.fleet.condition("template/base")
+    assert (reason, message.partition(":")[0]) == ("Protected", "is waiting for bundle/tv")
+
+
 def test_a_partial_drain_ends_when_its_node_is_deleted(stage):
     stage.submit("tv")
     protect(stage, 3600)
