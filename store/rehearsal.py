@@ -105,7 +105,11 @@ class Rehearsal(Generic[T]):
             if recording.written is not None:
                 RESOURCES.adopt(tx, recording.written.resource, recording.written.before)
             return recording.result
-        if recording is None or self._is_touched(ref, recording) or not is_current():
+        if recording is None or self._is_touched(ref, recording):
+            return write()
+        if recording.uid is None:
+            RESOURCES.mark_missing(tx, ref)  # `is_current` may look it up
+        if not is_current():
             return write()
         stored = _replay(tx, recording)
         return recording.result if stored is None else self._with_resource(recording.result, stored)

@@ -79,6 +79,10 @@ class CachedResources:
     def expect_find(self, expected: ReadSet, ref: Ref) -> None:
         expected.add(_by_ref, _parameters(ref))
 
+    def mark_missing(self, tx: Tx, ref: Ref) -> None:
+        """Save the query for a resource that the caller knows does not exist."""
+        tx.cache.put_missing(ref)
+
     def assume_missing(self, tx: Tx, ref: Ref) -> None:
         """Save the round trip that looks up a resource which almost never exists, and which the caller then inserts.
 

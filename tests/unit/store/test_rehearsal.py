@@ -223,6 +223,14 @@ def test_a_large_apply_takes_few_statements_in_the_writer(store, monkeypatch, to
     assert len(calls) - calls.count("apply") <= max_statements
 
 
+def test_a_replay_does_not_look_up_the_resources_that_it_creates(store, monkeypatch):
+    store.write(Apply([a_document("pool", "local")]))
+    request, real, batched = Apply(bundles(64)).rehearse(store), Statement.run_each, []
+    monkeypatch.setattr(Statement, "run_each", lambda *a: batched.extend(a[-1]) or real(*a))
+    assert {written.outcome for written in store.write(request)} == {"created"}
+    assert [lookup for lookup in batched if lookup.get("k") == "bundle"] == []
+
+
 def test_template_users_are_found_under_either_spelling_of_their_fields(store):
     node = Ref("node", "spare")
 
