@@ -22,7 +22,8 @@ from tests.support.sampling import WHOLE
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.needs("root", "systemd-analyze", "dbus-daemon", "ip"), pytest.mark.timeout(600)]
-CLIENT_TIMEOUT_SECONDS = 300 if WHOLE else 120
+CLIENT_TIMEOUT_SECONDS = 300
+"""Snakemake polls at growing intervals, and sleeps once more after a failure. A 46 s job keeps it running for 125 s."""
 SERVER_LOG = "/var/log/rmctl-server.log"
 UNFINISHED = ("PENDING", "RUNNING")
 GATE = "until [ -e go ]; do sleep 0.1; done"
