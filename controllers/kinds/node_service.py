@@ -12,7 +12,7 @@ from rmctl.controllers.messages import counted, fix_and_restart
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
 from rmctl.controllers.scheduling.placement_requests import request_for
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption import is_held_by_protection, is_serving
 from rmctl.controllers.workloads.expansion import (
     INSTANCE_FINALIZER,
     JOB_LABEL,
@@ -267,6 +267,8 @@ def _with_conditions(
     looping = _crash_looping(list(nodes.items()), len(nodes))
     stopped = len(jobs) - len(nodes)
     ready = _ready(service, status, stalled, stopped=stopped, looping=looping is not None, held=held, wait=wait)
+    if ready.reason == "RollingOut" and is_held_by_protection(filter(None, nodes.values())):
+        ready = condition("Ready", False, "Protected", ready.message)
     return status.model_copy(
         update={"conditions": tuple(candidate for candidate in (ready, stalled, looping) if candidate is not None)}
     )

@@ -10,13 +10,14 @@ the next job to check always sees it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Literal
 
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
+from rmctl.resources.health import assess
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
@@ -218,6 +219,12 @@ def is_serving(job: Job) -> bool:
         return False
     ready = conditions.find(job.status.conditions, "Ready")
     return job.status.kept or (ready is not None and ready.status == "True")
+
+
+def is_held_by_protection(jobs: Iterable[Job]) -> bool:
+    """Return True if a job is waiting for a protection to end, and no job is unready for another reason."""
+    healths = (assess("job", job.status.conditions) for job in jobs if job.status.conditions)
+    return {health.reason for health in healths if health.status != "True"} == {"Protected"}
 
 
 def is_running_to_completion(job: Job) -> bool:

@@ -22,6 +22,7 @@ interruption whose jobs have moved, because the instance still exists.
 IN_PROGRESS: Mapping[str, frozenset[str]] = {
     "job": frozenset({QUEUED, "WaitingForJob", "WaitingForGang", "WaitingForReservation", "Protected"}),
     "bundle": frozenset({QUEUED, "WaitingForJob", "WaitingForReservation", "Protected"}),
+    "node-service": frozenset({"Protected"}),
     "template": frozenset({"Protected"}),
     "reservation": frozenset({"NotYet", QUEUED}),
     "migration": frozenset(

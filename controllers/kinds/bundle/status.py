@@ -9,7 +9,7 @@ from rmctl.controllers.kinds.bundle.members import describe_unready_entries, on_
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan
 from rmctl.controllers.kinds.bundle.view import EXITED, Domain, has_completed, is_ready, ready_of
 from rmctl.controllers.messages import counted, dormant, fix_and_restart
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption import is_held_by_protection, is_serving
 from rmctl.controllers.workloads.one_offs import keeps_result
 from rmctl.controllers.workloads.rollout_cause import helpful_undo
 from rmctl.resources import conditions
@@ -146,8 +146,7 @@ def ready_condition(
     if plan.rolling:
         done = f"{plan.rollout.updated} of {plan.rollout.total} jobs updated"
         progress = "; ".join(filter(None, (done, plan.progress, plan.waiting)))
-        held = [job for job in services if _reason(job)]
-        is_protected = held and all(_reason(job) == "Protected" for job in held) and plan.rollout.halt is None
+        is_protected = plan.rollout.halt is None and is_held_by_protection(filter(ready_of, services))
         return condition("Ready", False, "Protected" if is_protected else "RollingOut", progress)
     waiting = _find_first_waiting(services)
     if waiting is not None and (ready := ready_of(waiting)) is not None:

@@ -170,6 +170,25 @@ def test_a_template_is_rolled_out_to_its_other_users_during_a_protection(stage):
     assert (reason, message.partition(":")[0]) == ("Protected", "is waiting for bundle/tv")
 
 
+@pytest.mark.parametrize("changed", ["node-service/logs", "template/logs"])
+def test_a_node_service_that_waits_for_a_protection_says_until_when_and_raises_no_alert(stage, changed):
+    stage.join("n2")
+    stage.fleet.apply("template/logs", {"env": {"VERSION": "1"}})
+    stage.fleet.apply("node-service/logs", {"pool": "local", "job": {"command": ["ship"]}})
+    stage.fleet.advance(20, step=5)
+    until = protect(stage, 300, "job", stage.fleet.list("job")[-1].name)
+    is_template = changed.startswith("template")
+    stage.fleet.apply(changed, {"env": {"VERSION": "2"}} if is_template else {"job": {"command": ["ship", "-v"]}})
+    stage.fleet.advance(100, step=10)
+    with stage.fleet.store.read() as tx:
+        problems = stage.fleet.manager.fleet.status_index.read(tx).alertable(None)
+    reason, message = stage.fleet.condition(changed)
+    assert (reason, f"is protected until {until}" in message, problems) == ("Protected", True, [])
+    stage.fleet.advance(300, step=20)
+    assert stage.fleet.condition("node-service/logs")[0] == "AllRunning"
+    assert stage.fleet.condition("template/logs")[0] == "Valid"
+
+
 def test_a_partial_drain_ends_when_its_node_is_deleted(stage):
     stage.submit("tv")
     protect(stage, 3600)
