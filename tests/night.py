@@ -56,11 +56,12 @@ def suites(day: int, seed: int) -> list[Suite]:
     pytest = ("pytest", "-q", "--dist", "worksteal")
     shuffled = ("--random-order", f"--random-order-seed={seed}")
     return [
+        # This suite has limits in seconds, so it fails on a busy host. It is first, to report that early.
+        Suite("overload", 5, ("tests.overload",)),
         Suite("simulation", 3.5, ("tests.simulation", "150", str(seed), "--processes", "2")),
         Suite("defects", 4.5, ("tests.defects", *(defect.name for defect in some_defects))),
         Suite("crash", 7, ("tests.crash", "1", "--agent-stride", "40")),
         Suite("soak-agent", 4, ("tests.soak", "agent", "--jobs", "2000")),
-        Suite("overload", 3, ("tests.overload",)),
         Suite("slurm", 5, ("tests.slurm",)),
         # This soak keeps one core busy. The suites below it tolerate that, and the next four need only the other core.
         Suite("soak-server", 25, ("tests.soak", "server", "--jobs", "10000"), in_background=True),
@@ -69,7 +70,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("manual", 1.5, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
         Suite("failover", 4.5, ("tests.failover", "90", "10", str(seed))),
         Suite("executed", 3, (*pytest, "-n", "3", "tests/e2e"), {"RMCTL_EXEC": "1"}),
-        Suite("tests", 36, (*pytest, "-n", "6", "--all", *shuffled, *some_files), {"RMCTL_WHOLE": "1"}),
+        Suite("tests", 34, (*pytest, "-n", "6", "--all", *shuffled, *some_files), {"RMCTL_WHOLE": "1"}),
     ]
 
 
