@@ -41,7 +41,7 @@ def find(tx: Tx, target: Ref) -> list[Ref]:
         index.scanned_projects.add(target.project)
         for row in tx.execute(_candidates, {"p": target.project}).all():
             record(tx, Ref(row.kind, row.name, row.project), json.loads(verified(row).spec))
-    return sorted(index.referrers[target] | index.referrers[Ref(target.kind, target.name)])
+    return sorted({*index.referrers.get(target, ()), *index.referrers.get(Ref(target.kind, target.name), ())})
 
 
 def record(tx: Tx, ref: Ref, spec: Document) -> None:

@@ -104,8 +104,8 @@ def request_for(
 
     The first job of a co-located group to be placed requests capacity, ports and capabilities for the whole group.
     """
-    replica = [sibling for sibling in siblings if sibling.spec.role == spec.role]
-    group = [sibling for sibling in replica if spec.is_colocated_with(sibling.spec)]
+    replica, entry = [sibling for sibling in siblings if sibling.spec.role == spec.role], spec.entry
+    group = [sibling for sibling in replica if spec.is_colocated_with(sibling.spec)] if spec.co_locate_with else []
     first = not any(fleet.nodes_of(sibling.owner) for sibling in group)
     unplaced = [sibling for sibling in group if not sibling.has_completed] if first else []
     amounts = amounts_of(spec)
@@ -147,10 +147,10 @@ def request_for(
         | _agent_labels(spec, *(member.spec for member in group)),
         excluded=dict(excluded or {}),
         second_chance=second_chance,
-        exclusive=exclusive(spec, siblings),
+        exclusive=exclusive(spec, group),
         together=_owners(ref, spec, spec.co_locate_with),
         separate=_owners(ref, spec, spec.separate_from),
-        members=frozenset(sibling.owner for sibling in replica if sibling.spec.entry == spec.entry),
+        members=frozenset(sibling.owner for sibling in replica if sibling.spec.entry == entry),
         forbid=_forbid(spec, siblings, fleet),
         same_zone=spec.same_az,
         peers=frozenset(sibling.owner for sibling in replica),

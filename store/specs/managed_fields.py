@@ -63,7 +63,7 @@ def texts_by_uid(tx: Tx, uids: Sequence[str]) -> dict[str, dict[str, str]]:
     """Return `texts` for many resources. Those without rows are left out."""
     found: dict[str, dict[str, str]] = {}
     for start in range(0, len(uids), UIDS_PER_QUERY):
-        for uid, manager, text in tx.execute(_of_uids, {"uids": uids[start : start + UIDS_PER_QUERY]}):
+        for uid, manager, text in tx.execute(_of_uids, {"uids": uids[start : start + UIDS_PER_QUERY]}).all():
             found.setdefault(uid, {})[manager] = text
     return found
 

@@ -123,7 +123,8 @@ class DecisionBuilder(Builder[JobStatus]):
     @property
     def colocated(self) -> list[Sibling]:
         """The jobs that must share a node with this job."""
-        return [sibling for sibling in self.view.siblings if self.job.spec.is_colocated_with(sibling.job.spec)]
+        siblings = self.view.siblings if self.job.spec.co_locate_with else ()
+        return [sibling for sibling in siblings if self.job.spec.is_colocated_with(sibling.job.spec)]
 
     @property
     def outdated(self) -> bool:

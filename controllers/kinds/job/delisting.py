@@ -127,7 +127,8 @@ def _users_with_alternative(builder: DecisionBuilder, row: Instance) -> Iterator
 
 
 def _same_entry(builder: DecisionBuilder) -> list[Job]:
-    return [other for other in builder.view.sibling_jobs if other.spec.entry == builder.job.spec.entry]
+    entry = builder.job.spec.entry
+    return [other for other in builder.view.sibling_jobs if other.spec.entry == entry]
 
 
 def _pause_move(builder: DecisionBuilder, before: Mapping[str, PendingStop]) -> DecisionBuilder:
