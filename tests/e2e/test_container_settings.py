@@ -40,6 +40,13 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield running
 
 
+@pytest.fixture(autouse=True)
+def remove_volumes(site: Site) -> Iterator[None]:
+    """Volumes outlive their jobs, and the next test reuses the jobs' names."""
+    yield
+    site.podman("volume", "rm", "--all", "--force")
+
+
 def a_job(world: World, site: Site, code: str, **fields: object) -> StartJob:
     return world.job(image=f"{site.registry}/shell:1", command=["sh", "-c", code], **fields)
 
@@ -183,7 +190,6 @@ async def test_a_container_gets_no_swap_and_owns_its_new_volume(world: World, si
     limits = site.podman("inspect", "--format", "{{.HostConfig.Memory}} {{.HostConfig.MemorySwap}}", job.instance)
     await world.stop(job, grace=0)
     await world.state(job, "exited")
-    site.podman("volume", "rm", "--all", "--force")
     assert (tail.text, limits.split()) == (b"written\n", [str(64 * 2**20)] * 2)
 
 
