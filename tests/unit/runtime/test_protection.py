@@ -189,6 +189,20 @@ def test_a_node_service_that_waits_for_a_protection_says_until_when_and_raises_n
     assert stage.fleet.condition("template/logs")[0] == "Valid"
 
 
+def test_a_node_service_reaches_a_new_node_during_a_protection(stage):
+    stage.fleet.apply("node-service/logs", {"pool": "local", "job": {"command": ["ship"]}})
+    stage.fleet.advance(20, step=5)
+    (job,) = stage.fleet.list("job")
+    protect(stage, 300, "job", job.name)
+    stage.fleet.apply("node-service/logs", {"job": {"command": ["ship", "-v"]}})
+    stage.fleet.restart_server()
+    stage.join("n2")
+    stage.fleet.advance(60, step=10)
+    assert stage.fleet.get("node-service/logs").status.running == 2
+    assert stage.fleet.condition("node-service/logs")[0] == "Protected"
+    assert stage.get("job", job.name).status.instance_id == job.status.instance_id
+
+
 def test_a_partial_drain_ends_when_its_node_is_deleted(stage):
     stage.submit("tv")
     protect(stage, 3600)
