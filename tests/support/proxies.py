@@ -40,13 +40,16 @@ class Relay:
         self._counting = threading.Lock()
         self._sockets: list[socket.socket] = []
         self._frozen: set[socket.socket] = set()
-        threading.Thread(target=self._accept, daemon=True).start()
+        self._acceptor = threading.Thread(target=self._accept, daemon=True)
+        self._acceptor.start()
 
     def freeze(self) -> None:
         """Permanently blackhole the currently open connections."""
         self._frozen.update(self._sockets)
 
     def close(self) -> None:
+        self._listener.shutdown(socket.SHUT_RDWR)
+        self._acceptor.join()  # it may have accepted a connection that is not listed yet
         for sock in (self._listener, *self._sockets):
             with suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
