@@ -58,6 +58,15 @@ def page(acting) -> Iterator[Browser]:
     acting.visit("about:blank")
 
 
+@pytest.fixture
+def untouched() -> Iterator[tuple[Scene, Browser]]:
+    """No controller runs, so a drain that a test leaves in the shared scene needs attention after five minutes."""
+    with a_scene() as scene, browser() as page:
+        page.visit(scene.login(act=True))
+        page.show(*WIDE, dark=False)
+        yield scene, page
+
+
 def put_log(scene: Scene, job: str, lines: int) -> None:
     def write(tx: Tx) -> None:
         uid = resources.get(tx, Ref("job", job, "default")).uid
@@ -66,9 +75,10 @@ def put_log(scene: Scene, job: str, lines: int) -> None:
     scene.served.store.write(write)
 
 
-def test_an_on_call_engineer_can_complete_five_common_tasks(scene, page, monkeypatch):
+def test_an_on_call_engineer_can_complete_five_common_tasks(untouched, monkeypatch):
     """Find the failing job, read why, read its log, restart it, drain its node."""
     monkeypatch.setattr("rmctl.api.http.sandboxes.BRIEF_SECONDS", 20)
+    scene, page = untouched
     served = scene.served
     # The scene invents its totals for the map. A preview runs the controllers, which need those of the allocations.
     served.store.write(lambda tx: tx.write(update(node_scalars).values(allocated=node_scalars.c.allocated // 2)))
