@@ -71,11 +71,11 @@ def find_context(name: str | None) -> Context:
 
 
 def _parse(path: Path, data: bytes) -> dict[str, Any]:
-    import tomllib
+    from rmctl.resources.documents.toml import NotToml, toml_value
 
     try:
-        return tomllib.loads(data.decode())
-    except (UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+        return toml_value(data)
+    except NotToml as error:
         raise UsageError(messages.BAD_CONTEXTS.format(path=path, problem=error)) from None
 
 
@@ -92,6 +92,6 @@ def write_private(path: Path, text: str) -> None:
 def read_token(path: Path) -> str:
     """Read a token file. Raises BadEnvironment if it is unreadable."""
     try:
-        return path.read_text(encoding="utf-8").strip()
+        return path.read_text(encoding="utf-8-sig").strip()
     except (OSError, UnicodeDecodeError) as error:
         raise BadEnvironment(f"{path}: {getattr(error, 'strerror', None) or 'not UTF-8'}") from None

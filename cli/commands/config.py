@@ -342,13 +342,13 @@ def _public_fields(name: str, entry: dict[str, Any], current: object) -> dict[st
 
 
 def read_contexts() -> dict[str, Any]:
-    import tomllib
+    from rmctl.resources.documents.toml import NotToml, toml_value
 
     try:
-        return tomllib.loads(contexts_file().read_text(encoding="utf-8"))
+        return toml_value(contexts_file().read_bytes())
     except FileNotFoundError:
         return {}
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+    except (OSError, NotToml) as error:
         raise UsageError(f"{contexts_file()}: {error}") from None
 
 

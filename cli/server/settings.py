@@ -9,7 +9,6 @@ import grp
 import ipaddress
 import os
 import re
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
@@ -24,6 +23,7 @@ from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement.plugins.interface import Plugin
 from rmctl.resources.backups import BackupPolicy
+from rmctl.resources.documents.toml import NotToml, toml_value
 from rmctl.resources.kinds.job_entry import JobName, SecretKey
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.model import Bool, Frozen, Int, Number, Text
@@ -248,13 +248,13 @@ class ServerSettings(Frozen):
 def read(
     flags: Mapping[str, Any], *, config: Path | None = None, environment: Mapping[str, str] | None = None
 ) -> ServerSettings:
-    """Read the settings from all sources. Raises Invalid, listing every error found."""
+    """Read the settings from all sources. Raises Invalid."""
     variables = os.environ if environment is None else environment
     merged: dict[str, Any] = {}
     if config is not None:
         try:
-            merged.update(tomllib.loads(config.read_text(encoding="utf-8")))
-        except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+            merged.update(toml_value(config.read_bytes()))
+        except (OSError, NotToml) as error:
             raise Invalid([FieldError(str(config), str(error))]) from error
     overrides = _read_environment(variables)
     if isinstance(merged.get("cadence"), dict):

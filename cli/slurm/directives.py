@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from rmctl.cli.errors import BadManifest, CliError, Problem
 from rmctl.cli.slurm import values
 from rmctl.cli.slurm.options import Option, Syntax, ignored, located
+from rmctl.resources.documents.text import ODD_SPACE, name_space
 
 SBATCH = Syntax(
     "sbatch",
@@ -82,10 +83,14 @@ def read_directives(script: str, file: str) -> list[Option]:
         elif first_command:
             continue
         elif line.startswith(MAGIC):
+            odd_space = _describe_odd_space(line.removeprefix(MAGIC))
             try:
                 options += _parse_directive(line.removeprefix(MAGIC), file, number)
             except CliError as error:
-                problems.append(Problem("", error.message))
+                problems.append(Problem("", located(file, number, odd_space) if odd_space else error.message))
+            else:
+                if odd_space:
+                    SBATCH.warn(located(file, number, odd_space))
         elif re.match(rf"{MAGIC}\s*-", text, re.IGNORECASE) or line.startswith(OTHER_SCHEDULERS):
             cause = f"a directive must start with {MAGIC}, in the first column"
         if cause:
@@ -93,6 +98,14 @@ def read_directives(script: str, file: str) -> list[Option]:
     if problems:
         raise BadManifest(problems, hint=SBATCH.hint)
     return options
+
+
+def _describe_odd_space(text: str) -> str:
+    """Name a character that only looks like a space, unless it is quoted or in a comment."""
+    space = ODD_SPACE.search(re.sub(QUOTED, "", text).partition("#")[0])
+    if space is None:
+        return ""
+    return f"{name_space(space[0])} is part of the word, and separates nothing; use a regular space, or quote the value"
 
 
 def _parse_directive(text: str, file: str, line: int) -> list[Option]:

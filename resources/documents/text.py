@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import re
+import unicodedata
 from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 BYTE_ORDER_MARK = b"\xef\xbb\xbf"
 UTF16_MARKS = (b"\xff\xfe", b"\xfe\xff")
+ODD_SPACE = re.compile("[\u00a0\u2000-\u200b\u202f\u205f\u3000]")
+"""Characters that look like a space, and that come with text from web pages and word processors."""
 
 
 class NotUtf8(Exception):
@@ -96,6 +100,13 @@ def decode(data: bytes) -> str:
         return data.decode()
     except UnicodeDecodeError as error:
         raise NotUtf8(f"invalid UTF-8 at byte {error.start}") from None
+
+
+def name_space(character: str) -> str:
+    """Name a character that ODD_SPACE matches."""
+    if character == "\u00a0":
+        return "a no-break space (U+00A0)"
+    return f"U+{ord(character):04X} ({unicodedata.name(character).lower()})"
 
 
 def single_document(documents: Sequence[Parsed]) -> Any:
