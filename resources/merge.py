@@ -77,16 +77,8 @@ def select_paths(document: Mapping[str, Any], paths: Iterable[Path]) -> Document
 
 def without_paths(document: Mapping[str, Any], paths: Iterable[Path]) -> Document:
     """Return the document without the leaves that overlap any of these paths."""
-    excluded = tuple(paths)
-    return select_paths(
-        document, [leaf for leaf in leaves(document) if not any(overlap(leaf, path) for path in excluded)]
-    )
-
-
-def overlap(left: Path, right: Path) -> bool:
-    """Return True if the paths are equal, or one is a prefix of the other."""
-    shorter = min(len(left), len(right))
-    return left[:shorter] == right[:shorter]
+    present = leaves(document)
+    return select_paths(document, present.keys() - _overlapping(present, paths))
 
 
 def three_way(
@@ -115,13 +107,22 @@ def conflicts(
     live: Mapping[str, Any], desired: Mapping[str, Any], others: Mapping[str, Mapping[str, Any]]
 ) -> tuple[FieldConflict, ...]:
     """Return the fields in `desired` that another manager owns with a different value, sorted by path and manager."""
-    result = set()
-    for path, value in leaves(desired).items():
-        for manager, owned in others.items():
-            clash = next((leaf for leaf in leaves(owned) if overlap(leaf, path)), None)
-            if clash is not None and not _agrees(live, path, value):
-                result.add(FieldConflict(path, manager))
-    return tuple(sorted(result))
+    wanted = leaves(desired) if others else {}
+    return tuple(
+        sorted(
+            FieldConflict(path, manager)
+            for manager, owned in others.items()
+            for path in _overlapping(wanted, leaves(owned))
+            if not _agrees(live, path, wanted[path])
+        )
+    )
+
+
+def _overlapping(paths: Iterable[Path], others: Iterable[Path]) -> list[Path]:
+    """Return the paths that are equal to, inside or around any of the others. This takes linear time."""
+    whole = set(others)
+    prefixes = {other[:length] for other in whole for length in range(len(other) + 1)}
+    return [path for path in paths if path in prefixes or any(path[:length] in whole for length in range(len(path)))]
 
 
 def _agrees(live: Mapping[str, Any], path: Path, value: object) -> bool:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, NamedTuple, Self, TypeVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, JsonValue, PlainSerializer, Strict
@@ -94,6 +95,11 @@ F = TypeVar("F", bound=Frozen)
 def updated(value: F, /, **fields: Any) -> F:
     """Return a copy with these fields changed, without validating them."""
     return value.model_copy(update=fields)
+
+
+def duplicates(names: Iterable[str]) -> list[str]:
+    """Return the names that occur more than once, in the order of their first occurrence."""
+    return [name for name, count in Counter(names).items() if count > 1]
 
 
 def merged_by(key: str) -> dict[str, JsonValue]:

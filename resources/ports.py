@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable
+from itertools import pairwise
 
 MAX_PORT = 65535
 MAX_RANGE_PORTS = 16_384
@@ -49,6 +50,14 @@ def find_overlap(port: str, others: Collection[str]) -> str | None:
         return port
     candidates = others if is_range(port) else filter(is_range, others)
     return min((other for other in candidates if overlaps(port, other)), default=None)
+
+
+def find_clash(ports: Collection[str]) -> tuple[str, str] | None:
+    """Return a range and another of these distinct ports that it overlaps. Sorting makes them neighbors."""
+    if not any(map(is_range, ports)):
+        return None
+    ordered = sorted(ports, key=lambda port: (port.partition("/")[2], port_numbers(port).start, not is_range(port)))
+    return next((pair for pair in pairwise(ordered) if overlaps(*pair)), None)
 
 
 def find_conflict(asked: Iterable[str], taken: Collection[str]) -> str | None:

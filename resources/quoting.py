@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
+LONG_WORD = re.compile(r"(?<!\S)\S{400,}")
+
 
 def describe_type(value: object) -> str:
     """Describe a value for an error message: its JSON type, or the value itself if it is a number."""
@@ -33,3 +37,13 @@ def printable(text: str, limit: int = 80) -> str:
     if not escaped.isprintable():
         escaped = "".join(c if c.isprintable() else c.encode("unicode_escape", "replace").decode() for c in escaped)
     return escaped + ("…" if len(text) > limit else "")
+
+
+def elided(text: str, limit: int) -> str:
+    """Cut the middle out of a message that is longer than `limit`, and out of every very long word in it.
+
+    A message starts with the field and ends with the rule, so the value is what goes.
+    """
+    if len(text) > limit:
+        text = f"{text[: limit // 4]}…{text[-(limit // 4) :]}"
+    return LONG_WORD.sub(lambda word: f"{word[0][:80]}…{word[0][-20:]}", text)

@@ -1,11 +1,14 @@
-"""Parses documents into models, and reports every error with its field path and the allowed values."""
+"""Parses documents into models, and reports the first errors with their field paths and the allowed values."""
 
 from __future__ import annotations
 
-import difflib
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass
+from functools import lru_cache
+from itertools import chain
 from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
@@ -15,8 +18,9 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.text import join_path
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.names import LABEL_RULE
-from rmctl.resources.quoting import describe_type, quoted
+from rmctl.resources.quoting import describe_type, printable, quoted
 from rmctl.resources.resource import Spec
+from rmctl.resources.suggestions import closest, did_you_mean
 
 M = TypeVar("M", bound=BaseModel)
 SYNONYMS = {
@@ -32,8 +36,8 @@ FIELD = re.compile(r"[a-z][A-Za-z0-9_]*")
 FIELD_PREFIX = re.compile(r"([a-z][A-Za-z0-9.\[\]]*): ")
 SCALARS = ("int", "str", "float", "bool")
 """The labels that pydantic uses for union members in error locations, which could be mistaken for field names."""
-
-
+MAX_ERRORS = 20
+MAX_ECHOED_CHARACTERS = 256
 CLAIMED = "claimed"
 """The code of a field that is valid, but names something that belongs to another resource."""
 
@@ -58,45 +62,99 @@ class FieldError:
         return self.message if self.unknown else f"{self.path}: {self.message}" if self.path else self.message
 
 
-class Invalid(Exception):
-    """A document failed validation. `errors` lists every problem."""
+TOO_MANY_ERRORS = FieldError("", f"too many errors; only the first {MAX_ERRORS} are shown")
 
-    def __init__(self, errors: Sequence[FieldError]) -> None:
-        super().__init__("; ".join(map(str, errors)))
-        self.errors = tuple(errors)
+
+class Invalid(Exception):
+    """A document failed validation."""
+
+    def __init__(self, errors: Iterable[FieldError]) -> None:
+        self.errors = tuple(first_errors(errors))
+        super().__init__("; ".join(map(str, self.errors)))
+
+
+def first_errors(errors: Iterable[FieldError]) -> list[FieldError]:
+    """Return up to MAX_ERRORS distinct errors, followed by TOO_MANY_ERRORS if there are more.
+
+    Pass a generator if the input decides how many there are, so that the others are never worked out.
+    """
+    first: list[FieldError] = []
+    for error in errors:
+        if error in first:
+            continue
+        if len(first) == MAX_ERRORS:
+            return [*first, TOO_MANY_ERRORS]
+        first.append(error)
+    return first
 
 
 def parse(model: type[M], document: object, *, path: str = "spec", by_name: bool | None = None) -> M:
-    """Parse a document into a model. Raises Invalid with all errors.
+    """Parse a document into a model. Raises Invalid.
 
     Unless `by_name` is False, fields may also use their Python names: `job_name` for `jobName`.
     """
     if not isinstance(document, dict):
         raise Invalid([FieldError(path, f"expected an object, got {describe_type(document)}")])
     broken = model.broken_rules(document) if issubclass(model, Spec) else ()
-    rules = [FieldError(f"{path}.{rule.field}", rule.message, code=rule.code, missing=rule.missing) for rule in broken]
+    rules = first_errors(
+        FieldError(f"{path}.{rule.field}", rule.message, code=rule.code, missing=rule.missing) for rule in broken
+    )
     try:
         parsed = model.model_validate(document, by_name=by_name)
     except ValidationError as error:
-        raise Invalid(_field_errors(model, document, error.errors(include_url=False), path) + rules) from None
+        raise Invalid(chain(_field_errors(model, document, error.errors(include_url=False), path), rules)) from None
     if rules:
         raise Invalid(rules)
     return parsed
 
 
+def unknown_fields(document: Mapping[str, Any], known: Collection[str]) -> list[FieldError]:
+    """Return the errors for a flat document that has no model."""
+    names = (printable(key) for key in document if key not in known)
+    return first_errors(FieldError(name, f"unknown field {name}", unknown=True) for name in names)
+
+
+def without_unknown_fields(
+    model: type[BaseModel], document: Document, *, by_name: bool | None = None
+) -> tuple[Document, list[FieldError]]:
+    """Return the spec without any of its unknown fields, and the errors for the first of them."""
+    try:
+        model.model_validate(document, by_name=by_name)
+    except ValidationError as error:
+        extra = (detail for detail in error.errors(include_url=False) if detail["type"] == "extra_forbidden")
+    else:
+        return document, []
+    locations = (_fields(detail, document) for detail in extra)
+    unknown = [fields for fields in locations if _unsupported_field(model, fields, "spec") is None]
+    known = deepcopy(document)
+    for fields in unknown:
+        _remove(known, fields)
+    return known, [_unknown_field(model, fields, _joined("spec", fields)) for fields in unknown[:MAX_ERRORS]]
+
+
+def _remove(value: Any, fields: Sequence[int | str]) -> None:
+    with suppress(LookupError, TypeError):  # a validator may have rearranged its input
+        for field in fields[:-1]:
+            value = value[field]
+        del value[fields[-1]]
+
+
 def _field_errors(
-    model: type[BaseModel], document: Document, errors: Sequence[ErrorDetails], path: str
-) -> list[FieldError]:
-    by_path: dict[str, FieldError] = {}
+    model: type[BaseModel], document: Document, errors: Iterable[ErrorDetails], path: str
+) -> Iterator[FieldError]:
+    """Yield one error per field, although pydantic reports one for each member of a union."""
+    seen: set[tuple[str, bool]] = set()
+    previous: ErrorDetails | None = None
     for error in errors:
-        if _is_consequence(error, errors):
-            continue
-        problem = _field_error(model, error, _fields(error, document), path)
-        by_path.setdefault(problem.path + problem.message * problem.unknown, problem)
-    return list(by_path.values())
+        if not _is_consequence(error, previous):
+            problem = _field_error(model, error, _fields(error, document), path)
+            if (problem.path, problem.unknown) not in seen:
+                seen.add((problem.path, problem.unknown))
+                yield problem
+        previous = error
 
 
-def _is_consequence(error: ErrorDetails, others: Iterable[ErrorDetails]) -> bool:
+def _is_consequence(error: ErrorDetails, previous: ErrorDetails | None) -> bool:
     """Return True if this error is only a side effect of another.
 
     For example, a list is reported as too short because its invalid items are not counted, or a default cannot be
@@ -104,7 +162,7 @@ def _is_consequence(error: ErrorDetails, others: Iterable[ErrorDetails]) -> bool
     """
     if error["type"] == "too_short":
         depth = len(error["loc"])
-        return any(len(other["loc"]) > depth and other["loc"][:depth] == error["loc"] for other in others)
+        return previous is not None and len(previous["loc"]) > depth and previous["loc"][:depth] == error["loc"]
     return error["type"] == "default_factory_not_called"
 
 
@@ -207,7 +265,8 @@ def _fields(error: ErrorDetails, document: Any) -> list[int | str]:
 
 def _joined(path: str, fields: Iterable[int | str]) -> str:
     for field in fields:
-        path = join_path(path, field)
+        is_long = isinstance(field, str) and len(field) > MAX_ECHOED_CHARACTERS
+        path = join_path(path, printable(str(field)) if is_long else field)
     return path
 
 
@@ -254,6 +313,8 @@ def _rule_error(model: type[BaseModel], path: str, error: Exception, value: obje
     if isinstance(error, InvalidField):
         return FieldError(f"{path}.{error.field}", error.message)
     text = str(error)
+    if isinstance(value, str) and len(value) > MAX_ECHOED_CHARACTERS:
+        text = text.replace(value, printable(value))
     if not model.__module__.startswith(f"{__package__}.") and (prefix := FIELD_PREFIX.match(text)):
         return FieldError(f"{path}.{prefix[1]}", text[prefix.end() :])
     include_value = text == LABEL_RULE and isinstance(value, str)
@@ -263,17 +324,13 @@ def _rule_error(model: type[BaseModel], path: str, error: Exception, value: obje
 def _unknown_field(model: type[BaseModel], fields: Sequence[int | str], path: str) -> FieldError:
     name, known = str(fields[-1]), _field_names(model, fields[:-1])
     suggestion = (_COMPOSE_FIELDS.get(name) if "container" in known else None) or _closest(name, known)
-    return FieldError(
-        path, f"unknown field {path}{f' (did you mean {suggestion}?)' if suggestion else ''}", unknown=True
-    )
+    return FieldError(path, f"unknown field {path}{did_you_mean(suggestion)}", unknown=True)
 
 
 def _closest(name: str, known: Sequence[str]) -> str | None:
     """Return the field that a misspelled name most likely means, ignoring case, hyphens and underscores."""
-    same = (
-        field for field in known if _normalize(field) in (_normalize(name), SYNONYMS.get(_normalize(name), "").lower())
-    )
-    return next(same, None) or next(iter(difflib.get_close_matches(name, known, n=1, cutoff=0.6)), None)
+    spellings = (_normalize(name), SYNONYMS.get(_normalize(name), "").lower())
+    return next((field for field in known if _normalize(field) in spellings), None) or closest(name, known)
 
 
 def _normalize(name: str) -> str:
@@ -281,7 +338,7 @@ def _normalize(name: str) -> str:
 
 
 def _field_names(model: type[BaseModel], location: Sequence[int | str]) -> list[str]:
-    schema: dict[str, Any] = model.model_json_schema(by_alias=True)
+    schema = _schema_of(model)
     definitions = schema.get("$defs", {})
     current = schema
     for part in location:
@@ -292,6 +349,11 @@ def _field_names(model: type[BaseModel], location: Sequence[int | str]) -> list[
             known, rest = current.get("properties", {}), current.get("additionalProperties")
             current = known.get(part) or (rest if isinstance(rest, dict) else {})
     return list(_resolve(current, definitions).get("properties", {}))
+
+
+@lru_cache(maxsize=64)  # a custom kind's model is a new class after every reload
+def _schema_of(model: type[BaseModel]) -> dict[str, Any]:
+    return model.model_json_schema(by_alias=True)
 
 
 def _resolve(schema: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any]:
@@ -310,6 +372,4 @@ def _choice_error(path: str, value: object, expected: str) -> FieldError:
     listed = ", ".join(choices)
     if not isinstance(value, str):
         return FieldError(path, f"expected one of {listed}, got {describe_type(value)}")
-    matches = difflib.get_close_matches(value, choices, n=1, cutoff=0.5)
-    guess = f" (did you mean {matches[0]}?)" if matches else ""
-    return FieldError(path, f'"{value}" is not one of {listed}{guess}')
+    return FieldError(path, f"{quoted(value)} is not one of {listed}{did_you_mean(closest(value, choices, 0.5))}")

@@ -7,6 +7,7 @@ disconnect must keep its process. Prints a table, and exits with 1 on a miss. Ar
 from __future__ import annotations
 
 import json
+import math
 import os
 import resource
 import sys
@@ -25,16 +26,21 @@ from tests.support.waiting import until
 
 MEMORY_BYTES = 2 * 1024**3
 MAX_WAIT_SECONDS = 2.0
+MAX_REJECTION_SECONDS = 1.0
+CPU_TOLERANCE_SECONDS = 0.03
 PROBE_INTERVAL_SECONDS = 0.05
 WITNESS = f"{API}/jobs/witness.primary.main"
-ROW = "{:<36} {:>8} {:>7} {:>9} {:>11} {:>11} {:>9}  {}"
+ROW = "{:<36} {:>8} {:>7} {:>9} {:>9} {:>11} {:>11} {:>9}  {}"
 
 
 class Case(NamedTuple):
     name: str
     route: str
-    documents: Callable[[], list[dict[str, Any]]]
+    body: Callable[[], Any]
+    """A list is the documents of a batch."""
     status: int
+    at_most_the_cpu_of: str = ""
+    """For an invalid request, an earlier valid one to compare with. The rejection must also arrive within a second."""
 
 
 def bundles(name: str, number: int, **entry: Any) -> Callable[[], list[dict[str, Any]]]:
@@ -51,7 +57,29 @@ def unclosed(repeats: int) -> Callable[[], list[dict[str, Any]]]:
     return bundles(f"unclosed-{repeats}", 1, env={"A": "${" * repeats})
 
 
+def unknown_fields(number: int) -> dict[str, int]:
+    return {f"k{at}": 1 for at in range(number)}
+
+
+def with_ports(number: int) -> Callable[[], list[dict[str, Any]]]:
+    ports = [f"{2 * at + 1024}-{2 * at + 1025}/tcp" for at in range(number)]
+    return lambda: [a_document("template", "t", {"requirements": {"requiredHostPorts": [*ports, "1025/tcp"]}})]
+
+
+SMALL, LARGE = "plan, 3 bundles of 1 job", "plan, 1,000 bundles of 1 job"
+OPERATION, CONTROL = "volumes/a.primary.b/operation", "jobs/a.primary.b/control"
 CASES = (
+    Case("plan, 1 unknown field", "plan", bundles("a", 1, k=1), 422),
+    Case(SMALL, "plan", bundles("a", 3), 200),
+    Case(LARGE, "plan", bundles("a", 1000), 200),
+    Case("plan, 50 unknown fields", "plan", bundles("a", 1, **unknown_fields(50)), 422, SMALL),
+    Case("apply, 50 unknown fields", "batch", bundles("a", 1, **unknown_fields(50)), 422, SMALL),
+    Case("plan, 20,000 unknown fields", "plan", bundles("a", 1, **unknown_fields(20_000)), 422, LARGE),
+    Case("plan, 110,000 wrong items", "plan", bundles("a", 1, coLocateWith=[1] * 110_000), 422, LARGE),
+    Case("plan, 15,000 port ranges", "plan", with_ports(15_000), 422, LARGE),
+    Case("control, 3,000 unknown fields", CONTROL, lambda: unknown_fields(3000), 422, LARGE),
+    Case("operation, 200,000 unknown fields", OPERATION, lambda: unknown_fields(200_000), 422, LARGE),
+    Case("operation, an action of 4 MB", OPERATION, lambda: {"action": "x" * 4_000_000}, 422, LARGE),
     Case("plan, 100 bundles of 64 jobs", "plan", bundles("a", 100, count=64), 200),
     Case("plan, 1,000 bundles of 64 jobs", "plan", bundles("a", 1000, count=64), 413),
     Case("plan, 10,000 bundles of 64 jobs", "plan", bundles("a", 10_000, count=64), 400),
@@ -71,7 +99,7 @@ CASES = (
 
 
 def main(words: list[str]) -> int:
-    print(ROW.format("request", "KB", "status", "took", "write wait", "CPU in wait", "peak RSS", "result"))
+    print(ROW.format("request", "KB", "status", "took", "CPU", "write wait", "CPU in wait", "peak RSS", "result"))
     results = list(run([case for case in CASES if not words or any(word in case.name for word in words)]))
     return 0 if results and all(results) else 1
 
@@ -84,16 +112,22 @@ def run(cases: list[Case]) -> Iterator[bool]:
         resource.prlimit(server.pid, resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
         fleet.agent("node-a")
         with connect(fleet) as client:
-            witness = start_witness(client)
+            witness, cpu = start_witness(client), {}
             for case in cases:
-                body = json.dumps({"documents": case.documents()}, separators=(",", ":")).encode()
+                content = case.body()
+                content = {"documents": content} if isinstance(content, list) else content
+                body = json.dumps(content, separators=(",", ":")).encode()
                 with WriteProbe(fleet, server.pid) as probe:
-                    start = time.monotonic()
+                    start, cpu_before = time.monotonic(), cpu_seconds(server.pid)
                     status = post(client, case.route, body)
-                    elapsed = time.monotonic() - start
+                    elapsed, cpu[case.name] = time.monotonic() - start, cpu_seconds(server.pid) - cpu_before
+                # The process's CPU time has a resolution of 10 ms, and includes the probe's writes.
+                cpu_limit = cpu.get(case.at_most_the_cpu_of, math.inf) + CPU_TOLERANCE_SECONDS
                 misses = [
                     *([f"expected {case.status}"] if status != case.status else []),
                     *(["a write was blocked"] if probe.longest >= MAX_WAIT_SECONDS else []),
+                    *(["costs more than a valid request"] if cpu[case.name] > cpu_limit else []),
+                    *(["rejected slowly"] if case.at_most_the_cpu_of and elapsed > MAX_REJECTION_SECONDS else []),
                     *(["a write failed"] if probe.failed else []),
                     *(["the job was interrupted"] if attempt_of(client) != witness else []),
                 ]
@@ -101,6 +135,7 @@ def run(cases: list[Case]) -> Iterator[bool]:
                     f"{len(body) // 1000:,}",
                     status,
                     f"{elapsed:.2f} s",
+                    f"{cpu[case.name]:.2f} s",
                     f"{probe.longest:.2f} s",
                     f"{probe.cpu:.2f} s",
                     peak(server.pid),

@@ -113,6 +113,8 @@ def _check_nesting(source: str, real: Path, mode: str, alive: Sequence[StartRequ
 
 def _ensure_mountable(source: str, real: Path, share: Path) -> None:
     """Create the path as a directory if it is missing. A missing share may be an unmounted disk, so it is an error."""
+    if ":" in source:
+        raise _not_shared(f"{source} contains a colon, so it cannot be mounted")
     if ":" in str(real):
         raise _not_shared(f"{source} links to a path that contains a colon")
     if not os.path.exists(share):  # noqa: PTH110 (`Path.exists` raises PermissionError)

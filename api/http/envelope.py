@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -27,7 +26,8 @@ from rmctl.resources.names import (
 from rmctl.resources.quoting import describe_type
 from rmctl.resources.registry import BUILT_IN, all_kinds, kind_of_document
 from rmctl.resources.resource import KEY_ANNOTATION, USER_ANNOTATION
-from rmctl.resources.validation import FieldError, Invalid
+from rmctl.resources.suggestions import closest, did_you_mean
+from rmctl.resources.validation import FieldError, Invalid, first_errors
 from rmctl.resources.wire import API_VERSION
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def read(
     """Parse a document. `kind`, `project` and `name` come from the request path. Raises Invalid."""
     if not isinstance(document, dict):
         raise Invalid([FieldError("", f"expected an object, got {describe_type(document)}")])
-    errors = [_unknown_field_error(key, key, TOP_FIELDS) for key in document if key not in TOP_FIELDS]
+    errors = first_errors(_unknown_field_error(key, key, TOP_FIELDS) for key in document if key not in TOP_FIELDS)
     resolved_kind = _kind(document, kind, errors)
     metadata = document.get("metadata")
     if metadata is None:
@@ -97,18 +97,18 @@ def read(
     if not isinstance(metadata, dict):
         errors.append(FieldError("metadata", f"expected an object, got {describe_type(metadata)}"))
         metadata = {}
-    errors += [
+    errors += first_errors(
         _unknown_field_error(f"metadata.{key}", key, METADATA_FIELDS)
         for key in metadata
         if key not in METADATA_FIELDS + SERVER_FIELDS
-    ]
+    )
     prefix = _prefix(metadata, resolved_kind, name, errors)
     resolved_name = prefix or _name(metadata, resolved_kind, name, errors)
     resolved_project = _project(metadata, resolved_kind, project, errors)
     labels = _string_map(metadata, "labels", errors)
     annotations = _string_map(metadata, "annotations", errors)
-    errors += _label_problems(labels)
-    errors += _annotation_problems(annotations)
+    errors += first_errors(_label_problems(labels))
+    errors += first_errors(_annotation_problems(annotations))
     if USER_ANNOTATION in annotations:
         errors.append(FieldError(f"metadata.annotations.{USER_ANNOTATION}", "reserved: the server sets metadata.user"))
     version = resource_version(metadata.get("resourceVersion"), errors)
@@ -161,10 +161,8 @@ def _kind(document: Mapping[str, Any], expected: Kind | None, errors: list[Field
     kind = kind_of_document(kind_name, expected) if isinstance(kind_name, str) else None
     if kind is None:
         names = [known.name for known in all_kinds()]
-        matches = (
-            difflib.get_close_matches(kind_name.lower(), names, n=1, cutoff=0.5) if isinstance(kind_name, str) else []
-        )
-        suggestion = f" (did you mean {matches[0]}?)" if matches else f"; valid kinds: {', '.join(names)}"
+        similar = closest(kind_name.lower(), names, 0.5) if isinstance(kind_name, str) else None
+        suggestion = did_you_mean(similar) or f"; valid kinds: {', '.join(names)}"
         errors.append(FieldError("kind", f"unknown kind {quoted(kind_name)}{suggestion}", _custom_kind_hint(kind_name)))
         return expected
     if expected is not None and kind.name != expected.name:
@@ -275,7 +273,7 @@ def _project(metadata: Mapping[str, Any], kind: Kind | None, expected: str | Non
         if problem:
             errors.append(FieldError(f"metadata.{key}", problem))
         elif value != (project or expected or value):
-            errors.append(FieldError(f"metadata.{key}", f'expected "{project or expected}", got "{value}"'))
+            errors.append(FieldError(f"metadata.{key}", f"expected {quoted(project or expected)}, got {quoted(value)}"))
         project = project or value
     return str(expected or project or DEFAULT_PROJECT)
 
@@ -287,11 +285,11 @@ def _string_map(metadata: Mapping[str, Any], name: str, errors: list[FieldError]
     if not isinstance(mapping, dict):
         errors.append(FieldError(f"metadata.{name}", f"expected an object, got {describe_type(mapping)}"))
         return {}
-    invalid_keys = [key for key, value in mapping.items() if not isinstance(value, str) and value is not None]
-    errors += [
-        FieldError(f"metadata.{name}.{key}", f"expected a string, got {describe_type(mapping[key])}")
-        for key in invalid_keys
-    ]
+    errors += first_errors(
+        FieldError(f"metadata.{name}.{printable(key)}", f"expected a string, got {describe_type(value)}")
+        for key, value in mapping.items()
+        if not isinstance(value, str) and value is not None
+    )
     return {key: value for key, value in mapping.items() if isinstance(value, str)}
 
 
@@ -315,6 +313,5 @@ def _annotation_problems(annotations: Mapping[str, str]) -> Iterable[FieldError]
 
 
 def _unknown_field_error(path: str, key: str, known: Iterable[str]) -> FieldError:
-    matches = difflib.get_close_matches(key, list(known), n=1, cutoff=0.6)
-    suggestion = f" (did you mean {matches[0]}?)" if matches else ""
-    return FieldError(printable(path), f"unknown field {printable(path)}{suggestion}", unknown=True)
+    path = printable(path)
+    return FieldError(path, f"unknown field {path}{did_you_mean(closest(key, known))}", unknown=True)

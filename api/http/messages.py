@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -19,12 +18,15 @@ from rmctl.api.http.presentation import CORRUPT, recovery_hint
 from rmctl.api.http.problems import Problem, bad_request, display_name, translate
 from rmctl.api.http.queries import unsupported_media
 from rmctl.api.http.services import Caller
+from rmctl.api.http.threads import run_queued
 from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.quoting import describe_type
 from rmctl.store.errors import Corrupt, Full, StoreError, TooLarge
 
 MAX_BODY_BYTES = 5 * 1024 * 1024
 MAX_INLINE_BYTES = 16 * 1024
+PARSE_TIMEOUT_SECONDS = 50.0
+"""How long a large body waits for the parser."""
 MAX_WARNINGS = 20
 JSON = "application/json"
 YAML = "application/yaml"
@@ -59,10 +61,15 @@ async def _read_body(request: Request) -> bytes:
     return b"".join(parts)
 
 
-async def document(request: Request) -> Any:
-    """Parse the body as JSON or YAML, according to its media type. Raises Problem."""
+async def document(request: Request, read: Callable[[Any], T]) -> T:
+    """Parse the body as JSON or YAML, and validate it with `read`. A large body never occupies the event loop."""
     media = document_media(request)
-    return await parse(await body(request), media)
+    return await parse_with(lambda data: read(load(data, media)), await body(request))
+
+
+async def unvalidated_document(request: Request) -> Any:
+    """Like `document`, for a route that checks only a few fields, or that validates in a worker thread."""
+    return await document(request, lambda content: content)
 
 
 def document_media(request: Request) -> str:
@@ -87,7 +94,7 @@ async def parse_with(read: Callable[[bytes], T], data: bytes) -> T:
     """Parse `data` with `read`. Large bodies are parsed one at a time in a thread, to avoid delaying agent traffic."""
     if len(data) <= MAX_INLINE_BYTES:
         return read(data)
-    return await asyncio.get_running_loop().run_in_executor(_parser, read, data)
+    return await run_queued(_parser, partial(read, data), PARSE_TIMEOUT_SECONDS)
 
 
 def check_fields(content: Any, known: Sequence[str]) -> None:

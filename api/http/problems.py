@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from rmctl.resources.canonical_json import Document
@@ -10,8 +10,12 @@ from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kind import SourceChanged, Undefined
 from rmctl.resources.names import Ref, job_key
-from rmctl.resources.validation import CLAIMED, FieldError, Invalid
+from rmctl.resources.quoting import elided
+from rmctl.resources.validation import CLAIMED, MAX_ERRORS, TOO_MANY_ERRORS, FieldError, Invalid, first_errors
 from rmctl.store import errors as store_errors
+
+MAX_TEXT_CHARACTERS = 2000
+"""The limit for any one message, field path or hint. Only an echo of an oversized value reaches it."""
 
 
 @dataclass(frozen=True)
@@ -26,18 +30,21 @@ class Cause:
     code: str = ""
 
     def as_document(self) -> Document:
-        cause: Document = {"reason": self.reason, "message": self.message, "field": self.field}
+        cause: Document = {"reason": self.reason, "message": _bounded(self.message), "field": _bounded(self.field)}
         if self.code:
             cause["code"] = self.code
         if self.hint:
-            cause["hint"] = self.hint
+            cause["hint"] = _bounded(self.hint)
         if self.document is not None:
             cause["document"] = self.document
         return cause
 
 
 class Problem(Exception):
-    """A failed or rejected request. None of its changes were stored."""
+    """A failed or rejected request. None of its changes were stored.
+
+    Every error response is built here, so its size is limited here, whatever the request contained.
+    """
 
     def __init__(
         self,
@@ -50,20 +57,22 @@ class Problem(Exception):
         hint: str = "",
         retry_after: int | None = None,
     ) -> None:
-        super().__init__(message)
+        self.causes = tuple(causes[:MAX_ERRORS])
+        if len(causes) > MAX_ERRORS:
+            self.causes += (Cause(TOO_MANY_ERRORS.message),)
+        self.message = elided(message, MAX_TEXT_CHARACTERS * max(1, len(self.causes)))
+        super().__init__(self.message)
         self.code = code
         self.reason = reason
-        self.message = message
         self.ref = ref
-        self.causes = tuple(causes)
-        self.hint = hint
+        self.hint = _bounded(hint)
         self.retry_after = retry_after
 
     def status(self) -> Document:
         """Return the response body."""
         details: Document = {}
         if self.ref is not None:
-            details |= {"name": self.ref.name, "kind": self.ref.kind, "group": "rmctl"}
+            details |= {"name": _bounded(self.ref.name), "kind": self.ref.kind, "group": "rmctl"}
         if self.causes:
             details["causes"] = [cause.as_document() for cause in self.causes]
         if self.hint:
@@ -95,6 +104,10 @@ class TimedOut(Problem):
     def __init__(self, seconds: float) -> None:
         message = f"the request could not be evaluated within {seconds:g} s; nothing was changed"
         super().__init__(504, "Timeout", message, hint="split the documents across several requests, or retry later")
+
+
+def _bounded(text: str) -> str:
+    return elided(text, MAX_TEXT_CHARACTERS)
 
 
 def display_name(ref: Ref) -> str:
@@ -143,11 +156,12 @@ def expired(reason: str = "is too old") -> Problem:
     return Problem(410, "Expired", f"the resource version {reason}; list again")
 
 
-def invalid(errors: Sequence[FieldError], ref: Ref | None = None) -> Problem:
-    """Combine all field errors of a document into one problem."""
+def invalid(errors: Iterable[FieldError], ref: Ref | None = None) -> Problem:
+    """Combine the field errors of a document into one problem."""
+    errors = first_errors(errors)
     causes = [Cause(error.message, error.path, error.reason, error.hint, code=error.code) for error in errors]
-    text = "; ".join(map(str, errors))
-    is_conflict = {error.code for error in errors} == {CLAIMED}
+    text = "; ".join(_bounded(str(error)) for error in errors)
+    is_conflict = {error.code for error in errors[:MAX_ERRORS]} == {CLAIMED}
     return Problem(
         409 if is_conflict else 422,
         "AlreadyExists" if is_conflict else "Invalid",
@@ -182,6 +196,11 @@ def translate(error: Exception, ref: Ref | None = None) -> Problem | None:
             return None
 
 
+def has_enough(problems: Sequence[tuple[int, Problem]]) -> bool:
+    """Return True if a batch has more errors than a response reports, so that its other documents need no checking."""
+    return sum(len(problem.causes) or 1 for _, problem in problems) > MAX_ERRORS
+
+
 def combine(problems: Sequence[tuple[int, Problem]]) -> Problem:
     """Combine a batch's problems into one. `problems` is a non-empty list of (document index, problem) pairs."""
     causes: list[Cause] = []
@@ -190,5 +209,6 @@ def combine(problems: Sequence[tuple[int, Problem]]) -> Problem:
         causes += indexed or [Cause(problem.message, "", problem.reason, problem.hint, index)]
     first = problems[0][1]
     others = len(problems) - 1
-    more = f" (and errors in {others} more document{'s' * (others != 1)})" if others else ""
+    at_least = "at least " if has_enough(problems) else ""
+    more = f" (and errors in {at_least}{others} more document{'' if others == 1 else 's'})" if others else ""
     return Problem(first.code, first.reason, first.message + more, ref=first.ref, causes=causes, hint=first.hint)

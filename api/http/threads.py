@@ -51,7 +51,6 @@ class _Pacer:
     def __init__(self, store: Store, is_closed: Callable[[], bool]) -> None:
         self._store = store
         self._is_closed = is_closed
-        self._queued_at = time.monotonic()
         self._cpu_deadline = 0.0
         self._slice_ends = 0.0
         """The end of the slice, in CPU time. With a busy writer, most wall-clock time is spent waiting for the GIL."""
@@ -60,8 +59,6 @@ class _Pacer:
 
     def start(self) -> None:
         """Start the CPU timer. Must be called on the draft's thread."""
-        if time.monotonic() - self._queued_at > DRAFT_TIMEOUT_SECONDS:
-            raise TimedOut(DRAFT_TIMEOUT_SECONDS)
         self._cpu_deadline = time.thread_time() + DRAFT_CPU_SECONDS
         self._slice_ends = time.thread_time() + SLICE_SECONDS
 
@@ -94,7 +91,7 @@ class _DraftPool:
         pacer = _Pacer(self._store, lambda: self._closed)
         self.pending += 1
         try:
-            return await asyncio.get_running_loop().run_in_executor(self._threads, self._run, pacer, fn, reads)
+            return await run_queued(self._threads, partial(self._run, pacer, fn, reads), DRAFT_TIMEOUT_SECONDS)
         finally:
             self.pending -= 1
 
@@ -190,6 +187,19 @@ class Threads:
         self._writers.shutdown(wait=False, cancel_futures=True)
         self._dry_runs.close()
         self._rehearsals.close()
+
+
+async def run_queued(threads: ThreadPoolExecutor, call: Callable[[], T], timeout_seconds: float) -> T:
+    """Run a call in a thread. Raises TimedOut, and never makes the call, if no thread takes it up in time."""
+    queued = threads.submit(call)
+    result = asyncio.wrap_future(queued)
+    try:
+        await asyncio.wait({result}, timeout=timeout_seconds)
+        if not result.done() and queued.cancel():
+            raise TimedOut(timeout_seconds)
+        return await result
+    finally:
+        result.cancel()
 
 
 def _with_read_ahead(fn: Callable[[Tx], T], expected: ReadSet, tx: Tx) -> T:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import difflib
-
 from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
 from rmctl.controllers.admission.missing_references import check_secret
 from rmctl.resources.kinds.alert import AlertSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.condition_names import CONDITION_NAMES
+from rmctl.resources.suggestions import closest, did_you_mean
+from rmctl.resources.validation import MAX_ERRORS
 
 
 def validate_alert(ref: Ref, spec: AlertSpec, lookups: Lookups) -> ErrorsAndWarnings:
@@ -19,10 +19,10 @@ def validate_alert(ref: Ref, spec: AlertSpec, lookups: Lookups) -> ErrorsAndWarn
         if receiver.url is not None
         for error in check_secret(ref, f"spec.to[{index}].url", receiver.url, lookups)
     ]
-    return [*problems, *(_unknown_condition(name) for name in spec.after if name not in CONDITION_NAMES)]
+    unknown = [name for name in spec.after if name not in CONDITION_NAMES]
+    return [*problems, *map(_unknown_condition, unknown[:MAX_ERRORS])]
 
 
 def _unknown_condition(name: str) -> str:
-    close_matches = difflib.get_close_matches(name, sorted(CONDITION_NAMES), n=1, cutoff=0.6)
-    suggestion = f" (did you mean {close_matches[0]}?)" if close_matches else ""
+    suggestion = did_you_mean(closest(name, sorted(CONDITION_NAMES)))
     return f"spec.after.{name}: no built-in kind has this condition or reason{suggestion}"

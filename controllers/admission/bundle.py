@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 
 from rmctl.controllers.admission.dependencies import check_dependencies
@@ -31,8 +31,9 @@ from rmctl.resources.kinds.job_entry import member_name
 from rmctl.resources.kinds.job_references import PREFIX
 from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.names import ROLES, Ref
+from rmctl.resources.quoting import quoted
 from rmctl.resources.resource import Spec
-from rmctl.resources.validation import FieldError, Invalid
+from rmctl.resources.validation import FieldError, Invalid, first_errors
 
 
 def validate_bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> ErrorsAndWarnings:
@@ -44,11 +45,12 @@ def validate_bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> ErrorsAndWa
     try:
         jobs = expected_jobs(ref, spec, lookups)
         problems += check_secrets(ref, jobs, lookups) + check_fences(jobs, lookups) + _groups(jobs)
-        problems += check_parameters(ref, jobs, lookups) + check_conflicts(ref, jobs, lookups) + _addresses(spec, jobs)
+        problems += check_parameters(ref, jobs, lookups) + check_conflicts(ref, jobs, lookups)
+        problems += first_errors(_addresses(spec, jobs))
     except Invalid as invalid:
         return [*problems, *invalid.errors]
     warnings += _awaited_jobs(ref, jobs, lookups) + _bundle_warnings(jobs) + _volume_owners(spec, lookups.stored(ref))
-    warnings += _later_ends(spec)
+    warnings += _later_ends(spec) + _relative_directories(spec) + _missing_volumes(ref, spec, lookups)
     return [*problems, *warnings, *preemption_warnings(jobs, lookups), *check_claims(ref, spec, lookups)]
 
 
@@ -73,27 +75,24 @@ def _groups(jobs: Iterable[ExpectedJob]) -> list[FieldError]:
     return []
 
 
-def _addresses(spec: BundleSpec, jobs: Iterable[ExpectedJob]) -> list[FieldError]:
+def _addresses(spec: BundleSpec, jobs: Iterable[ExpectedJob]) -> Iterator[FieldError]:
     """Report references to jobs or ports that do not exist in this bundle."""
     primary = {job.key.job: job for job in jobs if job.key.role == ROLES[0]}
     entries = [entry.job_name for entry in spec.jobs]
-    problems = []
-    for field, reference in list_references(primary.values()):
-        target, known = primary.get(reference.job), entries if reference.field == "all" else list(primary)
+    for field, reference in dict.fromkeys(list_references(primary.values())):
         if reference.bundle:
             continue
+        target, known = primary.get(reference.job), entries if reference.field == "all" else primary
         if target is None or reference.job not in known:
-            problems.append(not_found(field, "job", reference.job, known))
+            yield not_found(field, "job", reference.job, known)
         elif target.spec.tasks is not None:
-            problems.append(FieldError(field, f'job "{reference.job}" is an array, which has no address'))
+            yield FieldError(field, f'job "{reference.job}" is an array, which has no address')
         elif reference.field != "address" and not target.spec.requirements.reachable_ports():
             name = f"${{{PREFIX}{reference.job}.{reference.field}}}"
             remedy = f"add them to spec.jobs[{target.entry}].requirements"
             scope = " other than on 127.0.0.1" if target.spec.requirements.loopback_ports else ""
-            problems.append(
-                FieldError(field, f'{name} has no value: job "{reference.job}" has no requiredHostPorts{scope}', remedy)
-            )
-    return list(dict.fromkeys(problems))
+            problem = f'{name} has no value: job "{reference.job}" has no requiredHostPorts{scope}'
+            yield FieldError(field, problem, remedy)
 
 
 def _awaited_jobs(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[str]:
@@ -133,6 +132,24 @@ def _later_ends(spec: BundleSpec) -> list[str]:
         f"spec.jobs[{index}].endDateTime: is later than spec.endDateTime, so this job outlasts the bundle's end"
         for index, entry in enumerate(spec.jobs)
         if spec.end_date_time and entry.end_date_time and timestamp(entry.end_date_time) > spec.end_date_time
+    ]
+
+
+def _relative_directories(spec: BundleSpec) -> list[str]:
+    return [
+        f"spec.jobs[{index}].submitDir: {quoted(entry.submit_dir)} is not an absolute path,"
+        " so the job cannot start in a personal project"
+        for index, entry in enumerate(spec.jobs)
+        if entry.submit_dir and not entry.submit_dir.startswith("/")
+    ]
+
+
+def _missing_volumes(ref: Ref, spec: BundleSpec, lookups: Lookups) -> list[str]:
+    return [
+        f'spec.volumes[{index}].use: volume "{volume.use.replace(".", "/")}" does not exist yet;'
+        " the jobs that mount it will wait for it"
+        for index, volume in enumerate(spec.volumes)
+        if volume.use is not None and lookups.volume(ref.project, volume.use) is None
     ]
 
 

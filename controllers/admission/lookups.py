@@ -36,6 +36,10 @@ class Lookups(Protocol):
         """Return the bundle's spec, or None if the bundle does not exist."""
         ...
 
+    def volume(self, project: str, name: str) -> Document | None:
+        """Return the volume's spec, or None if the volume does not exist."""
+        ...
+
     def secret(self, project: str, name: str, key: str) -> bool:
         """Return True if the secret exists and contains the key."""
         ...

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterable
 
 from rmctl.controllers.admission.lookups import Lookups
@@ -13,9 +12,11 @@ from rmctl.resources.kinds.node import SpareSpec
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.kinds.spare_pool import SparePoolSpec
 from rmctl.resources.names import Ref
+from rmctl.resources.quoting import quoted
 from rmctl.resources.records.blobs import short_digest
 from rmctl.resources.resource import Spec
-from rmctl.resources.validation import FieldError
+from rmctl.resources.suggestions import closest, did_you_mean
+from rmctl.resources.validation import FieldError, first_errors
 
 UPLOAD_HINT = "use `from` instead, so that `rmctl apply` uploads it"
 
@@ -40,12 +41,12 @@ def check_pool(path: str, name: str | None, lookups: Lookups) -> list[FieldError
 def check_templates(path: str, spares: SpareSpec | SparePoolSpec, lookups: Lookups) -> list[FieldError]:
     """Report unknown templates in `warmFor` and `reservedFor`."""
     templates = {*lookups.template_names()} if spares.warm_for or spares.reserved_for else set()
-    return [
+    return first_errors(
         not_found(f"{path}.{field}[{index}]", "template", name, templates)
         for field, names in (("warmFor", spares.warm_for), ("reservedFor", spares.reserved_for))
         for index, name in enumerate(names)
         if name not in templates
-    ]
+    )
 
 
 def check_secret(ref: Ref, path: str, secret_key: SecretKey, lookups: Lookups) -> list[FieldError]:
@@ -75,11 +76,8 @@ def check_blobs(ref: Ref, spec: Spec | GivenWork, lookups: Lookups, pending: tup
 
 
 def not_found(path: str, kind: str, name: str, names: Iterable[str]) -> FieldError:
+    """This compares the name with every known one, so use `first_errors` for a list of references."""
     known = sorted(names)
-    close_matches = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
-    suggestion = f" (did you mean {close_matches[0]}?)" if close_matches else ""
-    return FieldError(
-        path,
-        f'{kind} "{name}" not found{suggestion}',
-        "" if close_matches else f"{kind}s: {', '.join(known) or 'none yet'}",
-    )
+    similar = closest(name, known)
+    hint = "" if similar else f"{kind}s: {', '.join(known) or 'none yet'}"
+    return FieldError(path, f"{kind} {quoted(name)} not found{did_you_mean(similar)}", hint)

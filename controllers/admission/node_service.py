@@ -20,7 +20,7 @@ from rmctl.resources.kinds.node_service import PROJECT, NodeServiceSpec
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
-from rmctl.resources.validation import FieldError, Invalid
+from rmctl.resources.validation import FieldError, Invalid, first_errors
 
 NODE_SERVICES = "nodeServices"
 NOT_ENABLED = "node services are experimental and are not enabled on this server"
@@ -60,8 +60,8 @@ def validate_node_service(ref: Ref, spec: NodeServiceSpec, lookups: Lookups) -> 
 def _tiers(spec: NodeServiceSpec, pools: Iterable[str], lookups: Lookups) -> list[FieldError]:
     """Report tiers that none of the pools defines."""
     known = {str(tier.get("name")) for pool in pools for tier in (lookups.pool(pool) or {}).get("tiers", ())}
-    return [
+    return first_errors(
         not_found(f"spec.tiers[{index}]", "tier", name, known)
         for index, name in enumerate(spec.tiers)
         if known and name not in known
-    ]
+    )

@@ -74,7 +74,7 @@ def _find_edge(lookups: Lookups) -> EdgeSpec | None:
     return None
 
 
-def validate_edge(ref: Ref, spec: EdgeSpec, lookups: Lookups) -> Iterator[FieldError]:
+def validate_edge(ref: Ref, spec: EdgeSpec, lookups: Lookups) -> Iterator[FieldError | str]:
     if other := next((name for name in lookups.specs("edge") if name != ref.name), None):
         yield FieldError("metadata.name", f'a fleet has one edge, and it is named "{other}"')
         return
@@ -89,6 +89,11 @@ def validate_edge(ref: Ref, spec: EdgeSpec, lookups: Lookups) -> Iterator[FieldE
             yield not_found("spec.address", "address", spec.address, addresses)
         for user in lookups.claimants(("address", spec.address)):
             yield FieldError("spec.address", f'"{spec.address}" is already used by {user}')
+    if spec.acme is not None and spec.acme.ca_certificate and "CERTIFICATE-----" not in spec.acme.ca_certificate:
+        yield (
+            "spec.acme.caCertificate: has no BEGIN CERTIFICATE line, so orders will fail;"
+            " put the certificate itself here, not its path"
+        )
 
 
 def validate_address(ref: Ref, spec: AddressSpec, lookups: Lookups) -> Iterator[FieldError]:

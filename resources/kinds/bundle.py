@@ -22,7 +22,7 @@ from rmctl.resources.kinds.job_entry import (
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
 from rmctl.resources.kinds.replica_data import ReplicaData
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
-from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, merged_by
+from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, duplicates, merged_by
 from rmctl.resources.names import VOLUME_RULE, volume_name
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.image_pin import ImagePin
@@ -149,7 +149,7 @@ class BundleSpec(Spec):
     @model_validator(mode="after")
     def _jobs(self) -> BundleSpec:
         names = [entry.job_name for entry in self.jobs]
-        duplicate = next((name for name in names if names.count(name) > 1), None)
+        duplicate = next(iter(duplicates(names)), None)
         if duplicate is not None:
             raise InvalidField("jobs", f'duplicate jobName "{duplicate}"')
         entries = {member: entry for entry in self.jobs for member in entry.members[1:]}

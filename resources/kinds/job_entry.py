@@ -31,9 +31,9 @@ from rmctl.resources.kinds.job_parameters import Parameter, PlainText, name_clas
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, GivenTasks
 from rmctl.resources.kinds.job_warning import StopWarning
 from rmctl.resources.kinds.route import MAX_HOSTS, RouteEntry
-from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text
+from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text, duplicates
 from rmctl.resources.names import MAX_LABEL, VOLUME, capability_problem, label_problem
-from rmctl.resources.ports import MAX_RANGE_PORTS, find_overlap, format_numbers, is_range, port_numbers
+from rmctl.resources.ports import MAX_RANGE_PORTS, find_clash, format_numbers, is_range, port_numbers
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.container_options import mount_point
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY, split_mode
@@ -152,9 +152,8 @@ def container_port(port: str) -> int:
 
 def _distinct_ports(value: tuple[str, ...]) -> tuple[str, ...]:
     ports = _distinct(tuple(map(host_port, value)))
-    for port in filter(is_range, ports):
-        if other := find_overlap(port, [other for other in ports if other != port]):
-            raise ValueError(f'"{port}" overlaps "{other}"')
+    if clash := find_clash(ports):
+        raise ValueError(f'"{clash[0]}" overlaps "{clash[1]}"')
     return value
 
 
@@ -213,7 +212,7 @@ def check_volume_name(value: str) -> str:
 
 
 def _distinct(value: tuple[str, ...]) -> tuple[str, ...]:
-    duplicate = next((item for item in value if value.count(item) > 1), None)
+    duplicate = next(iter(duplicates(value)), None)
     if duplicate is not None:
         raise ValueError(f'duplicate value "{duplicate}"')
     return value

@@ -8,7 +8,7 @@ from typing import Annotated, Any, ClassVar
 from pydantic import Field, JsonValue
 
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Text
+from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Text, duplicates
 from rmctl.resources.resource import Resource, Spec, Status
 
 SPARES_FINALIZER = "rmctl/spares"
@@ -58,7 +58,7 @@ def broken_tag_rules(document: Mapping[str, Any]) -> Iterable[BrokenRule]:
     for field in ("warmFor", "reservedFor"):
         names = document.get(field)
         listed = [name for name in names if isinstance(name, str)] if isinstance(names, list | tuple) else []
-        for name in dict.fromkeys(name for name in listed if listed.count(name) > 1):
+        for name in duplicates(listed):
             yield BrokenRule(field, f'duplicate value "{name}"')
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from starlette.requests import Request
@@ -219,8 +220,8 @@ def _check_permission(caller: Caller, permission: roles.Permission, parameters: 
 
 async def _read_review(request: Request, kind: str) -> Any:
     if messages.media_type(request) == PROTOBUF_MEDIA_TYPE:
-        return parse_review(await messages.body(request), kind)
-    return await messages.document(request)
+        return await messages.parse_with(partial(parse_review, kind=kind), await messages.body(request))
+    return await messages.unvalidated_document(request)
 
 
 def parse_review(data: bytes, kind: str) -> Document:

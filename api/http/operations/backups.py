@@ -74,7 +74,7 @@ class BackupRoutes(RouteGroup):
 
     async def confirm(self, request: Request) -> Response:
         """Record a backup once the client confirms that it has received and saved the whole file."""
-        sha256, file_name = read_confirmation(await messages.document(request))
+        sha256, file_name = await messages.document(request, read_confirmation)
         verified = self._unconfirmed.get(sha256)
         if verified is None:
             raise Problem(

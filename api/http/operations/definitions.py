@@ -45,7 +45,7 @@ class DefinitionRoutes(RouteGroup):
         return messages.json_response({"kind": "Schema", "apiVersion": "rmctl/v1", "components": {"schemas": by_name}})
 
     async def start_session(self, request: Request) -> Response:
-        body = await messages.document(request)
+        body = await messages.unvalidated_document(request)
         fields = body if isinstance(body, dict) else {}
         kind, project = fields.get("kind"), fields.get("project", DEFAULT_PROJECT)
         if not isinstance(kind, str) or not KIND.fullmatch(kind):

@@ -39,10 +39,7 @@ class DrainRoutes(RouteGroup):
 
     async def drain(self, request: Request) -> Response:
         """Cordon all the nodes atomically and create their drains. A dry run predicts the outcome for each job."""
-        body = await messages.document(request)
-        nodes = read_nodes(body, ("nodes", *OPTIONS))
-        document = {key: body[key] for key in OPTIONS if body.get(key) is not None}
-        spec = parse(DrainSpec, {**document, "node": nodes[0]}, path="", by_name=False)
+        nodes, document, spec = await messages.document(request, _read_drain)
         by, dry_run = messages.caller(request).name, write_options(request).dry_run
 
         def preview(tx: Tx) -> Document:
@@ -64,7 +61,7 @@ class DrainRoutes(RouteGroup):
 
     async def uncordon(self, request: Request) -> Response:
         """Make nodes schedulable, and report what happens to the jobs that a drain was moving."""
-        body = await messages.document(request)
+        body = await messages.unvalidated_document(request)
         nodes = read_nodes(body, ("nodes", "abortMoves"))
         abort_moves = body.get("abortMoves", False)
         if not isinstance(abort_moves, bool):
@@ -79,13 +76,20 @@ class DrainRoutes(RouteGroup):
         return messages.json_response(await self._threads.write(uncordon, dry_run=options.dry_run))
 
 
+def _read_drain(body: Any) -> tuple[list[str], Document, DrainSpec]:
+    """Return the nodes, the options that their drains share, and the first node's drain."""
+    nodes = read_nodes(body, ("nodes", *OPTIONS))
+    document = {key: body[key] for key in OPTIONS if body.get(key) is not None}
+    return nodes, document, parse(DrainSpec, {**document, "node": nodes[0]}, path="", by_name=False)
+
+
 def read_nodes(body: Any, allowed_fields: tuple[str, ...]) -> list[str]:
     """Return the node names in a request body. Raises a 400 problem if the body is invalid."""
     if not isinstance(body, dict):
         raise bad_request("expected an object with a nodes field")
-    unknown = sorted(body.keys() - set(allowed_fields))
-    if unknown:
-        raise bad_request(f'unknown field "{printable(unknown[0])}": expected {", ".join(allowed_fields)}')
+    unknown = min(body.keys() - set(allowed_fields), default=None)
+    if unknown is not None:
+        raise bad_request(f'unknown field "{printable(unknown)}": expected {", ".join(allowed_fields)}')
     nodes = body.get("nodes")
     if not isinstance(nodes, list) or not nodes or not all(isinstance(name, str) and name for name in nodes):
         raise bad_request("nodes: expected a non-empty list of node names")

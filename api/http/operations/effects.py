@@ -37,7 +37,7 @@ class EffectRoutes(RouteGroup):
         return [Route(f"{ROOT}/effects/resolve", self.resolve, methods=["POST"])]
 
     async def resolve(self, request: Request) -> Response:
-        resolution = read_resolution(await messages.document(request))
+        resolution = await messages.document(request, read_resolution)
         by = messages.caller(request).name
         return messages.json_response(await self._threads.write(lambda tx: _resolve(tx, resolution, by)))
 

@@ -57,7 +57,7 @@ class ExecRoutes(RouteGroup):
         ref = requested_ref(request)
         if ref.kind != "job":
             raise bad_request(f"{ref}: exec is supported only for jobs", hint="rmctl exec BUNDLE/ROLE/JOB -- COMMAND")
-        command, seconds, input_ = read_command(await messages.document(request))
+        command, seconds, input_ = await messages.document(request, read_command)
         interval = keepalive.requested_interval(request)
         by = messages.caller(request).name
         token = self._services.token()

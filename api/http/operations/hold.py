@@ -10,7 +10,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import audit, messages
-from rmctl.api.http.json_yaml import load_json
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.controllers.fleet import restart_audit
 from rmctl.resources.canonical_json import Document
@@ -100,7 +99,7 @@ def _record_audit(tx: Tx) -> Document:
 
 async def _read_body(request: Request) -> Document:
     data = await messages.body(request)
-    document = load_json(data) if data.strip() else {}
+    document = await messages.parse(data) if data.strip() else {}
     return document if isinstance(document, dict) else {}
 
 

@@ -37,11 +37,7 @@ class InterruptionRoutes(RouteGroup):
 
     async def interrupt(self, request: Request) -> Response:
         """Cordon the nodes immediately and move their jobs, as if the provider had announced an interruption."""
-        body = await messages.document(request)
-        nodes = read_nodes(body, ("nodes", "deadlineSeconds", *OPTIONS))
-        remaining_seconds = _read_deadline_seconds(body)
-        document = {key: body[key] for key in OPTIONS if body.get(key) is not None}
-        spec = parse(InterruptionSpec, {**document, "node": nodes[0]}, path="", by_name=False)
+        nodes, remaining_seconds, document, spec = await messages.document(request, _read_interruption)
         by = messages.caller(request).name
 
         def interrupt(tx: Tx) -> tuple[Document, tuple[str, ...]]:
@@ -68,6 +64,15 @@ class InterruptionRoutes(RouteGroup):
         outages = await self._threads.read(preview)
         result, warnings = await self._threads.write(interrupt)
         return messages.json_response(result, 202, warnings=(*warnings, *outages))
+
+
+def _read_interruption(body: Document) -> tuple[list[str], float | None, Document, InterruptionSpec]:
+    """Return the nodes, the seconds that remain, the options that they share, and the first node's interruption."""
+    nodes = read_nodes(body, ("nodes", "deadlineSeconds", *OPTIONS))
+    remaining_seconds = _read_deadline_seconds(body)
+    document = {key: body[key] for key in OPTIONS if body.get(key) is not None}
+    spec = parse(InterruptionSpec, {**document, "node": nodes[0]}, path="", by_name=False)
+    return nodes, remaining_seconds, document, spec
 
 
 def _read_deadline_seconds(body: Document) -> float | None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
@@ -42,7 +44,7 @@ class JobControlRoutes(RouteGroup):
 
     async def control(self, request: Request) -> Response:
         ref, caller = requested_ref(request), messages.caller(request)
-        body = parse(Control, await messages.document(request))
+        body = await messages.document(request, partial(parse, Control))
         if body.action == "signal":
             personal.check_owner(caller, ref.project, "send signals")
         return messages.json_response(await self._threads.write(lambda tx: control_job(tx, ref, body, caller.name)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from starlette.requests import Request
@@ -17,7 +18,7 @@ from rmctl.resources.labels import SYSTEM
 from rmctl.resources.names import Ref, label_problem
 from rmctl.resources.quoting import describe_type
 from rmctl.resources.selectors import KEY, VALUE
-from rmctl.resources.validation import FieldError
+from rmctl.resources.validation import FieldError, first_errors, unknown_fields
 from rmctl.store import resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.cluster import servers
@@ -44,7 +45,7 @@ class JoinTokenRoutes(RouteGroup):
 
     async def create(self, request: Request) -> Response:
         """Create a join token. The token is returned only once; the server stores its hash."""
-        requested = read_request(await messages.document(request))
+        requested = await messages.document(request, read_request)
         raw = self._services.token()
         caller = messages.caller(request)
 
@@ -77,12 +78,12 @@ class JoinTokenRoutes(RouteGroup):
 
 
 def read_request(body: Any) -> JoinRequest:
-    """Parse the request body. Raises a single problem that lists every validation error."""
+    """Parse the request body. Raises a single problem that lists the validation errors."""
     if not isinstance(body, dict):
         raise bad_request(f"expected an object, got {describe_type(body)}")
     node, pool, labels = body.get("node"), body.get("pool"), body.get("labels") or {}
     ttl = body.get("ttlSeconds", node_credentials.JOIN_SECONDS)
-    errors = [FieldError(key, f"unknown field {printable(key)}", unknown=True) for key in body if key not in FIELDS]
+    errors = unknown_fields(body, FIELDS)
     for name, value in (("node", node), ("pool", pool)):
         if value is None and name == "pool":
             continue
@@ -98,13 +99,17 @@ def read_request(body: Any) -> JoinRequest:
     if not isinstance(labels, dict):
         errors.append(FieldError("labels", f"expected an object, got {describe_type(labels)}"))
         labels = {}
-    for key, value in labels.items():
-        if not KEY.fullmatch(key) or not isinstance(value, str) or not VALUE.fullmatch(value):
-            errors.append(FieldError(f"labels.{printable(key)}", "is not a valid label"))
-        elif key.startswith(SYSTEM):
-            errors.append(FieldError(f"labels.{key}", "the rmctl/ prefix is reserved for system labels"))
+    errors += first_errors(_label_errors(labels))
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= MAX_TTL_SECONDS:
         errors.append(FieldError("ttlSeconds", f"expected a number greater than 0 and at most {MAX_TTL_SECONDS:.0f}"))
     if errors:
         raise invalid(errors)
     return JoinRequest(str(node), pool, labels, float(ttl))
+
+
+def _label_errors(labels: Mapping[str, Any]) -> Iterator[FieldError]:
+    for key, value in labels.items():
+        if not KEY.fullmatch(key) or not isinstance(value, str) or not VALUE.fullmatch(value):
+            yield FieldError(f"labels.{printable(key)}", "is not a valid label")
+        elif key.startswith(SYSTEM):
+            yield FieldError(f"labels.{key}", "the rmctl/ prefix is reserved for system labels")

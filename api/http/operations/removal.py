@@ -29,7 +29,7 @@ class RemovalRoutes(RouteGroup):
 
     async def remove(self, request: Request) -> Response:
         ref = requested_ref(request)
-        body = await messages.document(request)
+        body = await messages.unvalidated_document(request)
         reason = audit.read_reason(body)
         uid = body.get("uid")
         by = messages.caller(request).name

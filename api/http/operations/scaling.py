@@ -49,7 +49,7 @@ class ScaleRoutes(RouteGroup):
     async def scale(self, request: Request) -> Response:
         """A dry run returns the same response as a plan."""
         ref, options, caller = requested_ref(request), write_options(request), messages.caller(request)
-        wanted = _read_request(await messages.document(request))
+        wanted = await messages.document(request, _read_request)
 
         def write(tx: Tx) -> tuple[Document, tuple[str, ...]]:
             fleet = copy_fleet(tx, self._services) if options.dry_run else None

@@ -57,7 +57,7 @@ class SecretRoutes(RouteGroup):
         """Set a secret. The value is written before its database row, so that a row never exists without a value."""
         project, name, key = _read_path(request)
         assert key is not None, "the route includes a key"
-        value = read_value(await messages.document(request))
+        value = await messages.document(request, read_value)
         files = self._files()
         by = messages.caller(request).name
 

@@ -106,7 +106,7 @@ class StreamRoutes(RouteGroup):
         ref, caller = requested_ref(request), messages.caller(request)
         if ref.kind not in ("job", "volume"):
             raise bad_request(f"{ref}: streams are supported only for jobs and volumes")
-        body, find = await messages.document(request), _find_job if ref.kind == "job" else self._find_volume
+        body, find = await messages.unvalidated_document(request), _find_job if ref.kind == "job" else self._find_volume
         target = await self._threads.read(lambda tx: find(tx, ref, caller, body))
         if request.headers.get("upgrade") != streams.PROTOCOL:
             hint = "a proxy in front of the server must pass on the Upgrade and Connection headers"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
@@ -34,7 +36,7 @@ class SwitchRoutes(RouteGroup):
 
     async def switch(self, request: Request) -> Response:
         ref, by = requested_ref(request), messages.caller(request).name
-        body = parse(Switch, await messages.document(request))
+        body = await messages.document(request, partial(parse, Switch))
         wanted = SwitchRequest(role=body.to, force=body.force, by=by)
         return messages.json_response(await self._threads.write(lambda tx: request_switch(tx, ref, wanted)))
 

@@ -109,7 +109,7 @@ class UndoRoutes(RouteGroup):
 
     async def undo(self, request: Request) -> Response:
         """Revert all the resources atomically. A dry run returns the same response as a plan."""
-        undo_requests, dry_run = read_undo_requests(await messages.document(request))
+        undo_requests, dry_run = await messages.document(request, read_undo_requests)
         options = write_options(request)
         dry_run = dry_run or options.dry_run
         caller = messages.caller(request)

@@ -24,7 +24,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import label_problem
 from rmctl.resources.owners import personal_project
 from rmctl.resources.quoting import describe_type
-from rmctl.resources.validation import FieldError
+from rmctl.resources.validation import FieldError, unknown_fields
 from rmctl.store.auth import api_tokens
 from rmctl.store.auth.api_tokens import Grant, Purpose
 from rmctl.store.db.transaction import Tx
@@ -79,7 +79,7 @@ class UserRoutes(RouteGroup):
         return messages.json_response({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"})
 
     async def _issue(self, request: Request) -> Response:
-        body, caller = await messages.document(request), messages.caller(request)
+        body, caller = await messages.unvalidated_document(request), messages.caller(request)
         requested = await asyncio.to_thread(read_request, body, self._services.members)
         ttl, secret, secret_fields = self._create_secret(requested)
         kind: Purpose = "certificate" if requested.certificate else "user"
@@ -135,11 +135,11 @@ def _grant_document(grant: Grant) -> Document:
 
 
 def read_request(body: Any, members: Members | None = None) -> TokenRequest:
-    """Parse the request body. Raises a single problem that lists every validation error."""
+    """Parse the request body. Raises a single problem that lists the validation errors."""
     if not isinstance(body, dict):
         raise bad_request(f"expected an object, got {describe_type(body)}")
     name, role, ttl = body.get("name"), body.get("role"), body.get("ttlSeconds")
-    errors = [FieldError(key, f"unknown field {printable(key)}", unknown=True) for key in body if key not in FIELDS]
+    errors = unknown_fields(body, FIELDS)
     problem = label_problem(name) if isinstance(name, str) and name else "expected a string" if name else "required"
     if role == MEMBER and members is not None and isinstance(name, str):  # an account's name need not be a label
         problem = None if members.includes(name) else f"no account {quoted(name)} is in group {members.group}"

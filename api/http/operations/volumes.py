@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
@@ -69,7 +70,7 @@ class VolumeRoutes(RouteGroup):
         ref, caller = requested_ref(request), messages.caller(request)
         if ref.kind != "volume" or volume_name(ref.name) is None:
             raise bad_request(f"{ref} is not a volume" + f": {VOLUME_RULE}" * (ref.kind == "volume"))
-        wanted = parse(OperationRequest, await messages.document(request), path="", by_name=False)
+        wanted = await messages.document(request, partial(parse, OperationRequest, path="", by_name=False))
         try:
             dry_run = wanted.dry_run or write_options(request).dry_run
             result = await self._threads.write(lambda tx: _operate(tx, ref, caller, wanted), dry_run=dry_run)

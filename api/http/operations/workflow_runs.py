@@ -57,7 +57,7 @@ class WorkflowRunRoutes(RouteGroup):
         return messages.json_response(await self._threads.read(read))
 
     async def control(self, request: Request) -> Response:
-        body = await messages.document(request)
+        body = await messages.unvalidated_document(request)
         check_request(body)
         reason, caller = audit.read_reason(body), messages.caller(request)
 

@@ -235,7 +235,7 @@ class Pages:
 
     async def token(self, request: Request) -> Response:
         """Issue a single-use sign-in token. The resulting session is read-only unless the request sets `act`."""
-        ttl, may_act = _read_token_request(await messages.document(request))
+        ttl, may_act = await messages.document(request, _read_token_request)
         raw, caller = self._services.token(), messages.caller(request)
 
         def write(tx: Tx) -> float:

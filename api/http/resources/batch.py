@@ -15,7 +15,7 @@ from starlette.routing import Route
 from rmctl.api.http import audit, envelope, messages, personal, projects, queries, roles
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.notices import pause_warnings
-from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_request, combine, translate
+from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_request, combine, has_enough, translate
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import attached_secrets, generated_names, pruning, request_size, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
@@ -151,7 +151,7 @@ async def read_request(request: Request, files: SecretFiles | None, *, planned: 
         submissions = read_submissions(documents, project)
         specs = {submission.ref: submission.spec for submission in submissions}
         projects.check_refs(messages.caller(request), specs)
-        rehearse = request_size.needs_rehearsal(specs, request_size.check(specs, planned=planned))
+        rehearse = request_size.needs_rehearsal(specs, request_size.check(specs, planned=planned), len(data))
         return Batch(options, submissions, rehearse, pruning.read(body, submissions)), body.get("secrets")
 
     batch, entries = await messages.parse_with(read, await messages.body(request))
@@ -205,7 +205,7 @@ def read_batch(body: Any, options: WriteOptions) -> tuple[WriteOptions, Sequence
 
 
 def read_submissions(documents: Sequence[object], project: str | None = None) -> list[Submission]:
-    """Parse the envelopes without accessing the store. Raises a single problem with the errors of all documents."""
+    """Parse the envelopes without accessing the store. Raises a single problem for all documents."""
     submissions: list[Submission] = []
     problems: DocumentProblems = []
     for index, document in enumerate(documents):
@@ -216,6 +216,8 @@ def read_submissions(documents: Sequence[object], project: str | None = None) ->
             submissions.append(submission)
         except Invalid as error:
             problems.append((index, translate(error, _guess_ref(document)) or bad_request(str(error))))
+            if has_enough(problems):
+                break
     if not problems:
         problems = _find_duplicates(submissions)
     if problems:
@@ -287,6 +289,8 @@ def write_all(calls: Iterable[tuple[Ref, Callable[[], T]]]) -> list[T]:
             if problem is None:
                 raise
             problems.append((index, problem))
+            if has_enough(problems):
+                break
     if unresolved:
         raise Unresolved(unresolved[0].ref, partial(_resolve_all, unresolved))
     if problems:
@@ -349,6 +353,8 @@ def _find_duplicates(submissions: Sequence[Submission]) -> DocumentProblems:
             text = f"defined twice (documents {earlier + 1} and {index + 1})"
             message = f"{submission.ref}: {text}"
             problems.append((index, Problem(422, "Invalid", message, ref=submission.ref, causes=[Cause(message)])))
+            if has_enough(problems):
+                break
     return problems
 
 

@@ -42,7 +42,7 @@ class BatchDeleteRoutes(RouteGroup):
 
     async def post(self, request: Request) -> Response:
         resolve_kind = str if STORED_NAMES_HEADER in request.headers else registry.resolve
-        body = await messages.document(request)
+        body = await messages.unvalidated_document(request)
         entries, dry_run = request_refs.read(body, PRECONDITIONS, MAX_DELETIONS_PER_REQUEST, resolve_kind)
         deletions = list(map(_read_preconditions, entries))
         caller = messages.caller(request)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import cast
 
 from starlette.requests import Request
@@ -132,7 +134,7 @@ class ResourceRoutes(RouteGroup):
 
     async def _create(self, request: Request, kind: Kind, project: str | None) -> Response:
         options = write_options(request)
-        submission = envelope.read(await messages.document(request), kind=kind, project=project)
+        submission = await messages.document(request, partial(envelope.read, kind=kind, project=project))
         projects.check_refs(messages.caller(request), [submission.ref])
         return await self._write(
             request, options, lambda tx: writes.create(tx, submission, options, self._references(tx))
@@ -140,8 +142,7 @@ class ResourceRoutes(RouteGroup):
 
     async def _replace(self, request: Request, ref: Ref) -> Response:
         options = write_options(request)
-        document = await messages.document(request)
-        submission = envelope.read(document, kind=kind_of(request), project=ref.project or None, name=ref.name)
+        submission = await messages.document(request, _envelope_reader(request, ref))
         return await self._write(
             request, options, lambda tx: writes.replace(tx, submission, options, self._references(tx))
         )
@@ -152,8 +153,8 @@ class ResourceRoutes(RouteGroup):
         if media == patches.APPLY:
             if not request.query_params.get("fieldManager"):
                 raise bad_request("fieldManager: required for an apply patch")
-            document = await messages.parse_with(json_yaml.load_yaml, await messages.body(request))
-            submission = envelope.read(document, kind=kind_of(request), project=ref.project or None, name=ref.name)
+            read, body = _envelope_reader(request, ref), await messages.body(request)
+            submission = await messages.parse_with(lambda data: read(json_yaml.load_yaml(data)), body)
             return await self._write(
                 request, options, lambda tx: writes.apply(tx, submission, options, self._references(tx))
             )
@@ -190,14 +191,9 @@ class ResourceRoutes(RouteGroup):
         return References(tx, criteria=self._services.criteria)
 
     async def _delete(self, request: Request, ref: Ref) -> Response:
-        options = await self._read_options(request)
+        options, version = await messages.parse_with(_read_delete_options, await messages.body(request))
         dry_run = is_dry_run(request, options)
         preconditions = options.get("preconditions") or {}
-        problems: list[FieldError] = []
-        version = envelope.resource_version(preconditions.get("resourceVersion"), problems)
-        if problems:
-            raise bad_request(f"preconditions: {problems[0].message}")
-
         caller = messages.caller(request)
         orphan = options.get("propagationPolicy", request.query_params.get("propagationPolicy")) == "Orphan"
 
@@ -211,13 +207,6 @@ class ResourceRoutes(RouteGroup):
 
         document, warnings = await self._threads.write(delete_and_audit, dry_run=dry_run)
         return messages.json_response(document, warnings=warnings)
-
-    async def _read_options(self, request: Request) -> Document:
-        body = await messages.body(request)
-        options = await messages.parse(body) if body.strip() else {}
-        if not isinstance(options, dict) or not isinstance(options.get("preconditions") or {}, dict):
-            raise bad_request("DeleteOptions: the body and its preconditions field must be objects")
-        return options
 
     async def _watch(self, request: Request, kind: Kind, project: str | None, listing: queries.Listing) -> Response:
         now, include, as_table = (
@@ -251,6 +240,22 @@ class ResourceRoutes(RouteGroup):
             facts = messages.caller(request).is_limited
             document = tables.single_row_table(document, now=now, include=include, tiers=tiers, facts=facts)
         return messages.json_response(document, code, warnings=warnings)
+
+
+def _envelope_reader(request: Request, ref: Ref) -> Callable[[object], envelope.Submission]:
+    return partial(envelope.read, kind=kind_of(request), project=ref.project or None, name=ref.name)
+
+
+def _read_delete_options(body: bytes) -> tuple[Document, int | None]:
+    """Return the options, and the resource version in their preconditions. Raises a 400 problem."""
+    options = json_yaml.load_json(body) if body.strip() else {}
+    if not isinstance(options, dict) or not isinstance(preconditions := options.get("preconditions") or {}, dict):
+        raise bad_request("DeleteOptions: the body and its preconditions field must be objects")
+    problems: list[FieldError] = []
+    version = envelope.resource_version(preconditions.get("resourceVersion"), problems)
+    if problems:
+        raise bad_request(f"preconditions: {problems[0].message}")
+    return options, version
 
 
 def read_watch(

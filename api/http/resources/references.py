@@ -61,6 +61,9 @@ class References:
     def bundle(self, project: str, name: str) -> Document | None:
         return self._spec(Ref("bundle", name, project))
 
+    def volume(self, project: str, name: str) -> Document | None:
+        return self._spec(Ref("volume", name, project))
+
     def secret(self, project: str, name: str, key: str) -> bool:
         return (project, name, key) in self._secret_keys or secrets.contains(self._tx, project, name, key)
 

@@ -19,7 +19,7 @@ MAX_PLANNED_JOBS = 20_000
 MAX_JOB_MIB = 256
 SMALL_DOCUMENTS = 32
 SMALL_JOBS = 64
-SMALL_JOB_BYTES = 256 * 1024
+SMALL_BATCH_BYTES = 256 * 1024
 SMALL_BODY_BYTES = 16 * 1024
 """A single-resource write with a larger body is rehearsed."""
 SPLIT_HINT = "split the documents across several requests"
@@ -57,9 +57,10 @@ def check(specs: Mapping[Ref, Document], *, planned: bool) -> Size:
     return size
 
 
-def needs_rehearsal(specs: Mapping[Ref, Document], size: Size) -> bool:
+def needs_rehearsal(specs: Mapping[Ref, Document], size: Size, body_bytes: int) -> bool:
     """Return True if a write should first be rehearsed on a draft. Small writes are faster without this."""
-    is_large = len(specs) > SMALL_DOCUMENTS or size.jobs > SMALL_JOBS or size.job_bytes > SMALL_JOB_BYTES
+    size_bytes = max(size.job_bytes, body_bytes)
+    is_large = len(specs) > SMALL_DOCUMENTS or size.jobs > SMALL_JOBS or size_bytes > SMALL_BATCH_BYTES
     return is_large or any(hooks_of(ref.kind).always_rehearsed for ref in specs)
 
 

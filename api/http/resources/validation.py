@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
-from copy import deepcopy
 from typing import Any, NamedTuple
 
 from rmctl.api.http.envelope import Submission
@@ -16,12 +14,11 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.resource import Spec
-from rmctl.resources.validation import FieldError, Invalid, parse
+from rmctl.resources.validation import FieldError, Invalid, parse, without_unknown_fields
 from rmctl.resources.wire import to_wire
 from rmctl.store.resource_rows import AnyResource
 
 UNCONDITIONAL_WRITE_HINT = "to write it anyway, remove metadata.uid and metadata.resourceVersion from the document"
-PATH_SEGMENT = re.compile(r"\.?([^.\[\]]+)|\[(\d+)\]")
 
 
 class CheckedSpec(NamedTuple):
@@ -94,30 +91,10 @@ def check_spec(kind: str, spec: Document, validation: Validation, *, new: bool =
     try:
         parsed = parse(model, spec, by_name=not new)
     except Invalid as invalid:
-        errors = list(invalid.errors)
-    else:
-        document = merge.without_nulls(spec)  # a null would count as an explicitly set field
-        return CheckedSpec(document, parsed if document == spec else model.model_validate(document), [], [])
-    unknown = [error for error in errors if error.unknown]
-    if validation == "Strict" or not unknown:
-        return CheckedSpec(spec, None, errors, [])
-    spec = deepcopy(spec)
-    for error in unknown:
-        _remove(spec, _steps(error.path.removeprefix("spec")))
-    warnings = [error.message for error in unknown] if validation == "Warn" else []
-    return check_spec(kind, spec, "Strict", new=new)._replace(warnings=warnings)
-
-
-def _steps(path: str) -> list[str | int]:
-    return [int(step[2]) if step[2] else step[1] for step in PATH_SEGMENT.finditer(path)]
-
-
-def _remove(value: Any, steps: list[str | int]) -> None:
-    head, *rest = steps
-    if isinstance(value, dict) and head in value:
-        if rest:
-            _remove(value[head], rest)
-        else:
-            del value[head]
-    elif isinstance(value, list) and isinstance(head, int) and head < len(value) and rest:
-        _remove(value[head], rest)
+        if validation == "Strict":
+            return CheckedSpec(spec, None, list(invalid.errors), [])
+        known, unknown = without_unknown_fields(model, spec, by_name=not new)
+        warnings = [error.message for error in unknown] if validation == "Warn" else []
+        return check_spec(kind, known, "Strict", new=new)._replace(warnings=warnings)
+    document = merge.without_nulls(spec)  # a null would count as an explicitly set field
+    return CheckedSpec(document, parsed if document == spec else model.model_validate(document), [], [])

@@ -191,8 +191,8 @@ def test_a_draft_reads_its_own_writes_like_a_real_transaction_and_stores_nothing
     assert served.store.write(write) == drafted != before
 
 
-def test_a_plan_that_exceeds_its_deadline_times_out(served, monkeypatch):
-    monkeypatch.setattr("rmctl.api.http.threads.DRAFT_TIMEOUT_SECONDS", -1.0)
+def test_a_plan_that_exceeds_its_cpu_limit_times_out(served, monkeypatch):
+    monkeypatch.setattr("rmctl.api.http.threads.DRAFT_CPU_SECONDS", -1.0)
     response = served.client.post(f"{API}/plan", json={"documents": [a_document()]})
     assert (response.status_code, response.json()["reason"]) == (504, "Timeout")
 
