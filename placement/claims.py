@@ -102,7 +102,8 @@ def _validate_picks(node_devices: NodeDevices, want: DeviceRequest, picks: dict[
     for index, link in links.items():
         ask = want.asks[index]
         if ask.topology == "nvlink-all" and link < NV:
-            return DeviceVerdict(filter="topology", reason=no_nvlink_set(ask.count, ask.kind))
+            partitions = sum(node_devices.layout.partitions >> device & 1 for device in picks[index])
+            return DeviceVerdict(filter="topology", reason=no_nvlink_set(ask.count, ask.kind, partitions=partitions))
     worst = UNKNOWN if UNKNOWN in links.values() else min(links.values(), default=None)
     return DeviceVerdict(tuple(picks[index] for index in range(len(want.asks))), worst)
 

@@ -54,10 +54,15 @@ def short_of(free: str, needed: str, condition: str = "") -> str:
     return f"has {free} free{condition}, {needed} needed"
 
 
-def no_nvlink_set(count: int, kind: str, *, reported: bool = True) -> str:
-    """Describe a missing NVLink set. `reported` is False if the node reports no links between the devices."""
-    unknown = "" if reported else ": it reports no links between them"
-    return f"has no free set of {count} {kind} connected by NVLink{unknown}"
+def no_nvlink_set(count: int, kind: str, *, reported: bool = True, partitions: int = 0) -> str:
+    """Describe a missing NVLink set.
+
+    `reported` is False if the node reports no links between the devices. `partitions` of them are MIG instances.
+    """
+    missing = f"has no free set of {count} {kind} connected by NVLink"
+    if partitions >= count:
+        return f"{missing}: MIG instances have no NVLink, so they need `topology: any`"
+    return missing if reported else f"{missing}: it reports no links between them"
 
 
 def amount(resource: str, number: int) -> str:

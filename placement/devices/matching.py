@@ -264,7 +264,8 @@ def _explain_unlinked(layout: Topology, want: DeviceRequest, masks: list[int], l
         ask = want.asks[index]
         if worst_link(layout, pick_devices(layout, masks[index], ask.count)) < NV:
             reported = any(layout.links[a][b] != UNKNOWN for a, b in combinations(bits(masks[index]), 2))
-            return no_nvlink_set(ask.count, ask.kind, reported=reported)
+            partitions = (masks[index] & layout.partitions).bit_count()
+            return no_nvlink_set(ask.count, ask.kind, reported=reported, partitions=partitions)
     ask = want.asks[linked[0]]
     return f"{no_nvlink_set(ask.count, ask.kind)} in addition to the other requested devices"
 

@@ -53,6 +53,8 @@ class Topology:
     positions: tuple[int, ...]
     by_kind: Mapping[str, int]
     """A device bitmask per class."""
+    partitions: int
+    """A bitmask of the devices that are part of another, as MIG instances are."""
     memo: dict[Any, Any] = field(default_factory=dict, repr=False)
 
     def count(self, kind: str) -> int:
@@ -85,7 +87,14 @@ def node_devices(devices: Iterable[DeviceView], links: Mapping[tuple[str, str], 
     ids = tuple(device.id for device in ordered)
     known = {frozenset(pair): link_rank(link_type) for pair, link_type in (links or {}).items()}
     parts = tuple(
-        (device.kind, device.attributes, device.numa, device.healthy and device.bookable, device.position)
+        (
+            device.kind,
+            device.attributes,
+            device.numa,
+            device.healthy and device.bookable,
+            device.position,
+            device.parent is not None,
+        )
         for device in ordered
     )
     matrix = tuple(
@@ -121,4 +130,5 @@ def _layout(parts: tuple[tuple[Any, ...], ...], matrix: tuple[tuple[int, ...], .
         matrix,
         tuple(part[4] for part in parts),
         by_kind,
+        sum(1 << index for index, part in enumerate(parts) if part[5]),
     )

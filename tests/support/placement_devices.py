@@ -104,6 +104,11 @@ def assignment(world, request, node, tier, scope=ALL):
         if all(worst_link(node, subset) != "NV" for subset in combinations(groups[at], asks[at].count)):
             unknown = all(link(node, a, b) == "?" for a, b in combinations(groups[at], 2))
             detail = ": it reports no links between them" if unknown else ""
+            if (
+                sum(node.board.layout.partitions >> node.board.ids.index(id_) & 1 for id_ in groups[at])
+                >= asks[at].count
+            ):
+                detail = ": MIG instances have no NVLink, so they need `topology: any`"
             return f"has no free set of {asks[at].count} {asks[at].kind} connected by NVLink{detail}"
     first = asks[linked[0]]
     return (

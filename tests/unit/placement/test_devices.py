@@ -164,7 +164,9 @@ def test_links_rank_as_published(better, worse):
 def test_partitions_of_one_gpu_are_preferred_but_have_no_nvlink():
     node = a_gpu_node("a", 4, links="SYS", parents={1: "card-1", 3: "card-1", 0: "card-0", 2: "card-2"})
     assert assigned(gpus(2), nodes=[node]) == ["gpu-01", "gpu-03"]
-    assert "no free set of 2 gpu connected by NVLink" in assigned(gpus(2, topology="nvlink-all"), nodes=[node])
+    assert assigned(gpus(2, topology="nvlink-all"), nodes=[node]).endswith(
+        "has no free set of 2 gpu connected by NVLink: MIG instances have no NVLink, so they need `topology: any`"
+    )
 
 
 @pytest.mark.req("P95")
