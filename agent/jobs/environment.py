@@ -15,7 +15,15 @@ from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.jobs.fork_client import ROOT
 from rmctl.agent.start_request import MEMBER, RUN_TIME, JobFile, Probe, StartRequest
 from rmctl.resources.ports import port_numbers
-from rmctl.resources.records.gpu_variables import GPU_UUID, GPU_VARIABLES
+from rmctl.resources.records.gpu_variables import (
+    CUDA_DEVICES,
+    GPU_UUID,
+    GPU_VARIABLES,
+    NVIDIA_DEVICES,
+    UUID_PREFIX,
+    describe_replacement,
+    select_gpus,
+)
 from rmctl.resources.records.task_report import Task
 from rmctl.resources.substitution import (
     NODE_ADDRESS,
@@ -35,7 +43,7 @@ SET_BY_SERVER = (RUN_TIME, MEMBER, "RM_RANK", "RM_GANG_SIZE", "RM_LEADER_ADDRESS
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 CONTAINER_NAME = re.compile(r"[A-Za-z_][-.A-Za-z0-9_]*", re.ASCII)
 RUN_RMCTL = f"import runpy, sys; sys.path.append({ROOT!r}); runpy.run_module('rmctl', run_name='__main__')"
-BUS_ORDER = "PCI_BUS_ID"
+CUDA_ORDER, BUS_ORDER = "CUDA_DEVICE_ORDER", "PCI_BUS_ID"
 NodeGpus = Mapping[str, int | None]
 """Maps the ID of each GPU that the node reports to its CUDA index in bus order, or to None if that is unknown."""
 
@@ -162,8 +170,8 @@ def build(
     """Build a job's environment. Raises InvalidSpec.
 
     In increasing order of precedence, it consists of variables inherited from the agent's environment (`agent`), the
-    CUDA defaults, the job's variables, and those set by rmctl. Without `secrets`, the variables that reference them
-    are omitted. `directory` is the job's directory.
+    job's variables, and those set by rmctl. Without `secrets`, the variables that reference them are omitted.
+    `directory` is the job's directory.
     """
     env = with_secrets(request, secrets, address).env if secrets and request.deferred_env else request.env
     defaults = {name: text for name, text in agent.items() if name in INHERITED or name.startswith(INHERITED_PREFIX)}
@@ -197,8 +205,8 @@ def build(
     own = {**env, **secrets}
     return (
         inherited
-        | _cuda_defaults(request, node_gpus, own.get("CUDA_DEVICE_ORDER", BUS_ORDER))
         | own
+        | _cuda_variables(request, own, node_gpus)
         | _visible_gpus(request.devices, node_gpus)
         | provided
         | _parameters(request.parameters)
@@ -210,17 +218,48 @@ def gpus_of(devices: Sequence[str]) -> tuple[str, ...]:
     return tuple(device for device in devices if GPU_UUID.fullmatch(device))
 
 
-def _cuda_defaults(request: StartRequest, node_gpus: NodeGpus, order: str) -> dict[str, str]:
-    """Select the job's GPUs by index, because programs such as vLLM reject UUIDs. If in doubt, fall back to UUIDs."""
+def cuda_selection(request: StartRequest, value: str | None, order: str | None, node_gpus: NodeGpus) -> str:
+    """Translate the job's own CUDA_VISIBLE_DEVICES, if it has one, into the names that CUDA has for those GPUs.
+
+    Indices are preferred, because programs such as vLLM reject UUIDs. If in doubt, fall back to UUIDs. `order` is the
+    job's CUDA_DEVICE_ORDER.
+    """
     gpus = gpus_of(request.devices)
-    if not gpus:
-        return {}
+    selected = None if value is None else select_gpus(value, gpus)
+    if value is None or selected is None:
+        value, selected = "", tuple(range(len(gpus)))
+    if not selected:
+        return value.strip()
+    uuids = [gpus[position] for position in selected]
+    if UUID_PREFIX.search(value):
+        return ",".join(uuids)
+    indices: Sequence[int | None]
     if request.image or request.account:  # the engine or the scope hides the other GPUs
-        indices = [None if gpu.startswith("MIG-") else index for index, gpu in enumerate(gpus)]
+        if not value and any(uuid.startswith("MIG-") for uuid in uuids):
+            return ",".join(uuids)
+        indices = selected
     else:
-        indices = [node_gpus.get(gpu) if order == BUS_ORDER else None for gpu in gpus]
-    visible = gpus if None in indices else map(str, indices)
-    return {"CUDA_VISIBLE_DEVICES": ",".join(visible), "CUDA_DEVICE_ORDER": BUS_ORDER}
+        indices = [node_gpus.get(uuid) if order == BUS_ORDER else None for uuid in uuids]
+    return ",".join(uuids if None in indices else map(str, indices))
+
+
+def gpu_notice(request: StartRequest, secrets: Mapping[str, str], address: str) -> str:
+    """Return the line for the job's log if its own CUDA_VISIBLE_DEVICES is replaced, or else an empty string."""
+    return selection_notice(request, {**with_secrets(request, secrets, address).env, **secrets}.get(CUDA_DEVICES))
+
+
+def selection_notice(request: StartRequest, value: str | None) -> str:
+    gpus = gpus_of(request.devices)
+    if value is None or not gpus or select_gpus(value, gpus) is not None:
+        return ""
+    return f"{CUDA_DEVICES} was {describe_replacement(len(gpus))}"
+
+
+def _cuda_variables(request: StartRequest, own: Mapping[str, str], node_gpus: NodeGpus) -> dict[str, str]:
+    if not gpus_of(request.devices):
+        return {}
+    order = own.get(CUDA_ORDER, BUS_ORDER)
+    return {CUDA_DEVICES: cuda_selection(request, own.get(CUDA_DEVICES), order, node_gpus), CUDA_ORDER: order}
 
 
 def _visible_gpus(devices: Sequence[str], node_gpus: NodeGpus) -> dict[str, str]:
@@ -229,7 +268,7 @@ def _visible_gpus(devices: Sequence[str], node_gpus: NodeGpus) -> dict[str, str]
     They are not set if a devices file identifies the GPUs by something other than UUIDs, which CUDA would reject.
     """
     if gpus := gpus_of(devices):
-        return {"NVIDIA_VISIBLE_DEVICES": ",".join(gpus)}
+        return {NVIDIA_DEVICES: ",".join(gpus)}
     has_gpu = any(device in node_gpus for device in devices)
     return dict(GPU_VARIABLES) if node_gpus and not has_gpu else {}
 

@@ -71,6 +71,7 @@ def launch(
     slot: bool = False,
     account: Account | None = None,
     submit_dir: str = "",
+    notice: str = "",
 ) -> Launched | NotLaunched:
     """Start a job, and block until it is running or has failed to start. Raises OSError.
 
@@ -80,7 +81,7 @@ def launch(
     `clear` is a cleanup command that receives the same input after the job exits. `time_limit` is in seconds, or 0 for
     none, and `warning` is a signal and how long before that limit it is sent. A `slot` runs batches of tasks instead
     of `command`. With an `account`, the job runs as that user, in `submit_dir` if it can, and always in the cgroup from
-    `cgroup_source`.
+    `cgroup_source`. A `notice` becomes the first line of the log.
 
     The request is passed as an in-memory file, so secrets outlive this agent without being written to disk.
     """
@@ -104,6 +105,7 @@ def launch(
             "clear": clear,
             "time_limit": time_limit,
             "warning": warning,
+            "notice": notice,
             "slot": RETURN_TASKS_SECONDS if slot else 0,
         }
         if not clear:  # otherwise the job's processes outlive it, because they are the container engine's children

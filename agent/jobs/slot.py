@@ -16,16 +16,16 @@ from anyio.abc import TaskGroup
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.jobs import logs
 from rmctl.agent.jobs.directories import InstanceDirectory
-from rmctl.agent.jobs.environment import resolve_task
+from rmctl.agent.jobs.environment import CUDA_ORDER, NodeGpus, cuda_selection, gpus_of, resolve_task, selection_notice
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.shim.files import PRIVATE_FILE, replace_json
 from rmctl.agent.shim.processes import SHIM_LOST, boot_id
 from rmctl.agent.shim.task_record import BATCH_FILE, DOORBELL_FILE, BatchRecord, open_doorbell, read_record
-from rmctl.agent.start_request import StartRequest
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.slots import progress_to_wire
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.exits import CAUSES
+from rmctl.resources.records.gpu_variables import CUDA_DEVICES
 from rmctl.resources.records.task_report import MAX_OUTPUT_BYTES, SlotProgress, Task, TaskBatch, TaskResult
 
 Send = Callable[[wire.Up], None]
@@ -35,10 +35,13 @@ Send = Callable[[wire.Up], None]
 class SlotInstance(JobInstance):
     """An instance that runs tasks. `log_directory` holds the logs of all of the job's slots."""
 
-    def __init__(self, *arguments: Any, log_directory: Path, send: Send, **options: Any) -> None:
+    def __init__(
+        self, *arguments: Any, log_directory: Path, send: Send, list_gpus: Callable[[], NodeGpus], **options: Any
+    ) -> None:
         super().__init__(*arguments, **options)
         self._log_directory = log_directory
         self._send = send
+        self._list_gpus = list_gpus
         self._delivered = 0
         self._outputs: wire.TaskOutputs | None = None
 
@@ -65,11 +68,25 @@ class SlotInstance(JobInstance):
             "number": batch.number,
             "last": batch.last,
             "send_outputs": batch.send_outputs,
-            "tasks": [_task_document(self.request, task, self.target.address) for task in batch.tasks],
+            "tasks": [self._task_document(task) for task in batch.tasks],
             "task_directories": str(self.task_directories),
         }
         replace_json(self.directory.path / BATCH_FILE, document, sync="none")
         self._delivered = batch.number
+
+    def _task_document(self, task: Task) -> Document:
+        """Return a task as its shim expects it. One that cannot be resolved fails like one whose program is missing."""
+        request = self.request
+        document: Document = {"index": task.index, "attempt": task.attempt}
+        try:
+            command, env, provided = resolve_task(request, task, self.target.address)
+        except InvalidSpec as error:
+            return document | {"problem": error.detail}
+        if CUDA_DEVICES in env and gpus_of(request.devices):
+            order = self.target.env.get(CUDA_ORDER)
+            provided[CUDA_DEVICES] = cuda_selection(request, env[CUDA_DEVICES], order, self._list_gpus())
+            document["notice"] = selection_notice(request, env[CUDA_DEVICES])
+        return document | {"command": command, "env": env, "provided": provided}
 
     async def _start_watchers(self, tasks: TaskGroup) -> None:
         tasks.start_soon(self._watch_progress)
@@ -173,16 +190,6 @@ class SlotInstance(JobInstance):
                 if tuple(record.tasks[position]) == (index, attempt):
                     return start.log_begin, record.exits[position].log_end if position < len(record.exits) else None
         return 0, 0
-
-
-def _task_document(request: StartRequest, task: Task, address: str) -> Document:
-    """Return a task as its shim expects it. A task that cannot be resolved fails like one whose program is missing."""
-    document: Document = {"index": task.index, "attempt": task.attempt}
-    try:
-        document["command"], document["env"], document["provided"] = resolve_task(request, task, address)
-    except InvalidSpec as error:
-        document["problem"] = error.detail
-    return document
 
 
 def _ran_since_boot(directory: InstanceDirectory) -> bool:

@@ -604,6 +604,7 @@ class Supervisor:
                     cgroup_source=partial(scopes.start, access.scope_paths) if request.account else shim_unit,
                     account=request.account,
                     submit_dir=request.submit_dir,
+                    notice=environment.gpu_notice(request, prepared.secrets, self._address),
                 )
             )
         finally:
@@ -763,7 +764,9 @@ class Supervisor:
             target = ProbeTarget(job_directory, context.env, self._address, tcp, missing=context.missing)
         target = replace(target, references=environment.deferred_values(request, context.env, self._address))
         engine = self._images if request.image else None
-        slot = partial(SlotInstance, log_directory=self.logs / request.directory_name, send=self._send)
+        slot = partial(
+            SlotInstance, log_directory=self.logs / request.directory_name, send=self._send, list_gpus=self._list_gpus
+        )
         return (slot if request.slot else JobInstance)(
             request,
             directory,

@@ -83,6 +83,8 @@ def _run_job(directory: str, request: dict[str, Any], wakeup_fd: int) -> dict[st
         return None
     _respond({"pid": child.pid})
     log = Writer(directory, request["output"])
+    if request.get("notice"):
+        log.write_notice(request["notice"])
     JobMonitor(request, child, log, StopConditions(directory, request), wakeup_fd).run()
     child.finish(log)
     return child.exit_record()

@@ -73,7 +73,7 @@ class Writer:
         self._write(self._secrets.mask(data))
 
     def write_notice(self, text: str) -> None:
-        """Add a line of rmctl's own after the output of a job or task."""
+        """Add a line of rmctl's own before or after the output of a job or task."""
         start = "" if self._at_line_end else "\n"
         self.write(f"{start}[rmctl: {text}]\n".encode(errors="backslashreplace"))
         self.finish()

@@ -55,6 +55,8 @@ class Slot:
         if self._request["cpus"]:
             os.sched_setaffinity(0, self._request["cpus"])
         self._started = write_job(self._directory, os.getpid())
+        if self._request.get("notice"):
+            self._log.write_notice(self._request["notice"])
 
     def run(self) -> dict[str, Any]:
         """Run batches until the last one has ended or the slot is stopped, and return the slot's exit record."""
@@ -124,6 +126,8 @@ class Slot:
                 _create_task_directory(directory, 0o777 if self._request["input"] else 0o755)
         except OSError as error:
             return self._not_run(f"cannot create its directory: {error.strerror}")
+        if task.get("notice"):
+            self._log.write_notice(task["notice"])
         process = TaskProcess(self._directory, _task_request(self._request, task, directory))
         try:
             if (failure := process.start()) is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
+from rmctl.controllers.admission.gpu_selection import gpu_warnings
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_secret
 from rmctl.controllers.messages import counted
@@ -22,10 +23,6 @@ from rmctl.resources.validation import FieldError, Invalid
 
 FENCE_MARGIN_TEXT = format_duration(FENCE_MARGIN_SECONDS)
 MIN_LOST_SECONDS_TEXT = f"{FENCE_MARGIN_SECONDS + MIN_FENCE_SECONDS:g}"
-GPU_VARIABLE_EFFECTS = {
-    "CUDA_VISIBLE_DEVICES": "ignored on nodes with GPUs unless the job has one, and can then select another job's GPU",
-    "NVIDIA_VISIBLE_DEVICES": "ignored on nodes with GPUs, where rmctl sets it to the job's GPUs",
-}
 
 
 def expected_jobs(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[ExpectedJob, ...]:
@@ -39,10 +36,7 @@ def expected_jobs(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[Expecte
 
 def job_warnings(path: str, work: Work, requirements: PartialRequirements | None) -> Iterator[str]:
     """Yield warnings about settings that are valid but will not have the expected effect."""
-    for field, variables in (("env", work.env), ("secretEnv", work.secret_env)):
-        for name, effect in GPU_VARIABLE_EFFECTS.items():
-            if name in variables:
-                yield f"{path}.{field}.{name}: {effect}; request GPUs in requirements.devices"
+    yield from gpu_warnings(path, work, requirements)
     if requirements is None:
         return
     cores, capacity = requirements.required_cores, requirements.required_capacity

@@ -54,7 +54,11 @@ def validate_node_service(ref: Ref, spec: NodeServiceSpec, lookups: Lookups) -> 
     errors += [
         FieldError(field, NO_ADDRESSES) for field in dict.fromkeys(field for field, _ in list_references(jobs[:1]))
     ]
-    return [*problems, *map(in_service, errors), *job_warnings("spec.job", spec.job, spec.job.requirements)]
+    return [
+        *problems,
+        *map(in_service, errors),
+        *job_warnings("spec.job", service_job.spec, service_job.spec.requirements),
+    ]
 
 
 def _tiers(spec: NodeServiceSpec, pools: Iterable[str], lookups: Lookups) -> list[FieldError]:

@@ -547,8 +547,8 @@ class Work(Frozen):
     """The working directory, relative to the job's directory on the node. An absolute path requires `image`."""
     env: Environment = Field(default_factory=dict)
     """Environment variables. Names that start with `RM_` or `NORSK_` are reserved, and only a container's may contain
-    `.` or `-`. On a node with GPUs, rmctl overrides `NVIDIA_VISIBLE_DEVICES`, and also `CUDA_VISIBLE_DEVICES` if the
-    job has no GPU."""
+    `.` or `-`. On a node with GPUs, rmctl overrides `NVIDIA_VISIBLE_DEVICES`, and `CUDA_VISIBLE_DEVICES` counts among
+    the job's own GPUs."""
     secret_env: Annotated[dict[Text, SecretVariable], AfterValidator(_environment)] = Field(default_factory=dict)
     """Environment variables whose values are read from secrets when the job starts. `command`, `env` and the probes
     can reference them as `${env.NAME}`."""

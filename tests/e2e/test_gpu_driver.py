@@ -8,13 +8,17 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.builders import a_bundle, a_job_entry
 from tests.support.fleet import Fleet, a_fleet
+from tests.support.http_serving import a_document
 from tests.support.nvml_library import Machine, build
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.needs("cc")
 UUIDS = [f"GPU-0000000{index}-aaaa-bbbb-cccc-0123456789ab" for index in range(3)]
 GPUS = [f"card {uuid} 00000000:{index + 1}A:00.0 81559 NVIDIA H100 80GB HBM3" for index, uuid in enumerate(UUIDS)]
 LINKED = ["link 0 1", "link 1 0"]
+REPLACED = "replaced with all of the job's GPUs, because it is not a list of their indices (0) or UUIDs"
 JOB = """\
 apiVersion: rmctl/v1
 kind: bundle
@@ -81,7 +85,32 @@ def test_a_commands_own_gpu_selection_applies_only_if_it_requests_a_gpu(gpu_flee
     assert without.out == "/\n"
     assert "env.CUDA_VISIBLE_DEVICES: ignored on nodes with GPUs" in without.err
     with_gpu = gpu_fleet.fleet.rmctl("run", "--node", "box", "--gpus", "1", *show)
-    assert with_gpu.out in [f"{uuid}/0,1,2\n" for uuid in UUIDS]
+    assert with_gpu.out in [
+        f"[rmctl: CUDA_VISIBLE_DEVICES was {REPLACED}]\n{uuid}/{at}\n" for at, uuid in enumerate(UUIDS)
+    ]
+    assert f"env.CUDA_VISIBLE_DEVICES: {REPLACED}" in with_gpu.err
+
+
+def test_jobs_tasks_and_exec_count_among_their_own_gpus(gpu_fleet: GpuFleet) -> None:
+    fleet, show = gpu_fleet.fleet, "echo $RM_DEVICES/$CUDA_VISIBLE_DEVICES"
+    own = [f"{uuid}/{index}" for index, uuid in enumerate(UUIDS)]
+
+    def apply(name: str, script: str, value: str, **fields) -> None:
+        gpu = {"devices": [{"class": "gpu", "count": 1}]}
+        env = {"CUDA_VISIBLE_DEVICES": value}
+        entry = a_job_entry("j", command=["sh", "-c", script], env=env, requirements=gpu, **fields)
+        document = a_document("bundle", name, a_bundle(entry, pool="default"))
+        result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(document))
+        assert result.code == 0, result
+
+    for name in ("one", "two"):
+        apply(name, "exec sleep 1000", "0")
+    held = {fleet.rmctl("exec", f"{name}/j", "--", "sh", "-c", show).out.strip() for name in ("one", "two")}
+    (free,) = set(own) - held
+    apply("sweep", show, "${task.index}", tasks=2)
+    lines = until(lambda: fleet.rmctl("logs", "sweep/j").out.splitlines(), lambda lines: len(lines) >= 3)
+    assert lines == [free, f"[rmctl: CUDA_VISIBLE_DEVICES was {REPLACED}]", free]
+    assert fleet.rmctl("delete", "bundle/one", "bundle/two", "bundle/sweep").code == 0
 
 
 def test_a_lost_gpu_is_unhealthy_and_the_others_are_unaffected(gpu_fleet: GpuFleet) -> None:

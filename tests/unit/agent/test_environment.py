@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from rmctl.agent.errors import InvalidSpec
-from rmctl.agent.jobs.environment import build, fill, resolve_references, with_secrets
+from rmctl.agent.jobs.environment import build, fill, gpu_notice, resolve_references, with_secrets
 from rmctl.agent.start_request import Probe
 from tests.unit.agent.orders import an_order
 
@@ -131,7 +131,7 @@ def test_the_environment_lists_the_assigned_devices():
 @pytest.mark.parametrize(
     ("devices", "node_gpus", "visible"),
     [
-        ((GPU, MIG, "nic-1"), (GPU, MIG), ("0", f"{GPU},{MIG}")),
+        ((GPU, MIG, "nic-1"), (GPU, MIG), (GPU, f"{GPU},{MIG}")),
         ((), (GPU,), ("", "void")),
         (("nic-1",), ("GPU-a",), ("", "void")),
         (("GPU-a",), ("GPU-a",), ("0", "all")),
@@ -139,7 +139,7 @@ def test_the_environment_lists_the_assigned_devices():
     ],
     ids=["its GPUs", "no device", "another device", "a GPU without a UUID", "a node without GPUs"],
 )
-def test_a_job_can_override_only_cudas_selection_and_only_if_it_has_gpus(
+def test_a_jobs_own_gpu_variables_are_left_alone_only_for_unmanaged_gpus(
     devices: tuple[str, ...], node_gpus: tuple[str, ...], visible: tuple[str, str]
 ):
     order = an_order(devices=devices, env={"CUDA_VISIBLE_DEVICES": "0"})
@@ -166,6 +166,53 @@ def test_cuda_gets_indices_wherever_they_identify_the_gpus(
     expected_order = order.env.get("CUDA_DEVICE_ORDER", "PCI_BUS_ID")
     assert (env["CUDA_VISIBLE_DEVICES"], env["CUDA_DEVICE_ORDER"]) == (visible, expected_order)
     assert env["NVIDIA_VISIBLE_DEVICES"] == ",".join(node_gpus)
+
+
+NEIGHBORS_GPU = GPU.replace("0123abcd", "89ababcd")
+NODE_GPUS = {NEIGHBORS_GPU: 0, OTHER_GPU: 1, GPU: 2}
+CUDA = "CUDA_VISIBLE_DEVICES"
+NOTICE = f"{CUDA} was replaced with all of the job's GPUs, because it is not a list of their indices (0 to 1) or UUIDs"
+
+
+@pytest.mark.parametrize(
+    ("value", "visible"),
+    [
+        ("0", "2"),
+        ("1", "1"),
+        ("1, 0", "1,2"),
+        ("", ""),
+        ("-1", "-1"),
+        (OTHER_GPU, OTHER_GPU),
+        (f"{OTHER_GPU},{GPU}", f"{OTHER_GPU},{GPU}"),
+        ("GPU-4567", OTHER_GPU),
+        (f"{OTHER_GPU},0", f"{OTHER_GPU},{GPU}"),
+        *((value, None) for value in ("2", "0,1,2", "0,0", "0,", "0,-1", "all", "GPU-", "\u0660", "9" * 5000)),
+        (NEIGHBORS_GPU, None),
+        (f"{GPU},{NEIGHBORS_GPU}", None),
+    ],
+    ids=lambda value: ascii(value)[:14],
+)
+def test_a_jobs_own_selection_counts_among_its_gpus(value, visible):
+    for env, secrets in (({CUDA: value}, {}), ({}, {CUDA: value}), ({CUDA: "${env.IDS}"}, {"IDS": value})):
+        request = resolve_references(an_order(devices=(GPU, "nic-1", OTHER_GPU), env=env), "")
+        built = build(request, secrets, {}, address="", node_gpus=NODE_GPUS)
+        assert built[CUDA] == ("2,1" if visible is None else visible)
+        assert gpu_notice(request, secrets, "") == (NOTICE if visible is None else "")
+
+
+@pytest.mark.parametrize(
+    ("fields", "value", "visible"),
+    [
+        ({"devices": (GPU, OTHER_GPU), "image": "vllm"}, "1", "1"),
+        ({"devices": (GPU, OTHER_GPU), "image": "vllm"}, "2", "0,1"),
+        ({"devices": (MIG,), "image": "vllm"}, "0", "0"),
+        ({"devices": (MIG,), "image": "vllm"}, "1", MIG),
+        ({"devices": (MIG,)}, "0", MIG),
+        ({"devices": (GPU,), "env": {"CUDA_DEVICE_ORDER": "FASTEST_FIRST"}}, "0", GPU),
+    ],
+)
+def test_a_selection_has_indices_only_where_they_identify_the_gpus(fields, value, visible):
+    assert build(an_order(**fields), {CUDA: value}, {}, address="", node_gpus=NODE_GPUS)[CUDA] == visible
 
 
 def test_a_secret_in_a_variable_is_in_the_environment_but_not_in_the_stored_request():
