@@ -57,8 +57,8 @@ from rmctl.agent.volumes.helper import find_tools
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.names import label_problem
 from rmctl.resources.quantities import format_milli
-from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.floating import address_driver
+from rmctl.resources.records.agent_report import MAX_DRIVER_NAMES, Instance
+from rmctl.resources.records.floating import address_driver, router_id_driver
 from rmctl.resources.version import VERSION
 
 EXIT_ENVIRONMENT = 5
@@ -340,6 +340,10 @@ class Agent:
         self._inventory.drivers.extend(
             wire.Driver(id=address_driver(rank.ip), version="1") for rank in self._ranks.reports
         )
+        for ip, router_id in self._ranks.router_ids.items():
+            names = sum(1 + len(driver.kinds) for driver in self._inventory.drivers)
+            if router_id is not None and names < MAX_DRIVER_NAMES:
+                self._inventory.drivers.add(id=router_id_driver(ip), version=str(router_id))
         instances, self._postponed_exits = list_instances(self._supervisor, self._outbox.add_slot_message)
         return wire.Hello(
             node=self._settings.node,

@@ -17,7 +17,7 @@ from anyio import to_thread
 
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.start_request import Applied, Deferred, Outcome
-from rmctl.resources.records.floating import RANK_DIRECTORY, Rank, check_ip, pid_file
+from rmctl.resources.records.floating import RANK_DIRECTORY, Rank, check_ip, config_file, parse_router, pid_file
 
 POLL_SECONDS = 0.1
 IDLE_POLL_SECONDS = 2.0
@@ -32,6 +32,7 @@ class Ranks:
         self._granted = {ip: Rank(ip, rank, tuple(instances)) for ip, (rank, instances) in stored.items()}
         self._lock = anyio.Lock()
         self.reports = self._read()
+        self.router_ids = self._read_router_ids()
         self.on_change: Callable[[], None] = lambda: None
 
     async def grant(self, rank: Rank) -> Outcome:
@@ -47,14 +48,13 @@ class Ranks:
         return Applied()
 
     async def watch(self, on_setup: Callable[[], None]) -> None:
-        """Keep the files current. `on_setup` is called when the node is set up for another set of addresses."""
-        known = [rank.ip for rank in self.reports]
+        """Keep the files current. `on_setup` is called when the node is set up for other addresses or router IDs."""
         while True:
             self._refresh()
-            if known != (current := [rank.ip for rank in self.reports]):
-                known = current
+            if self.router_ids != (current := self._read_router_ids()):
+                self.router_ids = current
                 on_setup()
-            await anyio.sleep(POLL_SECONDS if known else IDLE_POLL_SECONDS)
+            await anyio.sleep(POLL_SECONDS if current else IDLE_POLL_SECONDS)
 
     def _refresh(self) -> None:
         reports = self._read()
@@ -75,6 +75,15 @@ class Ranks:
         return tuple(
             replace(self._granted.get(ip) or Rank(ip), held=ip in local, stopped=self._is_stopped(ip)) for ip in ips
         )
+
+    def _read_router_ids(self) -> dict[str, int | None]:
+        """Map each address to its router ID, or to None if its configuration cannot be read."""
+        router_ids: dict[str, int | None] = {rank.ip: None for rank in self.reports}
+        for ip in router_ids:
+            with suppress(OSError):
+                if router := parse_router(config_file(ip).read_text(errors="replace")):
+                    router_ids[ip] = router.router_id
+        return router_ids
 
     def _is_stopped(self, ip: str) -> bool:
         try:

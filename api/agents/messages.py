@@ -54,7 +54,7 @@ from rmctl.resources.kinds.job_gang import gang_variables
 from rmctl.resources.labels import pair_problem
 from rmctl.resources.names import JobKey, capability_problem, label_problem
 from rmctl.resources.records import copy_requests
-from rmctl.resources.records.agent_report import Instance, Inventory, LogTail
+from rmctl.resources.records.agent_report import MAX_DRIVER_NAMES, Instance, Inventory, LogTail
 from rmctl.resources.records.container_options import SIGNALS
 from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Deferred, Rejected
@@ -148,8 +148,8 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
         raise Malformed(f"hello.inventory.capabilities: {capability_problem(capability)}")
     names = [*(d.id for d in message.inventory.drivers), *(k for d in message.inventory.drivers for k in d.kinds)]
     problem = next((label_problem(name) for name in names if label_problem(name)), None)
-    if problem is not None or len(names) > MAX_LABELS:
-        raise Malformed(f"hello.inventory.drivers: {problem or f'at most {MAX_LABELS}, including their kinds'}")
+    if problem is not None or len(names) > MAX_DRIVER_NAMES:
+        raise Malformed(f"hello.inventory.drivers: {problem or f'at most {MAX_DRIVER_NAMES}, including their kinds'}")
     try:
         return Hello(
             node=message.node,

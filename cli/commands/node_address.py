@@ -7,6 +7,7 @@ import pwd
 import re
 import shutil
 import subprocess
+from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
 from socket import AF_INET
@@ -14,12 +15,22 @@ from typing import Annotated
 
 import typer
 
+from rmctl.cli import vrrp
 from rmctl.cli.errors import BadEnvironment, UsageError
-from rmctl.cli.output.terminal import out, print_info
-from rmctl.resources.records.floating import RANK_DIRECTORY, check_ip, pid_file, unit_name
+from rmctl.cli.output.terminal import out, print_info, warn
+from rmctl.resources.records.floating import (
+    CONFIG_DIRECTORY,
+    RANK_DIRECTORY,
+    VirtualRouter,
+    check_ip,
+    config_file,
+    default_router_id,
+    parse_router,
+    pid_file,
+    unit_name,
+)
 
 AGENT_USER = "rmctl-agent"
-CONFIGS = Path("/etc/rmctl/addresses")
 # The first tracker adds the rank to the priority. The second one takes the node out while the rank is 0.
 KEEPALIVED = """\
 global_defs {{
@@ -74,7 +85,10 @@ def address(
     router_id: Annotated[
         int | None,
         typer.Option(
-            min=1, max=255, metavar="N", help="VRRP router ID, the same on every node; default: the last octet"
+            min=1,
+            max=255,
+            metavar="N",
+            help="VRRP router ID, the same on every node; default: the current one, or the last octet",
         ),
     ] = None,
     remove: Annotated[bool, typer.Option("--remove", help="undo the setup")] = False,
@@ -82,7 +96,8 @@ def address(
     """Set this machine up to hold a floating address. Run it as root on each node that may hold it.
 
     It installs a keepalived unit, allows programs to bind the address while another node has it, and creates the rank
-    file through which the agent asks for it. It does not contact the server.
+    file through which the agent asks for it. It does not contact the server. It first listens to the network for three
+    seconds, and exits 2 if the router ID is in use for another address.
     """
     try:
         check_ip(ip)
@@ -90,7 +105,7 @@ def address(
         raise UsageError(f"IP: {error}") from None
     if os.geteuid() != 0:
         raise BadEnvironment("this command changes the machine's network settings: run it as root")
-    config, rank_file = CONFIGS / f"{ip}.conf", RANK_DIRECTORY / ip
+    config, rank_file = config_file(ip), RANK_DIRECTORY / ip
     tmpfiles = Path(f"/etc/tmpfiles.d/rmctl-address-{ip}.conf")
     if remove:
         _systemctl("disable", "--now", unit_name(ip))
@@ -101,18 +116,17 @@ def address(
     interface, owner = _find_interface(ip, interface), _find_user(user)
     if (keepalived := shutil.which("keepalived", path=f"{os.environ.get('PATH', '')}:/usr/sbin")) is None:
         raise BadEnvironment("keepalived is not installed (on Debian: apt install keepalived)")
+    router_id = _choose_router_id(ip, interface, router_id)
     if not rank_file.exists():
         _write(rank_file, "0  \n")
     os.chown(rank_file, owner.pw_uid, owner.pw_gid)
-    text = KEEPALIVED.format(
-        ip=ip, interface=interface, rank_file=rank_file, router_id=router_id or IPv4Address(ip).packed[-1] or 255
-    )
+    text = KEEPALIVED.format(ip=ip, interface=interface, rank_file=rank_file, router_id=router_id)
     is_changed = not config.exists() or config.read_text() != text
     _write(candidate := config.with_suffix(".new"), text)
     _run(keepalived, "--config-test", "--use-file", str(candidate))
     candidate.replace(config)
     pid_files = f"--pid {pid_file('%i')} --vrrp_pid {pid_file('%i.vrrp')}"
-    command = f"{keepalived} --dont-fork --log-console --vrrp --use-file {CONFIGS}/%i.conf {pid_files}"
+    command = f"{keepalived} --dont-fork --log-console --vrrp --use-file {config_file('%i')} {pid_files}"
     _write(Path("/etc/systemd/system") / unit_name(""), UNIT.format(command=command))
     _write(tmpfiles, f"d {RANK_DIRECTORY} 0755 root root\nf {rank_file} 0644 {owner.pw_uid} {owner.pw_gid} - 0\n")
     _write(Path("/etc/sysctl.d/60-rmctl-address.conf"), "net.ipv4.ip_nonlocal_bind = 1\n")
@@ -147,6 +161,48 @@ def _find_interface(ip: str, wanted: str) -> str:
             return name
     networks = ", ".join(f"{each.network} on {name}" for name, each in own) or "none"
     raise UsageError(f'IP: "{ip}" is outside the network of {wanted or "this machine"}; its networks are {networks}')
+
+
+def _choose_router_id(ip: str, interface: str, wanted: int | None) -> int:
+    """Return the address's router ID. Raises UsageError if taking it would disturb another router."""
+    routers = {path.stem: parse_router(path.read_text(errors="replace")) for path in CONFIG_DIRECTORY.glob("*.conf")}
+    current = routers.pop(ip, None)
+    router_id = wanted or (current.router_id if current else default_router_id(ip))
+    try:
+        heard = vrrp.listen(interface)
+    except OSError as error:
+        raise BadEnvironment(f"cannot listen for VRRP advertisements on {interface}: {error.strerror}") from None
+    claims = [
+        vrrp.Advertisement(router.router_id, (other,), "this machine")
+        for other, router in sorted(routers.items())
+        if router is not None and router.interface == interface
+    ]
+    problem = _find_clash(ip, router_id, [*claims, *heard], is_explicit=wanted is not None)
+    if problem is None:
+        return router_id
+    if current != VirtualRouter(interface, router_id):
+        raise UsageError(problem)
+    warn(problem)  # a refusal would not end a clash that already exists
+    return router_id
+
+
+def _find_clash(ip: str, router_id: int, claims: Sequence[vrrp.Advertisement], *, is_explicit: bool) -> str | None:
+    """An explicit ID may differ from that of the address's other nodes, because they are changed one by one."""
+    others = [claim for claim in claims if claim.addresses != (ip,)]
+    taken = {claim.router_id for claim in others}
+    peer = next((claim for claim in claims if claim.addresses == (ip,) and claim.router_id not in taken), None)
+    if peer is not None and peer.router_id != router_id and (router_id in taken or not is_explicit):
+        problem = f"{peer.sender} advertises {ip} with VRRP router ID {peer.router_id}, not {router_id}"
+        return f"{problem}, so both machines would hold it; pass --router-id {peer.router_id}"
+    rival = next((claim for claim in others if claim.router_id == router_id), None)
+    if rival is None:
+        return None
+    unused = next((each for each in (*range(router_id, 256), *range(1, router_id)) if each not in taken), "N")
+    addresses = ", ".join(rival.addresses) or "another address"
+    return (
+        f"VRRP router ID {router_id} is in use for {addresses} by {rival.sender}, and sharing it can take either "
+        f"address down; pass an unused ID, such as --router-id {unused}, on every node that may hold {ip}"
+    )
 
 
 def _find_user(name: str) -> pwd.struct_passwd:

@@ -26,6 +26,10 @@ class Nic:
     speed_mbit: int = 0
 
 
+MAX_DRIVER_NAMES = 64
+"""The server rejects a Hello with more drivers and driver kinds than this."""
+
+
 @dataclass(frozen=True)
 class Driver:
     """A driver that an agent can run instances with, and the job kinds that it supports."""

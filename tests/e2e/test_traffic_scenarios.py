@@ -368,6 +368,66 @@ def test_an_address_that_the_machine_cannot_hold_is_refused(lan: Lan, ip: str, t
     assert (result.code, text in result.err, "rmctl" in lan.hub.run("ls /run")) == (2, True, False)
 
 
+def start_gateway(lan: Lan, version: int, router_id: int, ip: str) -> None:
+    machine, config = lan.add_machine("gateway"), lan.directory / "gateway.conf"
+    config.write_text(
+        f"vrrp_instance gateway {{\nversion {version}\ninterface eth0\nvirtual_router_id {router_id}\n"
+        f"advert_int 1\nvirtual_ipaddress {{\n{ip}/32\n}}\n}}\n"
+    )
+    lan.spawn(machine, "keepalived", "--dont-fork", "--log-console", "--vrrp", "--use-file", str(config))
+    until(lambda: lan.holders(ip))
+
+
+def set_up(lan: Lan, name: str, *arguments: str) -> tuple[int, str]:
+    with lan.on(lan.machines[name]):
+        result = lan.rmctl("node", "address", *arguments)
+    return result.code, result.err
+
+
+@pytest.mark.parametrize("version", [3, pytest.param(2, marks=pytest.mark.night)])
+def test_a_router_id_that_a_gateway_uses_is_refused(lan: Lan, version: int) -> None:
+    start_gateway(lan, version, 60, f"{SUBNET}.254")
+    node = lan.add_machine("a")
+    code, error = set_up(lan, "a", f"{SUBNET}.60")
+    assert (code, "rmctl" in node.run("ls /run")) == (2, False)
+    assert f"router ID 60 is in use for {SUBNET}.254 by {lan.machines['gateway'].ip}" in error
+    assert "--router-id 61" in error
+    assert set_up(lan, "a", f"{SUBNET}.60", "--router-id", "61")[0] == 0
+    code, error = set_up(lan, "a", f"{SUBNET}.61")
+    assert (code, f"router ID 61 is in use for {SUBNET}.60 by this machine" in error) == (2, True)
+
+
+@pytest.mark.night
+def test_an_address_keeps_its_router_id_on_every_node(lan: Lan) -> None:
+    start_gateway(lan, 3, 7, FLOATING)  # stands in for the address's first node
+    node = lan.add_machine("a")
+    code, error = set_up(lan, "a", FLOATING)
+    assert (code, "pass --router-id 7" in error) == (2, True)
+    for flags in (("--router-id", "7"), ()):
+        code, error = set_up(lan, "a", FLOATING, *flags)
+        assert (code, "warning" in error) == (0, False)
+        assert "virtual_router_id 7\n" in node.run(f"cat /etc/rmctl/addresses/{FLOATING}.conf")
+
+
+@pytest.mark.night
+def test_doctor_reports_a_clash_between_idle_addresses_until_it_is_resolved(lan: Lan) -> None:
+    for name, ip in (("a", f"{SUBNET}.60"), ("b", f"{SUBNET}.61")):
+        lan.join(name)
+        lan.apply("address", name, {"ip": ip})
+        assert set_up(lan, name, ip, "--router-id", "9")[0] == 0
+    clash = f"address/a ({SUBNET}.60) and address/b ({SUBNET}.61) share router ID 9"
+    until(lambda: lan.rmctl("doctor").out, lambda text: clash in text)
+    lan.machines["a"].run(
+        "echo 100 > /run/rank; sed s,/run/rmctl-addresses/.*,/run/rank, /etc/rmctl/addresses/*.conf > /run/conf"
+    )
+    lan.spawn(lan.machines["a"], "keepalived", "--dont-fork", "--vrrp", "--use-file", "/run/conf")
+    until(lambda: lan.holders(f"{SUBNET}.60"))
+    code, error = set_up(lan, "b", f"{SUBNET}.61")
+    assert (code, "warning: VRRP router ID 9 is in use" in error) == (0, True)
+    assert set_up(lan, "b", f"{SUBNET}.61", "--router-id", "10")[0] == 0
+    until(lambda: lan.rmctl("doctor").out, lambda text: "no known problems" in text)
+
+
 @pytest.mark.night
 def test_a_replica_without_keepalived_is_unfit(lan: Lan) -> None:
     join(lan, "ab", FLOATING)
