@@ -170,6 +170,15 @@ def connections(facts: dict[str, Any]) -> Iterator[Finding]:
         yield Finding("warn", "nodes", f"{count} not connected: {names}; check their agent logs")
 
 
+def stored_specs(facts: dict[str, Any]) -> Iterator[Finding]:
+    """Report the server's checks of the stored specs, whatever they are. Servers before 0.4.0 run none."""
+    checks: dict[str, list[str]] = facts.get("specProblems", {})
+    for name, problems in checks.items():
+        yield from (Finding("warn", name, problem) for problem in problems)
+    if checks and not any(checks.values()):
+        yield Finding("ok", "specs", "no known problems")
+
+
 def server_clock(facts: dict[str, Any], now: float) -> Finding:
     at = parse_timestamp(facts.get("now"))
     if at is None:

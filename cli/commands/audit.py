@@ -11,7 +11,16 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import NODE, POOL
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import named_targets
-from rmctl.cli.diagnosis import Finding, agents, connections, database, machine, server_clock, stopped_server
+from rmctl.cli.diagnosis import (
+    Finding,
+    agents,
+    connections,
+    database,
+    machine,
+    server_clock,
+    stopped_server,
+    stored_specs,
+)
 from rmctl.cli.errors import ENVIRONMENT, FAILED, ApiStatusError, Unreachable, UsageError
 from rmctl.cli.output.formats import emit, emit_json
 from rmctl.cli.output.tables import table_lines
@@ -114,7 +123,8 @@ def doctor(
     elif facts is None:
         store_findings = stopped_server(session, data, unreachable)
     else:
-        store_findings = [*database(facts), *agents(facts), *connections(facts), server_clock(facts, session.now())]
+        store_findings = [*database(facts), *agents(facts), *connections(facts), *stored_specs(facts)]
+        store_findings.append(server_clock(facts, session.now()))
     sections: dict[str, list[Finding]] = {"database": store_findings, "machine": machine(session, facts, data)}
     if bundle is not None:
         from rmctl.cli.debug_bundle import write

@@ -246,10 +246,17 @@ class ElasticFleet:
         self.store.write(work)
         self._settle()
 
-    def join(self, name: str, vcpu: int = 2, drivers: tuple[Driver, ...] = DRIVERS, zone: str = "") -> None:
+    def join(
+        self,
+        name: str,
+        vcpu: int = 2,
+        drivers: tuple[Driver, ...] = DRIVERS,
+        zone: str = "",
+        devices: tuple[Device, ...] = (),
+    ) -> None:
         """Add a node to the fixed tier."""
         self.store.write(lambda tx: node_credentials.issue_join(tx, f"join-{name}", name, pool="local", ttl=60))
-        inventory = Inventory(vcpu * 1000, vcpu, 4096, name, zone=zone, drivers=drivers)
+        inventory = Inventory(vcpu * 1000, vcpu, 4096, name, zone=zone, drivers=drivers, devices=devices)
         self._connect(Agent(self, name, f"join-{name}", inventory))
         self._settle()
 

@@ -14,6 +14,7 @@ from rmctl.api.http import messages
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.operations.members import member_documents
 from rmctl.api.http.operations.server import find_write_problem
+from rmctl.api.http.operations.spec_checks import check_specs
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.placement import CONTAINER, PROCESS
@@ -40,7 +41,7 @@ class DiagnosisRoutes(RouteGroup):
         if problem := await find_write_problem(self._services.store, self._threads):
             raise Problem(503, "ServiceUnavailable", problem, retry_after=1)
         content = await self._threads.read(
-            lambda tx: diagnosis.content(tx) | describe_agents(tx) | describe_traffic(tx)
+            lambda tx: diagnosis.content(tx) | describe_agents(tx) | describe_traffic(tx) | check_specs(tx)
         )
         database = await asyncio.to_thread(diagnosis.file, self._services.store)
         server = self._services.server
