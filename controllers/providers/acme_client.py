@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 from tempfile import NamedTemporaryFile
 from typing import Any
 
@@ -14,7 +15,9 @@ from josepy import b64, jwa, jwk
 from josepy.errors import Error as JoseError
 
 from rmctl.controllers.providers.certificate_errors import TryLater, Unusable
+from rmctl.controllers.providers.challenge_answer import VALIDATION_TIMEOUT_SECONDS, ChallengeAnswer
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.durations import format_duration
 from rmctl.resources.version import VERSION
 from rmctl.store.environment import Environment
 
@@ -50,7 +53,7 @@ class Authority:
         with self._session() as acme:
             return str(acme.new_order(crypto_util.make_csr(key.encode(), [host])).uri)
 
-    def finish_order(self, url: str, host: str, key: str) -> str:
+    def finish_order(self, url: str, host: str, key: str, answer: ChallengeAnswer) -> str:
         """Take the order from whatever state it is in to a certificate, and return its chain."""
         with self._session() as acme:
             for _ in range(POLLS):
@@ -59,26 +62,47 @@ class Authority:
                     return _read(acme, order.certificate).text
                 if order.status == messages.STATUS_READY:
                     csr = crypto_util.make_csr(key.encode(), [host])
-                    acme.begin_finalization(messages.OrderResource(body=order, uri=url, csr_pem=csr))
+                    with suppress(errors.ConflictError):  # already in progress
+                        acme.begin_finalization(messages.OrderResource(body=order, uri=url, csr_pem=csr))
                 elif order.status != messages.STATUS_PROCESSING:
-                    self._authorize(acme, order, host)
+                    self._authorize(acme, order, host, answer)
                 self._environment.signal().wait(POLL_SECONDS)
         raise TryLater(
             "the certificate authority is still processing the order", POLLS * POLL_SECONDS, is_failure=False
         )
 
-    def _authorize(self, acme: client.ClientV2, order: messages.Order, host: str) -> None:
-        problem = order.error
+    def _authorize(self, acme: client.ClientV2, order: messages.Order, host: str, answer: ChallengeAnswer) -> None:
+        problem, unvalidated = order.error, []
         for url in order.authorizations:
             offers = messages.Authorization.from_json(_read(acme, url).json()).challenges
             offer = next((each for each in offers if isinstance(each.chall, challenges.HTTP01)), None)
             if offer is not None and offer.status == order.status == messages.STATUS_PENDING:
-                acme.answer_challenge(offer, offer.chall.response(self._key))
+                unvalidated.append(offer)
             problem = (offer and offer.error) or problem
+        detail, advice = _detail(problem), f"Check that {host} resolves to the edge, and that port 80 is open"
         if order.status == messages.STATUS_INVALID:
-            detail = problem.detail if problem else "the order is no longer valid"
-            advice = f"Check that {host} resolves to the edge, and that port 80 is open"
-            raise Unusable(f"the certificate authority says: {detail}. {advice}")
+            raise Unusable(f"the certificate authority says: {detail or 'the order is no longer valid'}. {advice}")
+        if not unvalidated:
+            return
+        if answer.claim():
+            for offer in unvalidated:
+                self._send_answer(acme, offer, answer)
+        elif answer.is_overdue():
+            quote = f"; the certificate authority says: {detail}" if detail else ""
+            timeout = format_duration(VALIDATION_TIMEOUT_SECONDS)
+            raise Unusable(f"the challenge is still pending {timeout} after it was answered{quote}. {advice}")
+
+    def _send_answer(self, acme: client.ClientV2, offer: messages.ChallengeBody, answer: ChallengeAnswer) -> None:
+        try:
+            acme.answer_challenge(offer, offer.chall.response(self._key))
+        except errors.ConflictError:
+            return  # a validation is already in progress
+        except errors.Error:
+            # After any other failure, the authority may have started the validation.
+            status = HTTPStatus.OK if self._last is None else self._last.status_code
+            if status == HTTPStatus.SERVICE_UNAVAILABLE or 400 <= status < 500:
+                answer.release()
+            raise
 
     @contextmanager
     def _session(self) -> Iterator[client.ClientV2]:
@@ -97,13 +121,19 @@ class Authority:
             except messages.Error as error:
                 raise self._translate(error) from None
             except (errors.Error, JoseError, OSError, ValueError) as error:
-                raise TryLater(f"cannot use {request['directory']}: {error}") from None
+                raise TryLater(f"cannot use {request['directory']}: {self._describe(error)}") from None
 
     def _note(self, response: requests.Response, **_: Any) -> None:
         self._last = response
 
+    def _describe(self, error: Exception) -> str:
+        """Never return an empty string, although some of the library's errors have no text."""
+        if isinstance(error, errors.Error) and self._last is not None and not self._last.ok:
+            return f"HTTP {self._last.status_code} {self._last.reason}".strip()
+        return str(error).strip() or type(error).__name__
+
     def _translate(self, error: messages.Error) -> Exception:
-        message = f"the certificate authority says: {error.detail or error}"
+        message = f"the certificate authority says: {_detail(error) or self._describe(error)}"
         if error.code == "badNonce":
             return TryLater(message, 1.0, is_failure=False)
         if self._last is not None and (error.code == "rateLimited" or "Retry-After" in self._last.headers):
@@ -115,6 +145,12 @@ class Authority:
             return int(text) if text.isdecimal() else parsedate_to_datetime(text).timestamp() - self._environment.now()
         except ValueError:
             return RATE_LIMIT_SECONDS
+
+
+def _detail(problem: messages.Error | None) -> str:
+    """Return the problem's most specific text, all of which is optional."""
+    texts = () if problem is None else (problem.detail, problem.description, problem.title)
+    return next((text for text in texts if text and text.strip()), "")
 
 
 def _read(acme: client.ClientV2, url: str) -> requests.Response:

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from rmctl.controllers.providers.certificate_errors import TryLater, Unusable
+from rmctl.controllers.providers.challenge_answer import ChallengeAnswer
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.canonical_json import Document, digest_of
@@ -83,7 +84,7 @@ class CertificateDriver:
         steps = {REGISTER: self._register, OPEN_ORDER: self._open, FINISH_ORDER: self._finish, IMPORT: self._import}
         backoff = exponential_delay(effect.attempts, MIN_RETRY_SECONDS, MAX_RETRY_SECONDS)
         try:
-            return Applied(steps[effect.kind](effect.request))
+            return Applied(steps[effect.kind](effect))
         except TryLater as error:
             return Deferred(str(error), error.seconds or backoff, "UNAVAILABLE" * error.is_failure)
         except Unusable as error:
@@ -91,7 +92,8 @@ class CertificateDriver:
                 Deferred(str(error), backoff, "REFUSED") if effect.kind == REGISTER else Rejected(str(error), "REFUSED")
             )
 
-    def _register(self, request: Document) -> str:
+    def _register(self, effect: EffectRecord) -> str:
+        request = effect.request
         name = name_for("account", request["directory"])
         key = self._value(name) or self._put(name, KEY, _new_key())
         account = {"request": request, "key": name}
@@ -99,22 +101,26 @@ class CertificateDriver:
         self._store.write(lambda tx: certificates.put_account(tx, account | {"url": url, "thumbprint": thumbprint}))
         return url
 
-    def _open(self, request: Document) -> str:
+    def _open(self, effect: EffectRecord) -> str:
+        request = effect.request
         authority = self._authority(request)
         return authority.open_order(request["host"], self._put(request["name"], NEXT_KEY, _new_key()))
 
-    def _finish(self, request: Document) -> str:
+    def _finish(self, effect: EffectRecord) -> str:
         """Leave the order unused if the host's previous route has renewed the certificate in the meantime."""
+        request = effect.request
         with self._store.read() as tx:
             stored = certificates.find(tx, request["name"])
         if stored is not None and self._environment.now() < stored.renew_at:
             return stored.digest
         if (key := self._files.value(PROJECT, request["name"], NEXT_KEY)) is None:
             raise Unusable("the order's private key is no longer stored")
-        chain = self._authority(request).finish_order(request["order"], request["host"], key)
+        answer = ChallengeAnswer(self._store, request["name"], request["order"], effect.id)
+        chain = self._authority(request).finish_order(request["order"], request["host"], key, answer)
         return self._keep(request, chain, key, source="")
 
-    def _import(self, request: Document) -> str:
+    def _import(self, effect: EffectRecord) -> str:
+        request = effect.request
         values = self._files.values(request["project"], request["from"])
         try:
             return self._keep(request, values.get(CHAIN_KEY, ""), values.get(PRIVATE_KEY, ""), source=request["source"])

@@ -6,6 +6,7 @@ Keys and chains are secrets in a project whose name no manifest or request can s
 from __future__ import annotations
 
 import hashlib
+from typing import NamedTuple
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.certificate import StoredCertificate
@@ -15,6 +16,15 @@ from rmctl.store.db.transaction import Tx
 PROJECT, KEY = "_edge", "pem"
 PREFIX = "certificate/"
 ACCOUNT = "acme-account"
+ANSWER_PREFIX = "acme-answer/"
+
+
+class Answer(NamedTuple):
+    """The latest answer to a certificate's challenge: the order's URL, the effect that sent it, and when."""
+
+    order: str
+    effect: str
+    at: float
 
 
 def name_for(*parts: str) -> str:
@@ -37,6 +47,20 @@ def put(tx: Tx, certificate: StoredCertificate) -> None:
 
 def remove(tx: Tx, name: str) -> None:
     meta.remove(tx, PREFIX + name)
+    remove_answer(tx, name)
+
+
+def find_answer(tx: Tx, name: str) -> Answer | None:
+    document = meta.find(tx, ANSWER_PREFIX + name)
+    return None if document is None else Answer(**document)
+
+
+def put_answer(tx: Tx, name: str, answer: Answer) -> None:
+    meta.put(tx, ANSWER_PREFIX + name, answer._asdict())
+
+
+def remove_answer(tx: Tx, name: str) -> None:
+    meta.remove(tx, ANSWER_PREFIX + name)
 
 
 def find_account(tx: Tx) -> Document | None:

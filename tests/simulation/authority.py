@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from rmctl.controllers.providers.certificate_errors import TryLater, Unusable
+from rmctl.controllers.providers.challenge_answer import ChallengeAnswer
 from rmctl.resources.canonical_json import digest_of
 from rmctl.store.auth import certificates
 from rmctl.store.auth.secrets import SecretFiles
@@ -50,12 +51,19 @@ class Issued:
     renew_at: float
 
 
+@dataclass(frozen=True)
+class Validation:
+    ends_at: float
+    succeeds: bool
+
+
 class SimAuthority:
-    """Fails the run if it issues a host's certificate before the previous one is due for renewal."""
+    """Fails the run if a challenge is answered twice, or a certificate is issued before the last is due for renewal."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._orders: list[Issued | None] = []
+        self._validations: dict[str, Validation] = {}
         self.latest: dict[str, Issued] = {}
         self.abandoned: set[str] = set()
         """The hosts whose order may have been cancelled, because their route or the edge was removed."""
@@ -74,15 +82,33 @@ class SimAuthority:
         self._transmit()
         return url
 
-    def finish_order(self, url: str, host: str, key: str) -> str:
+    def finish_order(self, url: str, host: str, key: str, answer: ChallengeAnswer) -> str:
         self._transmit()
         if (issued := self._orders[int(url)]) is None:
-            if not self._world.healing and self._world.random.random() < 0.03:
-                raise Unusable("the challenge failed")
+            self._authorize(url, host, answer)
             self._check_renewal(host)
             issued = self._orders[int(url)] = self.latest[host] = self._issue(host, key)
         self._transmit()
         return issued.chain
+
+    def _authorize(self, url: str, host: str, answer: ChallengeAnswer) -> None:
+        """Like Let's Encrypt's, a challenge looks unanswered until its validation ends."""
+        world = self._world
+        if not self._is_validated(url):
+            if answer.claim():
+                if url in self._validations:
+                    world.fail(f"the challenge of {host} is answered twice in one order")
+                succeeds = world.healing or world.random.random() >= 0.03
+                self._validations[url] = Validation(world.scheduler.now + world.random.choice((0, 0, 3)), succeeds)
+            elif answer.is_overdue():
+                raise Unusable("the challenge is still pending")
+        if not self._is_validated(url):
+            raise TryLater("still processing the order", 1.0, is_failure=False)
+        if not self._validations[url].succeeds:
+            raise Unusable("the challenge failed")
+
+    def _is_validated(self, url: str) -> bool:
+        return url in self._validations and self._world.scheduler.now >= self._validations[url].ends_at
 
     def _transmit(self) -> None:
         """A request or its response takes time, and may be lost. The server may die during it, or just after."""

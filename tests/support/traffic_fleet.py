@@ -35,7 +35,7 @@ class RefusingAuthority:
         self._fleet.orders.append(self._fleet.clock.time)
         return "https://ca.invalid/order"
 
-    def finish_order(self, *_: str) -> str:
+    def finish_order(self, *_: object) -> str:
         raise Unusable("no such host")
 
 
