@@ -1,6 +1,6 @@
 """The GitHub client for definitions.
 
-Requires an extra: `pip install '.[github]'` in a checkout, or `pip install 'rmctl-fleet[github] @ git+URL'`.
+Its dependencies are optional: see docs/install.md#extras.
 """
 
 from rmctl.controllers.providers.github import (

@@ -20,6 +20,7 @@ from rmctl.cli.demo.metadata import MetadataServer
 from rmctl.cli.demo.processes import Processes
 from rmctl.cli.errors import CliError
 from rmctl.cli.output.terminal import print_info
+from rmctl.resources.extras import install_hint
 
 REGION = "eu-central-1"
 ACCOUNT = "123456789012"
@@ -58,7 +59,7 @@ class Ec2:
             from moto.ec2.models import ec2_backends
             from moto.server import ThreadedMotoServer
         except ModuleNotFoundError as error:
-            hint = "run `pip install '.[demo]'` in a checkout of rmctl"
+            hint = install_hint("demo")
             raise CliError(f"{error.name} is not installed; the demo uses moto to mock EC2", hint=hint) from None
         logging.getLogger("werkzeug").setLevel(logging.ERROR)
         self._processes = processes

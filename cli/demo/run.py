@@ -30,6 +30,7 @@ from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import colorize, out, print_info, safe
 from rmctl.cli.views.wire import condition, ready, status, subject, time_of_day, title
 from rmctl.resources.durations import format_duration
+from rmctl.resources.extras import install_hint
 from rmctl.resources.instants import instant
 from rmctl.resources.names import to_wire_name
 from rmctl.resources.records.event import LIFECYCLE_EVENTS
@@ -101,7 +102,7 @@ def _run_in(directory: Path, address: str, workspace: Workspace, *, once: bool) 
         if forge:
             processes.start_forge()
         else:
-            print_info(f"skipping the example {PULL_REQUEST_EXAMPLE.name}, which requires the `github` extra")
+            print_info(f"skipping the example {PULL_REQUEST_EXAMPLE.name}; to include it, {install_hint('github')}")
         processes.install_kinds(CUSTOM_KIND_EXAMPLE.glob("*.py"))
         processes.start_server()
         failed = _apply_examples(session, processes, workspace.subnet, forge=forge)

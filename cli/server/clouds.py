@@ -13,6 +13,7 @@ from rmctl.cli.server.settings import Aws, Oci, ServerSettings
 from rmctl.controllers.providers.machines.catalog_source import CatalogSource
 from rmctl.controllers.providers.machines.cloud import Cloud
 from rmctl.controllers.providers.machines.driver import MachineDriver
+from rmctl.resources.extras import Extra, install_hint
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
@@ -121,14 +122,14 @@ def _oci(settings: Oci) -> Cloud:
 
 
 @contextmanager
-def _as_settings_error(name: str, sdk: str) -> Iterator[None]:
+def _as_settings_error(name: Extra, sdk: str) -> Iterator[None]:
     """Convert an SDK's errors into errors on the corresponding settings table."""
     try:
         yield
     except ModuleNotFoundError as missing:
         if missing.name != sdk:
             raise
-        message = f"{sdk} is not installed; run `pip install '.[{name}]'` in a checkout of rmctl"
+        message = f"{sdk} is not installed; {install_hint(name)}"
         raise Invalid([FieldError(f"settings.{name}", message)]) from None
     except ValueError as error:
         raise Invalid([FieldError(f"settings.{name}", str(error))]) from None

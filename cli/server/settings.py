@@ -24,6 +24,7 @@ from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement.plugins.interface import Plugin
 from rmctl.resources.backups import BackupPolicy
+from rmctl.resources.extras import install_hint
 from rmctl.resources.kinds.job_entry import JobName, SecretKey
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.model import Bool, Frozen, Int, Number, Text
@@ -159,7 +160,7 @@ class ListedService(NodeServiceSpec):
 
 def _check_installed(engine: Literal["store", "dbos"]) -> Literal["store", "dbos"]:
     if engine == "dbos" and find_spec("dbos") is None:
-        raise ValueError("dbos is not installed; run `pip install '.[workflows]'` in a checkout of rmctl")
+        raise ValueError(f"dbos is not installed; {install_hint('workflows')}")
     return engine
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from importlib.util import find_spec
 
+from rmctl.resources.extras import install_hint
+
 SCHEMES = ("postgresql://", "postgres://")
 STORE_HELP = "PostgreSQL database (postgresql://USER@HOST/DATABASE)"
 
@@ -14,5 +16,5 @@ def store_problem(url: str) -> str | None:
         start = url.partition(":")[0].partition("=")[0]
         return f'expected postgresql://USER@HOST/DATABASE, got "{start}{"" if start == url else "…"}"'
     if find_spec("psycopg") is None:
-        return "the PostgreSQL driver is not installed; run `pip install '.[postgres]'` in a checkout of rmctl"
+        return f"the PostgreSQL driver is not installed; {install_hint('postgres')}"
     return None

@@ -17,6 +17,7 @@ from rmctl.controllers.providers.challenge_answer import ChallengeAnswer
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.canonical_json import Document, digest_of
+from rmctl.resources.extras import install_hint
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY
 from rmctl.resources.records.certificate import StoredCertificate
@@ -38,7 +39,7 @@ NEXT_KEY = "next"
 """The private key of a host's open order."""
 MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 5.0, 3600.0
 MIN_RSA_BITS = 2048
-NOT_INSTALLED = "ACME support is not installed on the server: pip install 'rmctl[acme]', and restart it"
+NOT_INSTALLED = f"ACME support is not installed on the server; {install_hint('acme')}, then restart the server"
 
 
 def connect(account: Document, key: str, environment: Environment) -> Authority:

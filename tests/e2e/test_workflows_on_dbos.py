@@ -366,5 +366,5 @@ def test_settings_reject_an_engine_that_is_not_installed(monkeypatch: pytest.Mon
 def test_a_worker_without_dbos_names_the_missing_extra(harness: HostHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dbos_engine, "find_spec", lambda _name: None)
     data = harness.directory / "data"
-    with pytest.raises(InvalidDefinition, match=r"rmctl-fleet\[workflows\]"):
+    with pytest.raises(InvalidDefinition, match=r"pipx install --force '\.\[workflows\]'"):
         dbos_engine.WorkerHandle(harness.store, data / "workflows.db", harness.host._pool.limits, data / "runners")

@@ -16,12 +16,13 @@ from rmctl.controllers.definitions.files.shared_modules import SharedModules, fi
 from rmctl.controllers.definitions.ipc.errors import describe
 from rmctl.controllers.definitions.sdk.models import Definition
 from rmctl.controllers.definitions.sdk.workflows import Workflow
+from rmctl.resources.extras import Extra, install_hint
 from rmctl.resources.names import KIND
 
 SUFFIX = ".resource_manager.py"
 WORKFLOW_SUFFIX = ".workflow.py"
 Named = TypeVar("Named", Definition, Workflow)
-EXTRAS = {"gidgethub": "github", "httpx": "github"}
+EXTRAS: dict[str, Extra] = {"gidgethub": "github", "httpx": "github"}
 """Maps the SDK's optional imports to the extra that installs them."""
 MAX_SOURCE_BYTES = 1024 * 1024
 
@@ -114,10 +115,7 @@ def _describe(error: Exception, path: Path) -> str:
         file = "" if error.filename in (None, str(path)) else f"{Path(error.filename).name}, "
         return f"{file}line {error.lineno}: {error.msg}" if error.lineno else error.msg
     if isinstance(error, ModuleNotFoundError) and (extra := EXTRAS.get((error.name or "").partition(".")[0])):
-        return (
-            f'requires module {error.name}, from rmctl\'s "{extra}" extra. Install it on the server with '
-            f"`pipx install --force '.[{extra}]'` from a checkout, or the uv tool or pip equivalent"
-        )
+        return f"requires module {error.name}, which the server lacks; {install_hint(extra)}"
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(path)]
     location = f"line {frames[-1].lineno}: " if frames else ""
     return f"{location}{describe(error)}"

@@ -20,6 +20,7 @@ from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits, Runne
 from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied, handle_step_request
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.extras import install_hint
 from rmctl.resources.records.workflow_run import RunRecord
 from rmctl.store import workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
@@ -35,10 +36,7 @@ GRACE_SECONDS = 10.0
 PING_SECONDS = 5.0
 MAX_MISSED_PINGS = 12
 """A worker that misses this many consecutive pings is killed and replaced."""
-NOT_INSTALLED = (
-    "the dbos engine is not installed: run pip install '.[workflows]' in a checkout of rmctl, "
-    "or pip install 'rmctl-fleet[workflows] @ git+URL'"
-)
+NOT_INSTALLED = f"the dbos engine is not installed on the server; {install_hint('workflows')}"
 LOST_STEPS_CHECKPOINT = "go on without the steps that workflows.db has lost"
 Messages = SimpleQueue[Document | None]
 

@@ -13,6 +13,7 @@ import pytest
 from rmctl.cli.server.clouds import check_agent_address, connect, drivers
 from rmctl.cli.server.settings import ServerSettings
 from rmctl.controllers.registry import WATCHES
+from rmctl.resources.extras import install_hint
 from rmctl.resources.validation import Invalid, parse
 from rmctl.store.store import Store
 from tests.support.fake_environment import FakeClock
@@ -38,7 +39,7 @@ def test_a_missing_sdk_is_reported_with_the_install_command(name: str, monkeypat
     monkeypatch.setitem(sys.modules, name, None)
     monkeypatch.delitem(sys.modules, f"rmctl.controllers.providers.machines.{table}", raising=False)
     chosen = {"aws": {"aws": {}}, "oci": {"oci": {"compartment": "c"}}}[table]
-    message = f"{name} is not installed; run `pip install '.[{table}]'` in a checkout of rmctl"
+    message = f"{name} is not installed; {install_hint(table)}"
     assert connected(**chosen) == [f"settings.{table}: {message}"]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import ssl
+import sys
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -42,6 +43,12 @@ def test_a_wildcard_in_a_reversed_chain_with_crlf_is_normalized():
     chain, key = a_certificate("*.example.com")
     saved = f"Bag Attributes\n{OTHER_CHAIN}{chain}".replace("\n", "\r\n")
     assert certificates._validated(saved, key, HOST, time.time())[0] == chain + OTHER_CHAIN + key
+
+
+def test_a_server_without_acme_support_says_how_to_install_it(monkeypatch):
+    monkeypatch.setitem(sys.modules, "rmctl.controllers.providers.acme_client", None)
+    with pytest.raises(TryLater, match=r"in a checkout of rmctl, run `pipx install --force '\.\[acme\]'`"):
+        certificates.connect({}, KEY, None)
 
 
 @pytest.mark.parametrize(("header", "seconds"), [("120", 120), ("Thu, 01 Jan 1970 02:00:00 GMT", 7200), ("", 3600)])

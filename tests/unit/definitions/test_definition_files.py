@@ -247,9 +247,7 @@ def test_bundled_kind_has_a_short_name() -> None:
 def test_a_missing_extra_is_named_with_the_command_that_installs_it(tmp_path: Path) -> None:
     path = tmp_path / "review.resource_manager.py"
     path.write_text("import gidgethub.not_installed\n")
-    with pytest.raises(
-        InvalidDefinition, match=r"""from rmctl's "github" extra.*pipx install --force '\.\[github\]'"""
-    ):
+    with pytest.raises(InvalidDefinition, match=r"""install the github extra.*pipx install --force '\.\[github\]'"""):
         load(path)
 
 

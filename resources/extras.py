@@ -1,0 +1,15 @@
+"""The advice for installing an optional feature, which must never name the unrelated `rmctl` on PyPI."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+Extra = Literal["acme", "aws", "demo", "github", "oci", "postgres", "workflows"]
+
+
+def install_hint(extra: Extra) -> str:
+    """Return an imperative clause. A plain `pip` is not suggested, because it may belong to another environment."""
+    return (
+        f"install the {extra} extra: in a checkout of rmctl, run `pipx install --force '.[{extra}]'`, "
+        f"or `VENV/bin/pip install '.[{extra}]'` for a virtual environment (see docs/install.md#extras)"
+    )
