@@ -203,6 +203,13 @@ def restore(
             print_info(
                 safe(f"To decrypt its secrets, copy secrets/key from the original servers to {data_dir}/secrets.")
             )
+    if store is not None and not verified.from_postgres and not verify_only:
+        print_info(
+            safe(
+                f"The server will move the values in {data_dir}/secrets into the database. "
+                "To be able to restore a backup file from before the migration, first copy that directory elsewhere."
+            )
+        )
     if not verify_only:
         start = "rmctl server" if store is None else "rmctl server --store URL"
         print_info(

@@ -8,6 +8,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+import structlog
+
 from rmctl.api.agents.relay import Relay
 from rmctl.api.certificate_authority import Authority
 from rmctl.api.listeners import Listener
@@ -17,12 +19,18 @@ from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.membership import Membership
+from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.resources.version import VERSION
+from rmctl.store.cluster import plaintext_secrets
 from rmctl.store.cluster.clock import DatabaseClock
 from rmctl.store.cluster.postgres.store import Limits, PostgresStore
 from rmctl.store.cluster.sealed_secrets import SealedSecrets
 from rmctl.store.cluster.servers import Server
 from rmctl.store.errors import OutOfStep
+
+log = structlog.get_logger("rmctl.secrets")
+SECRET_FILES_SECONDS = 30.0
+MAX_LOGGED_FILES = 10
 
 
 class DatabaseTime(Threads):
@@ -52,6 +60,11 @@ class Cluster:
         self.store.on_out_of_step = self._fail
         self.secrets = SealedSecrets(self.store, directory / "secrets", self.environment.token)
         self.store.write(self.secrets.join)
+        self._secret_files: list[Path] = []
+        self._cleanup = PeriodicTask(self.environment, "secret-files", self._remove_secret_files, SECRET_FILES_SECONDS)
+        self._remove_secret_files()
+        if self._secret_files:  # any server may set or delete their secrets later
+            self._cleanup.start()
         server = Server(self.store.server, settings.name or socket.gethostname(), "", VERSION, self.environment.now())
         self.membership = Membership(self.store, self.environment, server)
 
@@ -69,6 +82,22 @@ class Cluster:
             address = f"tls://{preferred.address}" if preferred.tls else preferred.address
         self.membership.server = replace(self.membership.server, address=self._settings.peer_address or address)
         self.membership.renew()
+
+    def leave(self) -> None:
+        self._cleanup.stop()
+        self.membership.stop()
+
+    def _remove_secret_files(self) -> None:
+        with self.store.read() as tx:
+            remaining = plaintext_secrets.remove_superseded(tx, self._settings.directory.absolute())
+        if remaining and remaining != self._secret_files:
+            log.warning(
+                "plain-text secret files remain, because they may be the only copy or cannot be removed; "
+                "check secrets/key, then set those secrets again or delete the files",
+                count=len(remaining),
+                files=[str(path) for path in remaining[:MAX_LOGGED_FILES]],
+            )
+        self._secret_files = remaining
 
     def _fail(self, error: OutOfStep) -> None:
         self.failure = error

@@ -273,7 +273,7 @@ class Server:
         await asyncio.gather(*(task for _, task in serving))
         app.state.threads.close()
         if self._cluster:
-            await asyncio.to_thread(self._cluster.membership.stop)
+            await asyncio.to_thread(self._cluster.leave)
         await asyncio.to_thread(self._store.close)
         for path in (self.http_socket, self.agents_socket):
             path.unlink(missing_ok=True)

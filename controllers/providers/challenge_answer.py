@@ -13,8 +13,8 @@ VALIDATION_TIMEOUT_SECONDS = 120.0
 class ChallengeAnswer:
     """One effect's right to answer its order's challenge.
 
-    Let's Encrypt leaves a challenge `pending` during its validation, and counts every answer against the limit of failed
-    validations. A lost answer looks the same as a running validation, so only the timeout tells them apart.
+    Let's Encrypt leaves a challenge `pending` during its validation, and counts every answer against the limit of
+    failed validations. A lost answer looks the same as a running validation, so only the timeout tells them apart.
     """
 
     def __init__(self, store: Store, certificate: str, order: str, effect: str) -> None:

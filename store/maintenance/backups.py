@@ -54,12 +54,18 @@ def make(engine: Engine, path: Path, schema: Schema | None = None) -> VerifiedBa
 
 
 def stage(engine: Engine, directory: Path, staging: Path) -> VerifiedBackup:
-    """Copy the database and its companions in the data directory to a new directory. Raises like `make`."""
+    """Copy the database and its companions in the data directory to a new directory. Raises like `make`.
+
+    PostgreSQL holds the secrets' values, so only their key is copied.
+    """
     staging.parent.mkdir(mode=0o700, exist_ok=True)
     staging.mkdir(mode=0o700)
     verified = make(engine, staging / DATABASE)
     for source in (directory / name for name in COMPANIONS):
-        if source.is_dir():
+        if source.is_dir() and source.name == "secrets" and engine.name != "sqlite":
+            (staging / source.name).mkdir(mode=0o700)
+            shutil.copy(source / "key", staging / source.name)
+        elif source.is_dir():
             shutil.copytree(source, staging / source.name, ignore=shutil.ignore_patterns("*.new"))
         elif source.exists() and source.name == WORKFLOW_FILE:
             copy(open_engine(source), staging / source.name)

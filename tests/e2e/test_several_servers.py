@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 from collections import Counter
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from rmctl.api.agents import relay
 from tests.support import postgres
 from tests.support.fleet import COMMAND, SLEEPER
 from tests.support.proxies import Relay
+from tests.support.restic import PASSWORD, create_repository, snapshots_in
 from tests.support.servers import API, Servers, Watch, some_servers
 from tests.support.waiting import until
 
@@ -32,6 +34,10 @@ JOB = "job/shop/primary/main"
 def servers() -> Iterator[Servers]:
     with some_servers(postgres.shared().create(), "ab") as servers:
         yield servers
+
+
+def files_containing(directory, text):
+    return [path for path in directory.rglob("*") if path.is_file() and text.encode() in path.read_bytes()]
 
 
 def test_the_fleet_survives_a_killed_server_a_hung_server_and_a_database_crash() -> None:
@@ -125,9 +131,10 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
     pid = run("get", JOB, "-o", "jsonpath={.status.pid}")
     run("backup", backup)
     run("server", "stop")
-    run("restore", backup, *store)
+    assert "first copy that directory elsewhere" in fleet.rmctl("restore", backup, *store).err
     servers.start("a")
     assert resume() == pid
+    assert files_containing(fleet.directory, SECRET) == []
     run("apply", "-f", "-", "--wait", stdin=WITH_SECRET.replace("name: shop", "name: second"))
     run("secret", "set", "shop", "later", stdin="set on PostgreSQL")
     run("backup", backup, "--replace")
@@ -137,6 +144,41 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
     assert resume() == pid
     values = json.loads((fleet.directory / "secrets" / "default" / "shop.json").read_text())
     assert values == {"word": SECRET, "later": "set on PostgreSQL"}
+
+
+@pytest.mark.needs("postgres", "restic")
+def test_a_rotated_secret_is_on_no_server_and_in_no_later_backup(servers: Servers, tmp_path) -> None:
+    a, b = servers.fleets.values()
+    repository, password, settings = tmp_path / "repository", tmp_path / "password", tmp_path / "settings.toml"
+    create_repository(repository)
+    password.write_text(PASSWORD)
+    settings.write_text(f'[backup]\nto = "{repository}"\npasswordFile = "{password}"\n')
+
+    def run(fleet, *args, stdin=""):
+        result = fleet.rmctl(*map(str, args), stdin=stdin)
+        assert result.code == 0, result
+
+    a.server()
+    run(a, "secret", "set", "visits", "password", stdin=SECRET)
+    run(a, "backup", a.directory / "move.db")
+    run(a, "server", "stop")
+    shutil.copytree(a.directory / "secrets", b.directory / "secrets")
+    run(a, "restore", a.directory / "move.db", "--store", servers.url)
+    servers.start("a", "--config", str(settings))
+    servers.start("b", "--config", str(settings))
+    run(b, "secret", "set", "visits", "password", stdin="rotated-" + SECRET)
+    run(b, "resume", "server")
+    run(b, "backup", b.directory / "by-hand.db")
+    assert [files_containing(fleet.directory, SECRET) for fleet in (a, b)] == [[], []]
+
+    run(b, "server", "stop")
+    run(a, "server", "stop")
+    servers.start("a", "--config", str(settings))
+    until(lambda: [snapshot.get("tags") for snapshot in snapshots_in(repository)], lambda tags: ["good"] in tags)
+    run(a, "restore", "--from", repository, "--password-file", password, "--data", tmp_path / "new")
+    assert [path.name for path in (tmp_path / "new/secrets").iterdir()] == ["key"]
+    assert files_containing(tmp_path / "new", SECRET) == []
+    assert servers.errors() == []
 
 
 @pytest.mark.needs("postgres")

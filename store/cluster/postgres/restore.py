@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 from sqlalchemy import Connection, select
 
 from rmctl.resources.records.workflow_run import ACTIVE
+from rmctl.store.cluster import plaintext_secrets
 from rmctl.store.cluster.postgres import schema
 from rmctl.store.cluster.postgres.engine import describe, open_engine
 from rmctl.store.cluster.postgres.store import database_errors_as_refused
@@ -16,6 +17,7 @@ from rmctl.store.db import engine as sqlite
 from rmctl.store.db.lock import lock_directory
 from rmctl.store.db.schema import Schema, find_store_id
 from rmctl.store.db.tables import workflow_runs
+from rmctl.store.db.transaction import PinnedConnection, Tx
 from rmctl.store.db.transfer import replace_rows
 from rmctl.store.errors import DatabaseExists, Refused
 from rmctl.store.maintenance import backups
@@ -50,6 +52,7 @@ def restore(
             replace_rows(source, target)
             target.exec_driver_sql("ANALYZE")
         lock.record_store_id(find_store_id(source) or "")
+        plaintext_secrets.remove_superseded(Tx(PinnedConnection(source), now, writable=False), scratch)
         moved = files.replace_files(directory, scratch if snapshot else None, now)
     return files.Restored(verified, saved_copy or moved)
 
