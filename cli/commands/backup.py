@@ -195,7 +195,13 @@ def restore(
     out(safe(f"{source} is valid: {summary}" if verify_only else f"{target} restored from {source}: {summary}"))
     if aside is not None:
         out(safe(f"the previous database is in {aside}"))
-    if verified.from_postgres and not verify_only:
+    if not verify_only:
+        _print_next_steps(data_dir, from_postgres=verified.from_postgres, to_postgres=store is not None)
+    return 0
+
+
+def _print_next_steps(data_dir: Path, *, from_postgres: bool, to_postgres: bool) -> None:
+    if from_postgres:
         print_info(
             "This backup is from PostgreSQL. Never run a server on the old database again, or jobs will run twice."
         )
@@ -203,19 +209,15 @@ def restore(
             print_info(
                 safe(f"To decrypt its secrets, copy secrets/key from the original servers to {data_dir}/secrets.")
             )
-    if store is not None and not verified.from_postgres and not verify_only:
+    elif to_postgres:
         print_info(
             safe(
                 f"The server will move the values in {data_dir}/secrets into the database. "
                 "To be able to restore a backup file from before the migration, first copy that directory elsewhere."
             )
         )
-    if not verify_only:
-        start = "rmctl server" if store is None else "rmctl server --store URL"
-        print_info(
-            f"Next: {start} (it starts with effects paused), then rmctl audit capacity, then rmctl resume server"
-        )
-    return 0
+    start = "rmctl server --store URL" if to_postgres else "rmctl server"
+    print_info(f"Next: {start} (it starts with effects paused), then rmctl audit capacity, then rmctl resume server")
 
 
 def _unpack(
