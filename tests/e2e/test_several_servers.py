@@ -146,6 +146,7 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
     assert values == {"word": SECRET, "later": "set on PostgreSQL"}
 
 
+@pytest.mark.night
 @pytest.mark.needs("postgres", "restic")
 def test_a_rotated_secret_is_on_no_server_and_in_no_later_backup(servers: Servers, tmp_path) -> None:
     a, b = servers.fleets.values()
