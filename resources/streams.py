@@ -51,7 +51,10 @@ class Frame(NamedTuple):
 
 
 class Exec(NamedTuple):
-    """Run a command. It is killed after `timeout_seconds`, or once no data has moved for `idle_seconds`; 0 is never."""
+    """Run a command. It is killed after `timeout_seconds`, or once no data has moved for `idle_seconds`; 0 is never.
+
+    Idle time counts only from the first input, or from the end of an empty one.
+    """
 
     command: tuple[str, ...]
     tty: bool = False

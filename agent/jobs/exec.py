@@ -227,7 +227,9 @@ async def _feed(
     receive: Callable[[], Awaitable[bytes]], handle: int, close: Callable[[], None], idle: _IdleTimer
 ) -> None:
     """Copy the input to the command. Once the command has closed its end, the rest is discarded."""
-    while data := memoryview(await receive()):
+    with idle.paused():  # the program at the other end of a pipe may take any time to produce its first byte
+        data = memoryview(await receive())
+    while data:
         with suppress(OSError):
             while data:
                 try:
@@ -235,6 +237,7 @@ async def _feed(
                     idle.restart()
                 except BlockingIOError:
                     await anyio.wait_writable(handle)
+        data = memoryview(await receive())
     close()
 
 

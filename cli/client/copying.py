@@ -40,7 +40,6 @@ def download(
     with open_progress(live=not quiet, lines=False) as progress:
         if task != "all":
             return _download(session, job, Read(path or ROOT, task), destination, progress)
-        session.client.close()  # the server may have closed the idle connection
         indexes = [item["index"] for page in task_pages(session, job) for item in page["items"]]
         failures = {}
         for number, index in enumerate(indexes):

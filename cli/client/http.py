@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import socket
 import ssl
+import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import closing
 from email.message import Message
@@ -35,6 +37,8 @@ VERSION_HEADER = "Rmctl-Version"
 MERGE_PATCH = "application/merge-patch+json"
 STRATEGIC_PATCH = "application/strategic-merge-patch+json"
 CONNECT_TIMEOUT_SECONDS = 2.5
+MAX_IDLE_SECONDS = 2.0
+"""Servers close a connection after 5 idle seconds. The margin keeps a request from crossing that close in flight."""
 KEEPALIVE_SECONDS = 10.0
 KEEPALIVE_HEADER = "Rmctl-Keepalive"
 KEEPALIVE_MARK_HEADER = "Rmctl-Keepalive-Mark"
@@ -99,12 +103,15 @@ class Client:
         address: Address,
         access: ClientCredentials = ClientCredentials(),
         keepalive_seconds: float = KEEPALIVE_SECONDS,
+        now: Callable[[], float] = time.time,
     ) -> None:
         """Over TCP, request a keepalive after `keepalive_seconds` of idle time, to avoid load balancer timeouts."""
         self._keepalive_seconds = keepalive_seconds
         self.address = address
         self.credentials = access
         self._connection: HTTPConnection | None = None
+        self._now = now  # a monotonic clock would miss the time that a laptop spends suspended
+        self._last_request_at = 0.0
         self.server = ServerFacts()
         self.outcome = ""  # the outcome of the last write, such as `unchanged`
         self.is_limited = False
@@ -256,9 +263,13 @@ class Client:
         content_type: str,
         timeout_seconds: float = RESPONSE_TIMEOUT_SECONDS,
     ) -> HTTPResponse:
-        """Send a request on the shared connection. If the server has closed it, retry a read on a new connection."""
-        if timeout_seconds > RESPONSE_TIMEOUT_SECONDS:
+        """Send a request on the shared connection, or on a new one after a pause.
+
+        If the connection is lost before the response, only a read is retried: the server may have applied a write.
+        """
+        if timeout_seconds > RESPONSE_TIMEOUT_SECONDS or not self._is_reusable():
             self.close()
+        self._last_request_at = self._now()
         if self._connection is not None:
             try:
                 return self._request(self._connection, method, target, body, content_type)
@@ -270,6 +281,16 @@ class Client:
         if self._connection.sock is not None:
             self._connection.sock.settimeout(timeout_seconds)
         return self._request_on_new(self._connection, method, target, body, content_type)
+
+    def _is_reusable(self) -> bool:
+        """Idle time counts from the last request, because the client may have read the response long after its end."""
+        if self._connection is None or self._connection.sock is None:
+            return False
+        if not 0 <= self._now() - self._last_request_at < MAX_IDLE_SECONDS:
+            return False
+        poll = select.poll()
+        poll.register(self._connection.sock, select.POLLIN)
+        return not poll.poll(0)  # between responses, only a close makes the socket readable
 
     def _request_on_new(
         self,
@@ -383,7 +404,7 @@ class Client:
         try:
             connection.request(method, target, data, headers)
             response = connection.getresponse()
-        except (RemoteDisconnected, BrokenPipeError, ConnectionResetError) as error:
+        except (RemoteDisconnected, BrokenPipeError, ConnectionResetError, ssl.SSLEOFError) as error:
             raise _ConnectionClosed(describe_connection_error(error)) from None
         except TimeoutError:
             why = f"no response within {timeout_seconds or RESPONSE_TIMEOUT_SECONDS:g} s"

@@ -170,5 +170,4 @@ def list_tasks(session: Session, bundle: Target, state: str) -> Iterator[Documen
 
 def delete(session: Session, bundle: Target) -> None:
     """Stop the command and delete its bundle."""
-    session.client.close()  # the server may have closed the idle connection
     session.client.send("DELETE", paths.item(bundle, session.project), {"kind": "DeleteOptions", "apiVersion": "v1"})

@@ -58,7 +58,6 @@ def _await_settled(session: Session, guard_id: str, unsettled: Sequence[str]) ->
     """
     outage, reported = Outage(session), ""
     outage.end()
-    session.client.close()  # the server may have closed the idle connection during the wait
     while True:
         try:
             guard = session.client.get(f"{paths.UNDO}/guards/{guard_id}")

@@ -108,7 +108,6 @@ def follow_array(session: Session, bundle: Target) -> int:
 
 def stop_if_it_has_results(session: Session, bundle: Target) -> bool:
     """Stop an array in which a task has ended, so that it can be continued. Returns False if no task has ended."""
-    session.client.close()  # the server may have closed the idle connection
     jobs = fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={bundle.name}"}).items  # it may not exist yet
     counts = (status(jobs[0]).get("tasks") if jobs else None) or {}
     ended = integer(counts.get("completed")) + integer(counts.get("failed"))

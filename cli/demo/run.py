@@ -138,7 +138,6 @@ def _apply_examples(session: Session, processes: Processes, subnet: int, *, forg
 def start_nodes(session: Session, processes: Processes, subnet: int) -> None:
     for plan in NODES:
         token = session.client.send("POST", paths.TOKENS, {"node": plan.name, "pool": POOL})["token"]
-        session.client.close()  # an agent may take longer to start than the server keeps an idle connection
         processes.start_agent(plan, subnet, token)
 
 

@@ -115,13 +115,20 @@ def test_a_stalled_reader_stalls_the_writer_instead_of_filling_memory(site: Site
 
 
 def test_only_a_command_that_moves_no_data_is_idle(site: Site) -> None:
-    """`sleep` outlasts the idle timeout of `head`, which is blocked on its reader all that time."""
+    """`sleep` outlasts the idle timeouts of `head`, which is blocked on its reader, and `cat`, whose input is late."""
     client, size = client_of(site.fleet), 16 * MIB
-    with open_stream(client, job_path("shop"), Exec(("head", "-c", str(size), "/dev/zero"), idle_seconds=1)) as blocked:
+    with (
+        open_stream(client, job_path("shop"), Exec(("head", "-c", str(size), "/dev/zero"), idle_seconds=1)) as blocked,
+        open_stream(client, job_path("shop"), Exec(("cat",), idle_seconds=1)) as waiting,
+    ):
+        blocked.send(())
         received = len(blocked.receive().data)
         with open_stream(client, job_path("shop"), Exec(("sleep", "1000"), idle_seconds=1.5)) as silent:
+            silent.send(())
             assert (silent.receive(), silent.exit) == (None, Exit(0, 9, timed_out=True))
         received += sum(len(frame.data) for frame in iter(blocked.receive, None))
+        waiting.send([b"late"])
+        assert ([frame.data for frame in iter(waiting.receive, None)], waiting.exit) == ([b"late"], Exit())
     assert (received, blocked.exit) == (size, Exit())
 
 
