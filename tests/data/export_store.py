@@ -2,14 +2,13 @@
 
     python tests/data/export_store.py DATA_DIRECTORY TARGET_DIRECTORY
 
-The token of each user becomes `token of NAME`.
+The token of each user becomes `token of NAME`, and each secret in PEM format becomes `not a real PEM file`.
 """
 
 from __future__ import annotations
 
 import json
 import re
-import shutil
 import sqlite3
 import sys
 from contextlib import closing
@@ -23,6 +22,7 @@ MACHINE = (
     (re.compile(r'"(machine_id|machineId)":"[^"]*"'), r'"\1":"machine"'),
     (re.compile(r'"bootId":"[^"]*"'), '"bootId":"boot"'),
 )
+PEM_VALUE = re.compile(r'"-----BEGIN [^"]*"')
 FOLLOW_PARENTS = """
 UPDATE credentials SET parent = hashed('token of ' || node)
 WHERE parent IN (SELECT hash FROM credentials WHERE purpose = 'user')
@@ -48,10 +48,11 @@ def main(data: Path, target: Path) -> None:
         store.row_factory = None
         (target / "state.sql").write_text("".join(f"{line}\n" for line in store.iterdump()))
     for secret in data.glob("secrets/*/*.json"):
-        assert all(value.startswith("not a real") for value in json.loads(secret.read_text()).values())
+        text = PEM_VALUE.sub('"not a real PEM file"', secret.read_text())
+        assert all(value.startswith("not a real") for value in json.loads(text).values())
         copy = target / secret.relative_to(data)
         copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(secret, copy)
+        copy.write_text(text)
 
 
 def anonymous(text: str) -> str:

@@ -28,11 +28,14 @@ start_server() {
     until rmctl server status; do sleep 0.5; done
 }
 
+# Takes the node's name and address, and further flags for its agent.
 start_agent() {
-    token=$(rmctl node token "$1")
-    launch agent --node "$1" --capacity 4 --no-gpus --address "$2" &
+    node=$1 address=$2
+    shift 2
+    token=$(rmctl node token "$node")
+    launch agent --node "$node" --capacity 4 --no-gpus --address "$address" "$@" &
     agents="$agents $!"
-    until rmctl get "node/$1" -o name; do sleep 0.5; done
+    until rmctl get "node/$node" -o name; do sleep 0.5; done
 }
 
 # Stops the server, and writes its data to tests/data/$1.
@@ -45,7 +48,7 @@ export_data() {
 
 clean_up() {
     # shellcheck disable=SC2086
-    kill -9 $server $agents $mocks 2>/dev/null || :
+    kill -9 $server $agents 2>/dev/null || :
     # Jobs and an array's tasks outlive their agent.
     "$python" -c '
 import pathlib, sys
@@ -53,5 +56,8 @@ from rmctl.agent.jobs.cleanup import stop_all
 for agent in pathlib.Path(sys.argv[1]).glob("data/agents/*"):
     stop_all(agent, grace=0)
 ' "$work"
+    # Only now, because stopping a container needs its engine.
+    # shellcheck disable=SC2086
+    kill -9 $mocks 2>/dev/null || :
     until rm -rf "$work"; do sleep 0.2; done
 }

@@ -1,6 +1,6 @@
 """The data directories of released versions open without data loss or job restarts.
 
-`make_full_store.sh` writes schema-0012, and `make_batch_store.sh` writes schema-0014.
+`make_full_store.sh` writes schema-0012, `make_batch_store.sh` schema-0014, and `make_volume_store.sh` schema-0016.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
 from rmctl.store import catalogs, diagnosis, effects, job_usage, nodes, queue, resources, tasks
-from rmctl.store.auth import api_tokens, secrets
-from rmctl.store.capacity import capacity_audit
+from rmctl.store.auth import api_tokens, certificates, secrets
+from rmctl.store.capacity import capacity_audit, volumes
 from rmctl.store.cluster.postgres.restore import restore
 from rmctl.store.db import tables
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import integrity
+from rmctl.store.maintenance import integrity, scheduled_backups
 from rmctl.store.maintenance.shadowing_kinds import rename_shadowing_kinds
 from rmctl.store.specs import blobs, generations, texts, undo_guards
 from rmctl.store.store import Store
@@ -40,8 +40,19 @@ from tests.support.stores import ON_POSTGRES
 from tests.support.waiting import until
 
 SITE = Ref("bundle", "site", "default")
-RUNNING_JOBS = {"schema-0012": 8, "schema-0014": 13}
+RUNNING_JOBS = {"schema-0012": 8, "schema-0014": 13, "schema-0016": 13}
 only_0014 = pytest.mark.parametrize("upgraded", ["schema-0014"], indirect=True)
+only_0016 = pytest.mark.parametrize("upgraded", ["schema-0016"], indirect=True)
+ADDED_KINDS = {"schema-0016": ("volume", "edge", "route", "address")}
+PEM = "not a real PEM file"
+ADDED_SECRETS = {
+    "schema-0016": {
+        ("shop", "backups", "password"): "not a real password",
+        ("shop", "lan", "tls.crt"): PEM,
+        ("shop", "lan", "tls.key"): PEM,
+        ("user--ana", "solver", "license"): "not a real license",
+    }
+}
 
 
 class Upgraded:
@@ -128,6 +139,7 @@ def test_every_resource_and_record_survives_the_upgrade(upgraded: Upgraded) -> N
         assert {resource.ref.kind for resource in stored} == {
             *("pool", "node", "drain", "migration", "reservation", "bundle", "node-service", "job"),
             *("template", "schedule", "webhook", "alert", "note"),
+            *ADDED_KINDS.get(upgraded.name, ()),
         }
         rows = diagnosis.content(tx)["rows"]
         assert {table: count for table, count in rows.items() if count < upgraded.counts.get(table, 0)} == {}
@@ -137,9 +149,11 @@ def test_every_resource_and_record_survives_the_upgrade(upgraded: Upgraded) -> N
 def test_secrets_tokens_files_and_history_are_usable(upgraded: Upgraded) -> None:
     values = secrets.SecretFiles(upgraded.directory / "secrets", upgraded.clock.token)
     with upgraded.store.read() as tx:
-        assert {secret[:3]: values.value(*secret[:3]) for secret in secrets.list_all(tx)} == {
+        named = [secret[:3] for secret in secrets.list_all(tx) if secret[0] != certificates.PROJECT]
+        assert {secret: values.value(*secret) for secret in named} == {
             ("default", "api", "token"): "not a real secret",
             ("shop", "hooks", "key"): "not a real key",
+            **ADDED_SECRETS.get(upgraded.name, {}),
         }
         grants = [api_tokens.find(tx, f"token of {name}", "user") for name in ("reader", "deployer")]
         assert [grant and grant.role for grant in grants] == ["viewer", "operator"]
@@ -240,3 +254,74 @@ def test_batch_work_continues_where_it_was(upgraded: Upgraded) -> None:
             (1, 1, "running"),
         ]
         assert [(slot.number, slot.state) for slot in tasks.list_slots(tx, array.uid)] == [(1, "open")]
+
+
+def describe_data_and_traffic(tx: Tx) -> dict[str, Any]:
+    orders = resources.get(tx, Ref("volume", "store.primary.orders", "shop"))
+    personal = resources.get(tx, Ref("job", "train.primary.run", "user--ana"))
+    return {
+        "volumes": {
+            volume.name: (volume.status.state, volume.is_persistent, [(c.node, c.state) for c in volume.status.copies])
+            for volume in resources.list_all(tx, "volume")
+        },
+        "volume nodes": sorted({ref.name for ref in volumes.list_refs_on(tx, "vault")}),
+        "policy": orders.spec.backup.keep.flags(),
+        "operations": [(past.action, past.phase) for past in orders.status.finished],
+        "last backup is the newest": orders.status.last_backup == orders.status.finished[0].backup,
+        "server backups": scheduled_backups.find(tx).to,
+        "routes": {route.name: ready_reason(route) for route in resources.list_all(tx, "route")},
+        "issuers": sorted(certificate.issuer.split()[0] for certificate in certificates.list_all(tx)),
+        "account matches the edge": certificates.find_account(tx)["thumbprint"]
+        == resources.get(tx, Ref("edge", "edge")).status.thumbprint,
+        "counted": [text for (text,) in tx.execute(select(tables.allocations.c.counted)) if text != "{}"],
+        "personal job": (personal.spec.owner, personal.status.node),
+        "member": api_tokens.find(tx, "token of ana", "user").projects,
+    }
+
+
+@only_0016
+@pytest.mark.parametrize("backend", ["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres"))])
+def test_volumes_backups_routes_and_personal_projects_continue(
+    upgraded: Upgraded, tmp_path: Path, backend: str
+) -> None:
+    if backend == "postgres":
+        upgraded.move_to_postgres(tmp_path / "moved")
+    upgraded.store.write(_connect_and_enqueue)
+    jobs, before = upgraded.jobs(), upgraded.store.write(describe_data_and_traffic)
+    assert before == {
+        "volumes": {
+            "store.primary.db.cache": ("InUse", True, [("vault", "current")]),
+            "store.primary.orders": ("InUse", True, [("vault", "retired"), ("vault", "current")]),
+        },
+        "volume nodes": ["store.primary.db.cache", "store.primary.orders"],
+        "policy": ["--keep-daily=7", "--keep-weekly=4"],
+        "operations": [("backup", "done"), ("restore", "done"), ("backup", "done")],
+        "last backup is the newest": True,
+        "server backups": "/srv/backups/server",
+        "routes": dict.fromkeys(("5432-tcp", "app.example.com", "lan.example.com"), "Serving"),
+        "issuers": ["Pebble", "lan.example.com"],
+        "account matches the edge": True,
+        "counted": ['{"licenses":3}'],
+        "personal job": ("ana", None),
+        "member": {"user--ana"},
+    }
+    with upgraded.store.read() as tx:
+        stored = [resource for kind in resources.stored_kinds(tx) for resource in resources.list_all(tx, kind)]
+        assert {resource.uid: resource.document for resource in stored} == {
+            uid: json.loads(spec) for _, _, _, uid, _, spec in upgraded.rows
+        }
+        assert (integrity.verify(tx), capacity_audit.audit(tx)) == ((), ())
+        keys = {(resource.uid, effect.key) for resource in stored for effect in effects.list_of(tx, resource.uid)}
+    upgraded.reconcile_everything()
+    assert (upgraded.jobs(), upgraded.store.write(describe_data_and_traffic)) == (jobs, before)
+    with upgraded.store.read() as tx:
+        owners = [resource for resource in stored if resource.ref.kind in ADDED_KINDS["schema-0016"]]
+        assert {(owner.uid, effect.key) for owner in owners for effect in effects.list_of(tx, owner.uid)} <= keys
+
+
+@only_0016
+def test_each_certificate_and_the_acme_account_have_their_key(upgraded: Upgraded) -> None:
+    values = secrets.SecretFiles(upgraded.directory / "secrets", upgraded.clock.token)
+    with upgraded.store.read() as tx:
+        names = [certificates.find_account(tx)["key"], *(certificate.id for certificate in certificates.list_all(tx))]
+    assert [values.value(certificates.PROJECT, name, certificates.KEY) for name in names] == [PEM] * 3
