@@ -26,7 +26,7 @@ class BackupSchedule(Frozen):
 
 
 class Keep(Frozen):
-    """Which backups are retained. A backup is kept if any rule selects it."""
+    """Which scheduled backups are retained. A backup is kept if any rule selects it, and always for 48 hours."""
 
     last: Count = 0
     """The number of most recent backups to keep."""
@@ -56,6 +56,6 @@ class BackupPolicy(Frozen):
     schedule: BackupSchedule = BackupSchedule()
     """When backups are taken."""
     keep: Keep | None = None
-    """Which backups are retained. If unset, all are."""
+    """Which scheduled backups are retained, besides those of the last 48 hours. If unset, all are."""
     max_age_hours: Annotated[Number, Field(gt=0, le=87_600)] = 26
     """`BackupOverdue` is reported when the last good backup is older than this."""

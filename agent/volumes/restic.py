@@ -7,15 +7,18 @@ import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
+
+import structlog
 
 from rmctl.agent.errors import JobRejected
 from rmctl.agent.jobs import exec as commands
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.volumes import archives
 from rmctl.agent.volumes.helper import MAX_ERROR_BYTES, Failed, Helper, Helpers, Write, summarize
-from rmctl.resources.records.copies import GOOD_TAG, NOT_RESTORABLE, RESTIC, Snapshot, check_repository
+from rmctl.resources.records import retention
+from rmctl.resources.records.copies import GOOD_TAG, MANUAL_TAG, NOT_RESTORABLE, RESTIC, Snapshot, check_repository
 from rmctl.resources.records.copy_requests import BackUp, Repository
 from rmctl.resources.streams import Channel, Exec
 
@@ -52,6 +55,8 @@ TAR_BLOCK_BYTES = 512
 Note = Callable[[int], None]
 """Receives the number of bytes that have been backed up."""
 
+log = structlog.get_logger()
+
 
 @asynccontextmanager
 async def open_repository(
@@ -85,18 +90,53 @@ async def back_up(helper: Helper, request: BackUp, instance: JobInstance | None,
         await helper.run("lock the repository", "restic tag --host=none --add=none", stall_seconds=OPEN_SECONDS)
     snapshot = Snapshot("", 0, 0, "files", "") if request.prepare_only else await _save(helper, request, instance, note)
     snapshot = replace(snapshot, is_first=bool(created))
+    return await tidy(helper, request, snapshot, datetime.now(UTC))
+
+
+async def tidy(helper: Helper, request: BackUp, snapshot: Snapshot, now: datetime) -> Snapshot:
+    """Apply retention and maintenance, and add their outcome to the result."""
     try:
         if request.keep and not request.prepare_only:
-            script = f'restic forget --tag={GOOD_TAG} --group-by=host "$@" >/dev/null'
-            await helper.run("remove old backups", script, f"--host={request.host}", *request.keep)
+            snapshot = replace(snapshot, expired=await _remove_expired(helper, request, now))
         if request.maintain:
-            documents = await _list_documents(helper)
-            unfinished = [document["id"] for document in documents if _is_ours(document) and not _is_good(document)]
-            await helper.run("prune the repository", '[[ $# = 0 ]] || restic forget "$@"; restic prune -q', *unfinished)
+            snapshot = replace(snapshot, discarded=await _remove_incomplete(helper, now))
+            await helper.run("prune the repository", "restic prune -q")
             await helper.run("check the repository", "restic check --quiet --read-data-subset=10%")
     except Failed as failure:
-        return replace(snapshot, warning=failure.detail)
-    return snapshot
+        snapshot = replace(snapshot, warning=failure.detail)
+    return snapshot if request.trigger else replace(snapshot, expired=(), discarded=0)
+
+
+async def _remove_expired(helper: Helper, request: BackUp, now: datetime) -> tuple[tuple[str, float], ...]:
+    try:
+        keep = retention.parse_flags(request.keep)
+    except ValueError as error:
+        raise Failed(f"cannot remove old backups: {error}; upgrade this agent") from None
+    backups = [
+        retention.Candidate(_time_of(document), document["id"], MANUAL_TAG in document["tags"])
+        for document in await _list_documents(helper)
+        if _is_good(document) and document.get("hostname") == request.host
+    ]
+    expired = retention.select_expired(backups, keep, now)
+    await _forget(helper, "remove old backups", [backup.id for backup in expired])
+    return tuple((backup.id[:8], backup.at.timestamp()) for backup in expired)
+
+
+async def _remove_incomplete(helper: Helper, now: datetime) -> int:
+    recent = now - timedelta(hours=retention.RECENT_HOURS)
+    incomplete = [
+        document["id"]
+        for document in await _list_documents(helper)
+        if _is_ours(document) and not _is_good(document) and _time_of(document) < recent
+    ]
+    await _forget(helper, "remove incomplete snapshots", incomplete)
+    return len(incomplete)
+
+
+async def _forget(helper: Helper, action: str, ids: list[str]) -> None:
+    if ids:
+        log.info("removing snapshots", snapshots=[snapshot_id[:8] for snapshot_id in ids])
+        await helper.run(action, 'restic forget "$@" >/dev/null', *ids)
 
 
 async def _save(helper: Helper, request: BackUp, instance: JobInstance | None, note: Note) -> Snapshot:
@@ -121,6 +161,8 @@ async def _save(helper: Helper, request: BackUp, instance: JobInstance | None, n
         await helper.run("back up the dump", f"exec </io/in{SAVE}", *options, feed=dump.run, output=follow)
     saved = b"".join(SAVED.findall(printed)).decode() or "(unknown)"
     tags = f"--add={GOOD_TAG},bytes={size or dump.size_bytes}"
+    if request.trigger == "manual":
+        tags += f",{MANUAL_TAG}"
     await helper.run("tag the backup", 'restic tag "$@"', tags, saved)
     for document in await _list_documents(helper):
         if document.get("original", "").startswith(saved):  # tagging changes the ID
@@ -173,7 +215,7 @@ async def _list_documents(helper: Helper) -> list[dict[str, Any]]:
 
 
 def _is_ours(document: dict[str, Any]) -> bool:
-    """A snapshot that someone has taken by hand is never removed."""
+    """A snapshot that someone has taken with restic itself is never removed."""
     return not {"files", "tar", "dump"}.isdisjoint(document.get("tags", ()))
 
 
@@ -181,9 +223,13 @@ def _is_good(document: dict[str, Any]) -> bool:
     return GOOD_TAG in document.get("tags", ())
 
 
+def _time_of(document: dict[str, Any]) -> datetime:
+    return datetime.fromisoformat(document["time"])
+
+
 def _snapshot(document: dict[str, Any]) -> Snapshot:
     tags = {name: value for name, _, value in (tag.partition("=") for tag in document["tags"])}
-    at, size = datetime.fromisoformat(document["time"]).timestamp(), tags.get("bytes", "")
+    at, size = _time_of(document).timestamp(), tags.get("bytes", "")
     kind: Any = next((kind for kind in ("tar", "dump") if kind in tags), "files")
     return Snapshot(document["id"], at, int(size) if size.isdecimal() else 0, kind, document.get("hostname", ""))
 

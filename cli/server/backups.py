@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import json
 import shutil
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
 import structlog
 
+from rmctl.api.http.audit import SERVER, SERVER_UID
 from rmctl.cli.server.restic import Repository, host_of
 from rmctl.cli.server.settings import Backup
 from rmctl.controllers.runtime.periodic import PeriodicTask
+from rmctl.resources.backups import Keep
+from rmctl.resources.records import retention
 from rmctl.resources.records.copies import GOOD_TAG
-from rmctl.store import pauses
+from rmctl.store import events, pauses
 from rmctl.store.cluster import servers
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Refused, StoreError
@@ -61,8 +65,7 @@ class ServerBackups:
             self._store.write(partial(backups.record_backup, verified=verified, where=settings.to))
             state = state._replace(good_at=now, error="")
             if settings.keep:
-                since_restore = (f"--tag={GOOD_TAG}", f"--host={host_of(epoch)}", "--group-by=host")
-                self._repository.run("forget", *settings.keep.flags(), *since_restore, "--prune")
+                self._remove_expired(settings.keep, host_of(epoch))
         except (StoreError, OSError) as error:
             log.warning("cannot back up the server", error=str(error))
             self._record(state._replace(error=str(error)))
@@ -70,6 +73,17 @@ class ServerBackups:
         log.info("backed up the server", to=settings.to, revision=verified.revision)
         self._record(state)
         return None
+
+    def _remove_expired(self, keep: Keep, host: str) -> None:
+        """`host` limits retention to the backups since the last restore."""
+        snapshots = self._repository.snapshots()
+        candidates = [retention.Candidate(snapshot.at, snapshot.id) for snapshot in snapshots if snapshot.host == host]
+        now = datetime.now(UTC)  # the clock with which restic has dated them
+        if expired := retention.select_expired(candidates, dict(keep), now):
+            self._repository.run("forget", *(backup.id for backup in expired))
+            event = retention.removal_event([(backup.id, backup.at.timestamp()) for backup in expired])
+            self._store.write(lambda tx: events.add(tx, SERVER, SERVER_UID, event))
+            self._repository.run("prune")
 
     def _record(self, state: ScheduledBackups) -> None:
         self._store.write(partial(scheduled_backups.put, state=state))

@@ -16,6 +16,7 @@ from rmctl.resources.labels import BUNDLE_LABEL, USES_VOLUMES
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.copies import RSYNC, SHARED, VOLUMES_DRIVER, CopyRef, legacy_name
+from rmctl.resources.version import is_older
 
 TIME_DIGITS = 11
 """A copy's ID begins with its creation time, in this many hexadecimal digits of milliseconds."""
@@ -36,21 +37,25 @@ class Site:
     """Whether the node has yet to connect after a restore of the server's database."""
     has_reported: bool = False
     """Whether its stored reports list all of its copies."""
+    knows_triggers: bool = False
+    """Whether its agent accepts a backup's `trigger`."""
 
     @classmethod
     def of(cls, name: str, node: Node | None, facts: NodeFacts | None, epoch: int) -> Site:
         if node is None:
             return cls(name)
         is_stale = facts is not None and facts.epoch != epoch
+        versions = {driver.id: driver.version for driver in (() if facts is None else facts.inventory.drivers)}
         return cls(
             name,
             exists=True,
             connected=facts is not None and facts.connected and node.status.phase == "running" and not is_stale,
             lost_at=node.status.lost_at if node.status.phase == "lost" else None,
             abandoned=node.status.given_up,
-            drivers=frozenset(driver.id for driver in (() if facts is None else facts.inventory.drivers)),
+            drivers=frozenset(versions),
             is_stale=is_stale,
             has_reported=facts is not None and facts.reports_copies and not is_stale,
+            knows_triggers=not is_older(versions.get(VOLUMES_DRIVER, ""), "0.4.0"),
         )
 
     @classmethod

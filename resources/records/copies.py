@@ -14,6 +14,8 @@ SHARED = "_shared"
 """Stands for the job in the legacy name of a bundle volume. Job names contain no underscore."""
 GOOD_TAG = "good"
 """Marks a snapshot once every step has succeeded. restic also saves snapshots that are incomplete."""
+MANUAL_TAG = "manual"
+"""Marks a snapshot that `rmctl volume backup` requested."""
 REPOSITORY = re.compile(r"/[^\0\n]*|s3:(https?://)?\w[\w.:-]*/[\w./-]+|sftp:(\w[\w.-]*@)?\w[\w.-]*:[\w./-]+", re.ASCII)
 
 COPY_UNAVAILABLE = "COPY_UNAVAILABLE"
@@ -81,13 +83,20 @@ class Snapshot:
     """Why the retention or maintenance that followed the backup failed."""
     is_first: bool = False
     """Whether the repository had to be created."""
+    expired: tuple[tuple[str, float], ...] = ()
+    """The short ID and time of each backup that retention then removed."""
+    discarded: int = 0
+    """The number of incomplete snapshots that maintenance removed."""
 
     @staticmethod
     def parse(text: str) -> Snapshot:
-        return Snapshot(**json.loads(text))
+        values = json.loads(text)
+        return Snapshot(**values | {"expired": tuple(map(tuple, values.get("expired", ())))})
 
     def encode(self) -> str:
-        return json.dumps(asdict(self))
+        """Removals are omitted if there are none, because servers and clients of 0.3.0 reject unknown fields."""
+        values = asdict(self)
+        return json.dumps({name: v for name, v in values.items() if v or name not in ("expired", "discarded")})
 
 
 class LegacyName(NamedTuple):

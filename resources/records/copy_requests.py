@@ -45,7 +45,7 @@ class SetCopy:
 
 @dataclass(frozen=True)
 class BackUp:
-    """Back up a copy's files, or the output of a dump command. `keep` holds options for `restic forget`."""
+    """Back up a copy's files, or the output of a dump command. `keep` is in the syntax of `restic forget`."""
 
     copy: CopyRef
     repository: Repository
@@ -58,6 +58,8 @@ class BackUp:
     """Also drop incomplete snapshots, prune, and check a part of the data."""
     prepare_only: bool = False
     """Only open or create the repository, and maintain it."""
+    trigger: Literal["", "schedule", "manual"] = ""
+    """Empty if the server or the agent is of 0.3.0. The result then lists no removals."""
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,7 @@ import sys
 import tarfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from pathlib import Path
 from threading import Event
 
@@ -26,7 +27,7 @@ from tests.support.database_site import (
     a_database_site,
 )
 from tests.support.fleet import COMMAND
-from tests.support.restic import damage_packs, snapshots_in
+from tests.support.restic import add_snapshot, damage_packs, snapshots_in
 from tests.support.waiting import until
 from tests.support.web_hook import a_hook
 
@@ -35,6 +36,8 @@ night = pytest.mark.night
 JOB = "job/shop/db"
 SCOPED_RELEASE = "2f76bd06"
 """A release whose compose volumes were deleted with their bundle."""
+BACKUP_RELEASE = "864079f0"
+"""A release in which every backup applied `keep`."""
 
 
 @pytest.fixture
@@ -315,9 +318,43 @@ def test_the_first_backup_creates_the_repository_and_a_killed_one_does_not_block
     until(lambda: "sleep 4242" not in site.hosts["a"].podman("top", site.status(JOB)["instanceId"], "args"))
     for _ in range(2):
         assert "warning" not in site.ok("volume", "backup", "shop/pg")
-    assert [set(snapshot["tags"]) for snapshot in snapshots_in(repository)] == [{"good", "dump", "bytes=3"}]
+    assert [set(snapshot["tags"]) for snapshot in snapshots_in(repository)] == [
+        {"good", "dump", "bytes=3", "manual"}
+    ] * 2
     shutil.rmtree(repository)
     assert "lacks the earlier backups" in site.ok("volume", "backup", "shop/pg")
+
+
+@night
+@pytest.mark.parametrize("older", ["", "agent", "server"])
+def test_a_backup_after_an_accident_removes_no_other(empty: DatabaseSite, tmp_path: Path, older: str) -> None:
+    site, archive = (
+        empty,
+        subprocess.check_output(["git", "archive", BACKUP_RELEASE, *PACKAGES, "migrations"], cwd=ROOT),
+    )
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
+    for part, start in (("server", site.server), ("agent", lambda: site.add_node("a"))):
+        if part == older:
+            site.command, site.environment["PYTHONPATH"] = (sys.executable, "-P", "-m", "rmctl"), str(tmp_path)
+        start()
+        site.command = COMMAND
+        site.environment.pop("PYTHONPATH", None)
+    site.apply(a_compose_file())
+    site.insert(1000)
+    policy = {"dump": {"job": "db", "command": ["/bin/sh", "-c", "echo rows"]}, "keep": {"daily": 1}}
+    repository = site.back_up_with(**policy)
+    site.ok("volume", "backup", "shop/pg")
+    (good,) = snapshots_in(repository)
+    old = add_snapshot(repository, datetime(2020, 1, 1, tzinfo=UTC), good["hostname"], "dump", "good")
+    assert ("too old to mark" in site.ok("volume", "backup", "shop/pg")) == (older == "agent")
+    history = site.ok("volume", "history", "shop/pg")
+    assert (good["short_id"] in history, old in history) == (True, older != "server")
+
+    site.back_up_with(**policy, schedule={"cron": "* * * * *"})
+    site.ok("wait", "volume/shop/pg", "--for=jsonpath={.status.finished[0].automatic}=true", "--timeout=3m")
+    first, second, *scheduled = snapshots_in(repository)
+    assert (first, "manual" in second["tags"], "manual" in scheduled[0]["tags"]) == (good, not older, False)
+    assert (f"no longer retains: {old} (2020-01-01T00:00:00Z)" in site.ok("events", "volume/shop/pg")) == (not older)
 
 
 @night

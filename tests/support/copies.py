@@ -23,8 +23,9 @@ from rmctl.resources.records.copies import (
 )
 from rmctl.resources.records.copy_requests import BackUp, CopyRequest, FillCopy, RemoveCopy, SetCopy
 from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Rejected
+from rmctl.resources.version import VERSION
 
-COPY_DRIVERS = (Driver(VOLUMES_DRIVER), Driver(RESTIC), Driver(RSYNC))
+COPY_DRIVERS = (Driver(VOLUMES_DRIVER, VERSION), Driver(RESTIC), Driver(RSYNC))
 BUSY = Deferred("the copy is still open", 1.0)
 
 

@@ -100,7 +100,7 @@ class Agent:
 
     @property
     def is_old(self) -> bool:
-        return COPY_DRIVERS[0] not in self.inventory.drivers
+        return all(driver.id != COPY_DRIVERS[0].id for driver in self.inventory.drivers)
 
     def _has_open(self, name: str) -> bool:
         alive = (start for start in self.starts if start.instance in self.instances)

@@ -9,6 +9,7 @@ import threading
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from hashlib import scrypt, sha256
 from pathlib import Path
 
@@ -17,19 +18,34 @@ from cryptography.hazmat.primitives.poly1305 import Poly1305
 
 PASSWORD = "correct horse"
 CHUNKER_POLYNOMIAL = "3da3358b4dc173"
+MASTER_KEY = os.urandom(64)
 
 
 def create_repository(path: Path) -> None:
     """Like `restic init`, whose key costs every later command half a second of CPU time."""
     for name in ("data", "index", "keys", "locks", "snapshots"):
         (path / name).mkdir(parents=True)
-    master, salt = os.urandom(64), os.urandom(64)
+    master, salt = MASTER_KEY, os.urandom(64)
     secret = {"encrypt": _base64(master[:32]), "mac": {"k": _base64(master[32:48]), "r": _base64(master[48:])}}
     sealed = _seal(scrypt(PASSWORD.encode(), salt=salt, n=2, r=1, p=1, dklen=64), secret)
     key = json.dumps({"kdf": "scrypt", "N": 2, "r": 1, "p": 1, "salt": _base64(salt), "data": _base64(sealed)}).encode()
     (path / "keys" / sha256(key).hexdigest()).write_bytes(key)
     config = {"version": 2, "id": os.urandom(32).hex(), "chunker_polynomial": CHUNKER_POLYNOMIAL}
     (path / "config").write_bytes(_seal(master, config))
+
+
+def add_snapshot(path: Path, at: datetime, host: str, *tags: str) -> str:
+    """Add a snapshot to a repository from `create_repository`, and return its short ID. Only the first runs restic."""
+    if not (path / "tree").exists():
+        command = ["restic", "backup", "--quiet", "--no-cache", "--stdin", "--host=seed", f"--repo={path}"]
+        subprocess.run(command, input=b"data", env={**os.environ, "RESTIC_PASSWORD": PASSWORD}, check=True)
+        (seed,) = (snapshot for snapshot in snapshots_in(path) if snapshot["hostname"] == "seed")
+        (path / "snapshots" / seed["id"]).unlink()
+        (path / "tree").write_text(seed["tree"])
+    document = {"time": at.isoformat(), "tree": (path / "tree").read_text(), "paths": ["/stdin"], "hostname": host}
+    sealed = _seal(MASTER_KEY, document | {"tags": tags})
+    (path / "snapshots" / sha256(sealed).hexdigest()).write_bytes(sealed)
+    return sha256(sealed).hexdigest()[:8]
 
 
 def _seal(key: bytes, document: object) -> bytes:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, get_args
 
 from rmctl.controllers.fleet.volumes import copy_ref, new_id
-from rmctl.controllers.kinds.volume import copies
+from rmctl.controllers.kinds.volume import copies, retention
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.resources.instants import whole_milliseconds
@@ -265,14 +265,15 @@ def _back_up(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     if policy is None or repository is None:
         return _fail(builder, operation, "spec.backup was removed")
     step, maintained_at = f"backup/{operation.id}/{operation.phase}", builder.status.maintained_at
-    is_due = maintained_at is not None and operation.started_at >= maintained_at + MAINTENANCE_SECONDS
+    is_due = operation.automatic and operation.started_at >= (maintained_at or builder.now) + MAINTENANCE_SECONDS
     request = BackUp(
         copy_ref(builder.volume, copy),
         repository,
         host=copy.lineage or copy.id,
-        keep=() if policy.keep is None else tuple(policy.keep.flags()),
+        keep=retention.flags(policy, operation),
         maintain=is_due,
         prepare_only=operation.stops_users and operation.phase == "filling",
+        trigger=retention.trigger(operation, builder.site(copy)),
     )
     if policy.dump is not None and not operation.stops_users and f"{copy.id}/{step}" not in builder.view.effects:
         running = (job for job in builder.view.users if job.status.phase == "running" and job.status.node == copy.node)
@@ -286,7 +287,9 @@ def _back_up(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     snapshot = Snapshot.parse(record.external_ref or "")
     is_new = snapshot.is_first and builder.status.last_backup is not None
     warning = f"{repository.url} had to be created, so it lacks the earlier backups" if is_new else snapshot.warning
+    warning = warning or retention.find_warning(policy, operation, builder.site(copy))
     operation = updated(operation, warning=operation.warning or warning)
+    builder = builder.adding(events=retention.list_events(snapshot))
     builder = builder.with_status(maintained_at=builder.now if is_due or maintained_at is None else maintained_at)
     if request.prepare_only:
         return _enter(builder, operation, "filled")

@@ -5,19 +5,22 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
 from rmctl.cli.server.backups import RETRY_SECONDS, ServerBackups
+from rmctl.cli.server.restic import host_of
 from rmctl.cli.server.settings import Backup, read
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.durations import HOUR
+from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid, parse
-from rmctl.store import pauses
+from rmctl.store import events, pauses
 from rmctl.store.db import meta
 from rmctl.store.maintenance import backups, epochs, scheduled_backups
-from tests.support.restic import PASSWORD, create_repository, snapshots_in
+from tests.support.restic import PASSWORD, add_snapshot, create_repository, snapshots_in
 from tests.support.stores import open_store
 
 MIDNIGHT = 1_798_070_400.0
@@ -56,21 +59,39 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 @pytest.mark.needs("restic")
-def test_backups_follow_the_schedule_and_retention_spares_those_before_a_restore(site: Site) -> None:
+def test_backups_follow_the_schedule_and_refuse_the_repository_of_another_database(site: Site) -> None:
     assert [site.at(0), site.at(2.9)] == [(0, ""), (0, "")]
     (first,) = snapshots_in(site.repository)
     site.store.write(lambda tx: (meta.put(tx, epochs.NAME, 7), pauses.hold_effects(tx, "restored", "ada")))
     assert site.at(3) == (0, "")
     site.store.write(pauses.resume_effects)
     assert [site.at(4), site.at(27)] == [(4, ""), (27, "")]
-    before, after = snapshots_in(site.repository)
+    before, recent, after = snapshots_in(site.repository)
     assert (before, after["tags"], after["hostname"].endswith(".7")) == (first, ["good"], True)
 
     for name, value in ((epochs.NAME, 0), ("store", "an-empty-database")):
         site.store.write(lambda tx, name=name, value=value: meta.put(tx, name, value))
         assert "holds the backups of another database" in site.at(51)[1]
         site.store.write(lambda tx: meta.put(tx, epochs.NAME, 7))
-    assert snapshots_in(site.repository) == [before, after]
+    assert snapshots_in(site.repository) == [before, recent, after]
+
+
+@pytest.mark.needs("restic")
+def test_retention_spares_the_last_48_hours_and_records_its_removals(site: Site) -> None:
+    """restic dates a snapshot by the machine's clock."""
+    host, now = host_of(site.store.write(epochs.get)), datetime.now(UTC)
+    earlier = add_snapshot(site.repository, datetime(2020, 1, 1, tzinfo=UTC), host, "good")
+    site.store.write(lambda tx: meta.put(tx, epochs.NAME, 7))
+    host = host_of(site.store.write(epochs.get))
+    old = add_snapshot(site.repository, datetime(2021, 1, 1, tzinfo=UTC), host, "good")
+    recent = add_snapshot(site.repository, now - timedelta(hours=47), host, "good")
+    assert site.at(0) == (0, "")
+    assert [snapshot["short_id"] for snapshot in snapshots_in(site.repository)][:-1] == [earlier, recent]
+    (event,) = site.store.write(lambda tx: events.list_for(tx, Ref("server", "server")))
+    assert (event.type, event.message) == (
+        "BackupsRemoved",
+        f"removed the backups that backup.keep no longer retains: {old} (2021-01-01T00:00:00Z)",
+    )
 
 
 @pytest.mark.needs("restic")

@@ -16,11 +16,13 @@ from rmctl.api.http.resources.deletion_checks import check_node_unused, check_vo
 from rmctl.controllers.fleet import volume_requests
 from rmctl.controllers.fleet.volume_requests import VolumeRefused
 from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
+from rmctl.controllers.kinds.volume import operations
 from rmctl.resources.kinds.volume import Action, Operation, VolumeStatus
-from rmctl.resources.records.copies import CopyRef, Snapshot
+from rmctl.resources.records.agent_report import Driver
+from rmctl.resources.records.copies import VOLUMES_DRIVER, CopyRef, Snapshot
 from rmctl.resources.records.copy_requests import BackUp, FillCopy
 from rmctl.resources.records.effect import PULL_REFUSED, Applied, Deferred, Rejected
-from rmctl.store import queue, resources
+from rmctl.store import events, queue, resources
 from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
@@ -269,6 +271,56 @@ def test_a_failing_backup_restarts_the_job_and_becomes_overdue(fleet: ElasticFle
     fleet.copy_result = lambda *_: None
     fleet.advance(3600, step=600)
     assert fleet.condition(PG, "BackupOverdue")[0] == "NotYet"
+
+
+def record_backups(fleet: ElasticFleet) -> list[BackUp]:
+    requests: list[BackUp] = []
+
+    def record(_agent: Any, command: Any) -> None:
+        if isinstance(command.request, BackUp):
+            requests.append(command.request)
+
+    fleet.copy_result = record
+    return requests
+
+
+@pytest.mark.parametrize("stop", [False, True])
+@pytest.mark.parametrize(("version", "triggers"), [("0.4.0", ("manual", "schedule")), ("0.3.0", ("", ""))])
+def test_only_a_scheduled_backup_removes_anything(
+    fleet: ElasticFleet, monkeypatch: pytest.MonkeyPatch, version: str, triggers: tuple[str, str], stop: bool
+) -> None:
+    others = tuple(driver for driver in DRIVERS if driver.id != VOLUMES_DRIVER)
+    fleet.join("c", drivers=(*others, Driver(VOLUMES_DRIVER, version)))
+    shop(fleet, node="c")
+    policy = {**BACKUP, "keep": {"daily": 7}, "stop": stop}
+    fleet.apply(PG, {"backup": policy})
+    run(fleet, "backup")
+    monkeypatch.setattr(operations, "MAINTENANCE_SECONDS", 0)
+    requests = record_backups(fleet)
+    manual = run(fleet, "backup")
+    assert {(request.keep, request.maintain, request.trigger) for request in requests} == {((), False, triggers[0])}
+    assert (manual.phase, "too old to mark a backup as manual" in manual.warning) == ("done", version == "0.3.0")
+    requests.clear()
+    fleet.apply(PG, {"backup": {**policy, "schedule": {"cron": "* * * * *"}}})
+    fleet.advance(70, step=5)
+    assert (requests[0].maintain, requests[-1].keep, requests[-1].trigger) == (
+        True,
+        ("--keep-daily=7", "--keep-within=48h"),
+        triggers[1],
+    )
+
+
+def test_removed_backups_are_events(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet)
+    fleet.apply(PG, {"backup": {**BACKUP, "keep": {"last": 1}, "schedule": {"cron": "* * * * *"}}})
+    result = Snapshot("1234abcd", 0, 5, "files", "host", expired=(("a469f3e5", 86_400.0),), discarded=2)
+    fleet.copy_result = lambda *_: Applied(result.encode())
+    fleet.advance(65, step=5)
+    recorded = fleet.store.write(lambda tx: events.list_for(tx, ref_of(PG)))
+    assert {event.message for event in recorded if event.type == "BackupsRemoved"} == {
+        "removed the backups that backup.keep no longer retains: a469f3e5 (1970-01-02T00:00:00Z)",
+        "removed 2 incomplete snapshots of failed backups",
+    }
 
 
 def test_a_drain_moves_all_volumes_of_co_located_jobs(fleet: ElasticFleet) -> None:
