@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import gc
+import logging
 import os
 import signal
 import socket
@@ -29,6 +30,8 @@ if not WHOLE:
     pytest.MonkeyPatch().setattr(providers, "_get_local_constants", lambda: providers._local_constants)
 # structlog's default renders every logged exception with rich, which takes up to two seconds.
 structlog.configure([*structlog.get_config()["processors"][:-1], ConsoleRenderer(exception_formatter=plain_traceback)])
+# At DEBUG, every reconcile would render a line. A test that reads those lines uses the fixture `debug_logging`.
+structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.INFO))
 os.environ["OPENBLAS_NUM_THREADS"] = "1"  # its idle threads spin in every process that imports numpy
 os.environ |= {"GOGC": "400", "GOMAXPROCS": "1"}  # halves the CPU time of short-lived Go programs, such as kubectl
 os.environ["DOCKER_HOST"] = "none"  # agents use a container engine only if a test has started one for them
@@ -80,6 +83,14 @@ _kinds_of_a_test = pytest.fixture(_restore_custom_kinds, autouse=True, name="_ki
 @pytest.fixture
 def anyio_backend() -> str:
     return "asyncio"
+
+
+@pytest.fixture
+def debug_logging() -> Iterator[None]:
+    before = structlog.get_config()["wrapper_class"]
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.DEBUG))
+    yield
+    structlog.configure(wrapper_class=before)
 
 
 @pytest.fixture

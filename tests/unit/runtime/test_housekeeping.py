@@ -224,6 +224,7 @@ def test_a_steady_clock_does_not_reschedule_work(harness: Harness) -> None:
         assert [row.available_at for row in queue.list_all(tx)] == [1030.0, 1030.0]
 
 
+@pytest.mark.usefixtures("debug_logging")
 def test_a_sweep_is_logged_at_debug_level(harness: Harness) -> None:
     with structlog.testing.capture_logs() as lines:
         harness.housekeeping.sweep()

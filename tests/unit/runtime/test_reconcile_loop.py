@@ -584,6 +584,7 @@ def test_the_loop_reconciles_all_ready_keys_and_stops(world) -> None:
 
 
 @pytest.mark.req("T18", "T55")
+@pytest.mark.usefixtures("debug_logging")
 def test_every_reconcile_logs_one_line_with_its_outcome(world) -> None:
     """Covers the outcomes settled, requeued (with its reason), failed and gone."""
 
@@ -615,6 +616,7 @@ def test_every_reconcile_logs_one_line_with_its_outcome(world) -> None:
 
 
 @pytest.mark.parametrize(("answer", "level"), [(Applied("i-1"), "debug"), (Rejected("no capacity"), "info")])
+@pytest.mark.usefixtures("debug_logging")
 def test_only_failed_effects_are_logged_at_info_level(world, answer, level) -> None:
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START,))
     run(world)
