@@ -1,4 +1,4 @@
-"""End-to-end fixtures: one event loop per process, as in a real server, and a server with a cloud provider."""
+"""End-to-end fixtures: one event loop per process, as in a real server, a container engine, and a cloud server."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from tests.support.fleet import Fleet
 
 if TYPE_CHECKING:
     from tests.support.cloud_sites import Ec2
+    from tests.support.container_engine import Site
 
 
 @pytest.fixture(scope="session")
@@ -22,6 +23,15 @@ def anyio_backend() -> str:
 @pytest.fixture(scope="session", autouse=True)
 async def one_loop(anyio_backend: str) -> None:
     """Keeps the loop alive. gRPC wakes all the loops it has seen through one socket, and an empty read raises."""
+
+
+@pytest.fixture(scope="session")
+def shared_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    """One Podman per worker. Tests use it through `container_engine.site`."""
+    from tests.support.container_engine import an_engine
+
+    with an_engine(tmp_path_factory.mktemp("site")) as site:
+        yield site
 
 
 @pytest.fixture

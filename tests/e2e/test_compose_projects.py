@@ -139,6 +139,7 @@ def test_services_reach_each_other_by_name_and_only_declared_ports_are_published
     assert shop.statuses("instanceId") == instances
 
 
+@pytest.mark.night
 def test_a_killed_service_returns_at_its_address_across_an_agent_restart(fleet: ContainerFleet, shop: Project) -> None:
     shop.write()
     shop.apply()
@@ -224,6 +225,7 @@ def test_passwords_reach_only_their_service_and_a_new_one_restarts_it(fleet: Con
     assert_db_sees(NEW_PASSWORD)
 
 
+@pytest.mark.night
 def test_container_options_take_effect(shop: Project) -> None:
     shop.write(db="shm_size: 128m\nread_only: true\nsysctls: {net.core.somaxconn: 777}")
     shop.apply()
@@ -231,6 +233,7 @@ def test_container_options_take_effect(shop: Project) -> None:
     assert (result.out.split(), result.code, "Read-only file system" in result.err) == (["128", "777"], 1, True)
 
 
+@pytest.mark.night
 def test_an_added_capability_needs_the_agents_permission(fleet: ContainerFleet, shop: Project) -> None:
     shop.write(db="cap_add: [NET_ADMIN]")
     plan = shop.rmctl("plan", "-f", "compose.yaml")
@@ -247,6 +250,7 @@ def test_an_added_capability_needs_the_agents_permission(fleet: ContainerFleet, 
         fleet.restart_agent("main", "--capacity", "2")
 
 
+@pytest.mark.night
 def test_a_drain_moves_a_project_unless_it_has_data(fleet: ContainerFleet, shop: Project) -> None:
     shop.write()
     shop.apply()
@@ -268,6 +272,7 @@ def test_a_drain_moves_a_project_unless_it_has_data(fleet: ContainerFleet, shop:
     shop.assert_serving()
 
 
+@pytest.mark.night
 def test_a_scaled_service_shares_its_node_and_a_backup_replica_has_its_own_network(fleet, shop: Project) -> None:
     shop.write(db="deploy: {replicas: 2}", db_page="member $$RM_MEMBER")
     shop.ok("uncordon", "spare")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,26 +11,24 @@ from rmctl.controllers.providers.agent_commands import ForgetJob, StartJob
 from rmctl.resources.records.effect import Applied
 from tests.support import container_engine
 from tests.support.agent_world import World
-from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine, start
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site, start
 
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
-world = container_engine.world
+site, world = container_engine.site, container_engine.world
 WITHOUT_PRIVILEGES = "from tests.support.privileges import drop_capabilities; drop_capabilities()"
 LEAVE_FILES = """echo found: $(busybox find /rmctl /data -type f)
     busybox mkdir -p /rmctl/out/deep; busybox touch /rmctl/out/deep/file /data/file
     busybox ln -s {link} /rmctl/out/link; busybox chown -R 1234 /rmctl"""
 
 
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with an_engine(tmp_path_factory.mktemp("site")) as running:
-        running.push_shell(f"{running.registry}/shell:1", volume="/data")
-        yield running
+@pytest.fixture(autouse=True)
+def image_with_a_volume(site: Site) -> None:
+    site.push_shell(f"{site.registry}/data:1", volume="/data")
 
 
 def a_job(world: World, site: Site, link: Path) -> StartJob:
     command = ["sh", "-c", LEAVE_FILES.format(link=link)]
-    return replace(world.job(image=f"{site.registry}/shell:1", command=command), keep_image_volumes=True)
+    return replace(world.job(image=f"{site.registry}/data:1", command=command), keep_image_volumes=True)
 
 
 async def run(world: World, job: StartJob) -> bytes:
@@ -55,7 +52,8 @@ async def test_files_of_other_users_are_removed_by_an_agent_without_privileges(
     await forget(world, job)
     assert list((agent.data / "jobs").iterdir()) == [], agent.log_text
     assert (site.podman("volume", "ls", "--quiet"), site.podman("ps", "--all", "--quiet")) == ("", "")
-    assert site.podman("images", "--all", "--format", "{{.Repository}}").split() == [f"{site.registry}/shell"]
+    images = site.podman("images", "--all", "--format", "{{.Repository}}").split()
+    assert sorted(images) == [f"{site.registry}/data", f"{site.registry}/shell"]
     assert (tmp_path / "kept" / "file").exists()
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
@@ -12,10 +11,10 @@ from rmctl.controllers.providers.agent_commands import File, StartJob, WriteFile
 from rmctl.resources.records.effect import Applied, Unknown
 from tests.support import container_engine
 from tests.support.agent_world import World
-from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine, start
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site, start
 
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
-world = container_engine.world
+site, world = container_engine.site, container_engine.world
 SHOW = "busybox cat /etc/app.conf /rmctl/own"
 KEY = "echo $(busybox cat /tls/key); busybox stat -c '%u %a' /tls/key"
 DIE_AT_SIGNAL = """
@@ -23,13 +22,6 @@ import os
 from rmctl.agent.jobs.instance import JobInstance
 JobInstance.signal = lambda *_: os.kill(os.getpid(), 9)
 """
-
-
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with an_engine(tmp_path_factory.mktemp("site")) as running:
-        running.push_shell(f"{running.registry}/shell:1")
-        yield running
 
 
 async def printed(world: World, job: StartJob, lines: int) -> list[str]:

@@ -11,13 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import container_engine
 from tests.support.cli_runs import CliResult
-from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, an_engine
+from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.http_serving import a_document
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.needs(*CONTAINER_PROGRAMS)
+site = container_engine.site
 BUNDLE = """\
 apiVersion: rmctl/v1
 kind: bundle
@@ -67,13 +69,6 @@ class ContainerFleet:
         self.agent.popen.kill()
         self.agent.popen.wait()
         self.agent = self.fleet.restart_agent("docked", *self.engine)
-
-
-@pytest.fixture
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with an_engine(tmp_path_factory.mktemp("site")) as running:
-        running.push_shell(f"{running.registry}/shell:1")
-        yield running
 
 
 @pytest.fixture
@@ -143,6 +138,7 @@ def test_a_private_image_runs_once_the_job_has_a_login(shop: ContainerFleet, sit
     assert locations <= {"secrets"}
 
 
+@pytest.mark.night
 def test_a_server_that_is_killed_during_a_pull_starts_one_container(shop: ContainerFleet, site: Site) -> None:
     site.push_shell(f"{site.registry}/late:1")
     with site.paused_registry():

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import anyio
@@ -20,11 +19,11 @@ from rmctl.resources.records.effect import Applied, Deferred
 from tests.architecture.tree import ROOT
 from tests.support import container_engine
 from tests.support.agent_world import World, alive, gone
-from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine, running_engine, start
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site, running_engine, start
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
-world = container_engine.world
+site, world = container_engine.site, container_engine.world
 PYTHON = str(Path(sys.executable).resolve())
 PYTHON_VOLUMES = {path: str(Path(path).resolve()) for path in ("/usr", "/lib", "/lib64", sys.base_prefix, str(ROOT))}
 COUNTER = """
@@ -43,13 +42,6 @@ while True:
 LOOP = "trap 'echo bye; exit 9' TERM; echo up; while true; do busybox sleep 0.1; done"
 
 
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with an_engine(tmp_path_factory.mktemp("site")) as running:
-        running.push_shell(f"{running.registry}/shell:1")
-        yield running
-
-
 def a_job(world: World, site: Site, code: str, **fields: object) -> StartJob:
     return world.job(**{"image": f"{site.registry}/shell:1", "command": ["sh", "-c", code], **fields})
 
@@ -66,6 +58,7 @@ async def test_a_container_gets_the_jobs_environment_and_working_directory(world
     assert site.podman("ps", "--all", "--quiet") == ""
 
 
+@pytest.mark.night
 async def test_a_container_is_stopped_and_removed_at_its_time_limit(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     job = a_job(world, site, LOOP, timeLimitSeconds=1)
@@ -153,6 +146,7 @@ async def test_a_container_supports_handover_and_receives_signals(world: World, 
     await world.state(job, "exited")
 
 
+@pytest.mark.night
 async def test_a_container_does_not_outlive_its_runner(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     job = a_job(world, site, LOOP)
@@ -194,6 +188,7 @@ async def test_a_container_does_not_outlive_its_shim(world: World, site: Site):
     assert (ended.reason, site.podman("ps", "--all", "--quiet")) == (SHIM_LOST, "")
 
 
+@pytest.mark.night
 async def test_a_shim_that_is_killed_during_a_start_leaves_no_container(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     job = a_job(world, site, LOOP)

@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import re
 import shlex
-from pathlib import Path
 
 import pytest
 
 from tests.architecture.tree import ROOT
-from tests.support.container_engine import CONTAINER_PROGRAMS, an_engine
+from tests.support import container_engine
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site
 from tests.support.fleet import a_fleet
 
 pytestmark = pytest.mark.needs(*CONTAINER_PROGRAMS)
+site = container_engine.site
 IMAGE = re.compile(r"(--image )\S+")
 UNMARKED = re.compile(r"^    (rmctl (?:run --image|run --node|secret set) .*)", re.MULTILINE)
 PROGRAMS = {"psql": "true", "main": "true"}
 
 
-def test_the_commands_with_images_succeed(tmp_path: Path) -> None:
-    with an_engine(tmp_path) as site, a_fleet() as fleet:
+def test_the_commands_with_images_succeed(site: Site) -> None:
+    with a_fleet() as fleet:
         image = f"{site.registry}/any:1"
         site.push_scripts(image, PROGRAMS)
         pages = "".join((ROOT / "docs" / f"{name}.md").read_text() for name in ("containers", "one-off-commands"))

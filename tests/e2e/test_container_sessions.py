@@ -35,10 +35,12 @@ def test_killing_the_client_ends_the_shell(fleet: ContainerFleet) -> None:
     scenarios.check_killed_client(fleet, IN_CONTAINER)
 
 
+@pytest.mark.night
 def test_an_agent_restart_ends_the_job_without_repeating_the_command(fleet: ContainerFleet) -> None:
     scenarios.check_agent_restart(fleet, "box", (), IN_CONTAINER)
 
 
+@pytest.mark.night
 def test_a_drain_waits_for_an_interactive_command_and_an_eviction_ends_it(fleet: ContainerFleet) -> None:
     scenarios.check_drain(fleet, "box", IN_CONTAINER)
 

@@ -23,28 +23,13 @@ from rmctl.controllers.providers.agent_commands import ForgetJob, StartJob, Stop
 from rmctl.resources.records.effect import NO_IMAGE, NOT_SHARED, Applied, Rejected
 from tests.support import container_engine
 from tests.support.agent_world import World, attempt
-from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, an_engine, running_engine, start
+from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, running_engine, start
 from tests.unit.agent.orders import an_order
 
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
-world = container_engine.world
+site, world = container_engine.site, container_engine.world
 SHOW_AFFINITY = "busybox grep Cpus_allowed_list /proc/self/status"
 GPUS = [f"GPU-7c1e2f3a-1111-2222-3333-44445555666{index}" for index in range(2)]
-
-
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with an_engine(tmp_path_factory.mktemp("site")) as running:
-        running.push_shell(f"{running.registry}/shell:1")
-        running.push_shell(f"{running.private}/shell:1")
-        yield running
-
-
-@pytest.fixture(autouse=True)
-def remove_volumes(site: Site) -> Iterator[None]:
-    """Volumes outlive their jobs, and the next test reuses the jobs' names."""
-    yield
-    site.podman("volume", "rm", "--all", "--force")
 
 
 def a_job(world: World, site: Site, code: str, **fields: object) -> StartJob:
@@ -92,16 +77,16 @@ async def test_a_host_directory_is_mounted_only_if_the_agent_shares_it(world: Wo
         assert response == Rejected(message, NOT_SHARED)
 
 
+@pytest.mark.night
 async def test_a_container_uses_the_jobs_user_and_working_directory(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     job = a_job(world, site, "busybox id -u; pwd", container={"user": "1234", "network": "host"}, workingDir="/bin")
     assert (await output(world, job)).split() == ["1234", "/bin"]
 
 
+@pytest.mark.night
 async def test_a_host_port_maps_to_a_different_container_port(world: World, site: Site, tmp_path: Path):
     path = tmp_path / "apart.sock"
-    image = f"{site.registry}/shell:1"
-    site.podman("pull", "--quiet", "--tls-verify=false", image)  # the isolated engine cannot reach the registry
     with running_engine(site, path, isolate_network=True) as engine:
         await world.agent(engine=f"unix:{path}")
         code = "echo inside >index.html; exec busybox httpd -f -p 80"
@@ -144,6 +129,7 @@ async def test_a_restart_uses_the_image_digest_that_was_last_ready(world: World,
     assert await version(4, f"sha256:{'0' * 64}") == "second", "no registry has it"
 
 
+@pytest.mark.night
 async def test_a_command_missing_from_the_image_is_reported(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     job = world.job(image=f"{site.registry}/shell:1", command=["no-such-tool"])
@@ -153,7 +139,9 @@ async def test_a_command_missing_from_the_image_is_reported(world: World, site: 
     assert site.podman("ps", "--all", "--quiet") == ""
 
 
+@pytest.mark.night
 async def test_a_registry_login_pulls_a_private_image_and_is_never_stored(world: World, site: Site):
+    site.push_shell(f"{site.private}/shell:1")
     await world.agent(engine=f"unix:{site.socket}")
     job = world.job(image=f"{site.private}/shell:1", command=["sh", "-c", "echo in"])
     response = await start(world, job)
@@ -171,6 +159,7 @@ async def test_a_registry_login_pulls_a_private_image_and_is_never_stored(world:
     assert [path for path in files if PASSWORD.encode() in path.read_bytes()] == []
 
 
+@pytest.mark.night
 async def test_a_job_overrides_the_entrypoint_and_mounts_a_directory_read_only(
     world: World, site: Site, tmp_path: Path
 ):
@@ -263,7 +252,6 @@ async def test_a_job_can_open_its_own_device_and_sees_no_other(
 def test_a_rootless_podman_is_not_given_the_nodes_group_ids(site: Site, cards: list[Path]):
     access = DeviceAccess(paths=(str(cards[0]),), groups=(4400,))
     settings = settings_of(an_order(image="shell", command=("true",)), {}, [], "127.0.0.1", access=access)
-    site.podman("pull", "--quiet", f"{site.registry}/shell:1")
 
     class Rootless(Engine):
         def is_rootless(self) -> bool:
@@ -290,6 +278,7 @@ async def test_podman_resolves_a_devices_cdi_name(world: World, site: Site, tmp_
         assert await output(world, job) == "/dev/fpga1 example.com/fpga=f1"
 
 
+@pytest.mark.night
 async def test_an_image_for_another_architecture_is_rejected(world: World, site: Site):
     image = f"{site.registry}/foreign:1"
     site.push_for_architecture(image, "mips64le")
@@ -314,7 +303,6 @@ async def test_podman_gives_a_container_its_gpu_and_all_other_settings(world: Wo
     gpus = [{"name": name, "containerEdits": {"deviceNodes": [node]}} for name, node in zip(GPUS, nodes, strict=True)]
     devices, path = tmp_path / "nvidia.json", tmp_path / "gpus.sock"
     devices.write_text(json.dumps({"cdiVersion": "0.3.0", "kind": "nvidia.com/gpu", "devices": gpus}))
-    site.podman("pull", "--quiet", f"{site.registry}/shell:1")
     code = """exec >/data/index.html 2>&1; echo /dev/nvidia* $A $PWD; busybox id -g; busybox touch /mnt/new
         echo $CUDA_VISIBLE_DEVICES $NVIDIA_DRIVER_CAPABILITIES $(busybox df -m /dev/shm | busybox awk 'END {print $2}')
         busybox cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null
@@ -349,7 +337,6 @@ async def test_podman_applies_the_container_options(world: World, site: Site, tm
     devices, path = tmp_path / "nvidia.json", tmp_path / "options.sock"
     gpu = {"name": GPUS[0], "containerEdits": {"env": ["GPU=1"]}}
     devices.write_text(json.dumps({"cdiVersion": "0.3.0", "kind": "nvidia.com/gpu", "devices": [gpu]}))
-    site.podman("pull", "--quiet", f"{site.registry}/shell:1")
     checks = {
         "busybox hostname": "db.internal",
         "busybox grep ldap /etc/hosts": "10.0.0.5 ldap",

@@ -48,6 +48,7 @@ def test_the_command_dies_with_its_client(fleet: Fleet) -> None:
     scenarios.check_orphans(fleet, JOB, with_unread_input=False)
 
 
+@pytest.mark.night
 def test_the_command_dies_with_the_agent(fleet: Fleet) -> None:
     seconds = scenarios.a_long_sleep()
     with start_client(fleet, "exec", JOB, "--", "sleep", seconds) as client:

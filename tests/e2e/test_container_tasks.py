@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 
 import anyio
 import pytest
@@ -12,25 +12,19 @@ import pytest
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.records.images import JOB_DIRECTORY
 from rmctl.resources.records.task_report import TaskBatch
-from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine
+from tests.support import container_engine
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site
 from tests.support.scripted_arrays import Array, a_batch, outcomes
 from tests.support.scripted_server import ScriptedServer, a_scripted_server
 
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
+site = container_engine.site
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with an_engine(tmp_path_factory.mktemp("site")) as running:
-        running.push_shell(f"{running.registry}/shell:1")
-        running.podman("pull", f"{running.registry}/shell:1")
-        yield running
-
-
-@pytest.fixture(scope="module")
-async def server(tmp_path_factory: pytest.TempPathFactory, site: Site) -> AsyncIterator[ScriptedServer]:
+async def server(tmp_path_factory: pytest.TempPathFactory, shared_engine: Site) -> AsyncIterator[ScriptedServer]:
     directory = tmp_path_factory.mktemp("tasks")
-    async with a_scripted_server(directory, heartbeat_seconds=0.5, engine=f"unix:{site.socket}") as scripted:
+    async with a_scripted_server(directory, heartbeat_seconds=0.5, engine=f"unix:{shared_engine.socket}") as scripted:
         yield scripted
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
 from dataclasses import replace
 from itertools import count
 
@@ -17,18 +16,11 @@ from rmctl.resources.records.copy_requests import CopyRequest, FillCopy, RemoveC
 from rmctl.resources.records.effect import ApplyResult
 from tests.support import container_engine
 from tests.support.agent_world import World
-from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine, start
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site, start
 
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
-world = container_engine.world
+site, world = container_engine.site, container_engine.world
 EFFECTS = count()
-
-
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with an_engine(tmp_path_factory.mktemp("site")) as running:
-        running.push_shell(f"{running.registry}/shell:1")
-        yield running
 
 
 def a_user(world: World, site: Site, copy: CopyRef, *, create: bool = False) -> StartJob:

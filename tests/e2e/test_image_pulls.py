@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
@@ -14,23 +13,13 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Applied, ApplyResult, Deferred
 from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
-from tests.support.agent_world import World, a_world
-from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, an_engine, running_engine
+from tests.support import container_engine
+from tests.support.agent_world import World
+from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, running_engine
 
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
+site, world = container_engine.site, container_engine.world
 IMAGE_CONTENT = b"of an image"
-
-
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with an_engine(tmp_path_factory.mktemp("site")) as running:
-        yield running
-
-
-@pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path, heartbeat_seconds=1.0) as world:
-        yield world
 
 
 async def pull(world: World, image: str) -> ApplyResult:
@@ -96,6 +85,7 @@ async def test_unused_images_are_removed_from_a_full_disk(world: World, site: Si
     await world.until(lambda tx: images(tx) == {named, by_hand})
 
 
+@pytest.mark.night
 async def test_an_image_pulled_by_digest_is_reported_by_digest(world: World, site: Site):
     image = f"{site.registry}/digest/app:1"
     site.push(image, IMAGE_CONTENT)
@@ -174,6 +164,7 @@ async def test_a_node_without_an_engine_runs_processes_and_explains_failed_pulls
     assert (response.reason, facts.inventory.images) == (expected, ())
 
 
+@pytest.mark.night
 async def test_a_full_disk_is_reported(world: World, tmp_path: Path, site: Site):
     image = f"{site.registry}/large/app:1"
     site.push(image, bytes(range(256)) * 80_000)
@@ -202,6 +193,7 @@ async def test_a_job_starts_during_a_hung_pull_and_a_restarted_agent_resumes_the
     assert await pull(world, image) == Applied("e1")
 
 
+@pytest.mark.night
 async def test_an_engine_crash_during_a_pull_is_reported(world: World, tmp_path: Path, site: Site):
     image = f"{site.registry}/dies/app:1"
     site.push(image, IMAGE_CONTENT)

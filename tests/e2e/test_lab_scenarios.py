@@ -158,6 +158,7 @@ def test_a_job_opens_only_its_own_files_and_gpus(lab, ana, ben):
     ben.ok("rmctl delete bundle keeper")
 
 
+@pytest.mark.night
 def test_a_symlink_in_a_jobs_directory_does_not_redirect_an_upload_or_a_deletion(lab, ana):
     lab.ok("root", "mkdir /var/lib/precious && echo original > /var/lib/precious/file")
     inventory = "cd /var/lib/precious && stat -c '%n %U %a %y' . * && cat file"
@@ -211,6 +212,7 @@ def test_steps_span_the_nodes_and_return_the_highest_exit_code_while_the_server_
     assert ana.ok(f"sacct -X -n -P -o ExitCode -j {job}") == "3:0\n"
 
 
+@pytest.mark.night
 def test_array_tasks_have_their_own_files_and_ids_and_a_cancelled_task_fails_only_afterok(ana):
     script = "echo $SLURM_ARRAY_TASK_ID $SLURM_JOB_ID; [ $SLURM_ARRAY_TASK_ID != 3 ] || sleep 600"
     array = ana.submit("--array=1-5:2%1", script)
@@ -242,6 +244,7 @@ def test_submitit_runs_a_function_on_two_nodes_and_maps_an_array(ana):
     assert ana.ok(f"{sys.executable} main.py") == "[12, 12, 12, 12] [11, 22, 33]\n"
 
 
+@pytest.mark.night
 def test_submitit_checkpoints_at_the_warning_and_continues_under_the_same_id(ana):
     minutes, warning_seconds = (2, 50) if WHOLE else (1, 48)
     program = f"""
@@ -267,6 +270,7 @@ def test_submitit_checkpoints_at_the_warning_and_continues_under_the_same_id(ana
     assert (result, ana.finish(job)) == (["2", job, "1"], "COMPLETED")
 
 
+@pytest.mark.night
 def test_snakemake_builds_its_target_and_fails_with_a_failing_rule(lab, ana, ben):
     parts = [f"part{number}" for number in range(4 if WHOLE else 1)]
     rules = f"""
@@ -300,6 +304,7 @@ def test_snakemake_builds_its_target_and_fails_with_a_failing_rule(lab, ana, ben
     assert "exit 7" in ben.ok("cat .snakemake/slurm_logs/rule_broken/*.log")
 
 
+@pytest.mark.night
 def test_an_extended_job_outlives_its_first_limit_and_an_agent_restart(lab, ana):
     script = f"echo $$ >> pids; sleep {20 if WHOLE else 11}; {GATE}; echo $$ >> pids"
     ana.ok(f"rmctl run --detach --name long --node n1 --time 10s -- sh -c '{script}'")
@@ -325,6 +330,7 @@ def test_a_job_displaces_only_the_newest_preemptible_job_which_reruns_after_it(a
     assert [ana.read(f"starts-{job}") for job in jobs] == ["0\n", "0\n", "0\n", "0\n1\n"]
 
 
+@pytest.mark.night
 def test_a_job_waits_behind_ordinary_jobs(ana, ben):
     jobs = fill_gpus(ana, "")
     job = ben.submit("--gres=gpu:1 -o out", f"ls {ana.directory}/go 2>&1")
@@ -345,6 +351,7 @@ def fill_gpus(member: Member, options: str) -> list[str]:
     return jobs
 
 
+@pytest.mark.night
 def test_an_unsupported_directive_is_rejected_with_its_line_and_a_harmless_one_only_warns(ana):
     ana.write("job.sh", "#!/bin/sh\n#SBATCH --time=5\n#SBATCH --switches=1\necho ran\n")
     inventory = "rmctl get bundles -o name && rmctl secret list | awk '{ print $1 }'"
@@ -361,6 +368,7 @@ def test_an_unsupported_directive_is_rejected_with_its_line_and_a_harmless_one_o
     assert (ana.finish(result.out.strip()), ana.read("out")) == ("COMPLETED", "ran\n")
 
 
+@pytest.mark.night
 def test_a_two_node_job_runs_once_through_agent_restarts_and_a_drain_that_waits_for_it(lab, ana):
     step = "srun sh -c 'hostname' | sort"
     job = ana.submit("-N2 -o out --open-mode=append", f"{step}; {GATE}; {step}")

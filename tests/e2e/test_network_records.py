@@ -34,6 +34,15 @@ FIRST, SECOND = "198.19.250.0/24", "198.19.251.0/24"
 RANGE = IPv4Network("198.19.250.0/23")
 DB, WEB = IPv4Address("198.19.250.2"), IPv4Address("198.19.250.3")
 MEMBERS = {"db": ("db", "sql"), "web": ("web",)}
+CRASHES = itertools.product(
+    ("_write_record", "create_network", "remove_network"), ("before", "after"), ("start", "sweep")
+)
+CRASHES_IN_CI = {
+    ("_write_record", "after", "start"),
+    ("create_network", "after", "start"),
+    ("create_network", "after", "sweep"),
+    ("remove_network", "before", "sweep"),
+}
 
 
 class Crash(BaseException):
@@ -98,9 +107,10 @@ async def test_a_name_that_several_jobs_share_is_left_to_dns(node, tmp_path: Pat
     assert (second.aliases, second.hosts) == (("db-2", "db"), (("db-2", DB + 1),))
 
 
-@pytest.mark.parametrize("next_step", ["start", "sweep"])
-@pytest.mark.parametrize("when", ["before", "after"])
-@pytest.mark.parametrize("step", ["_write_record", "create_network", "remove_network"])
+@pytest.mark.parametrize(
+    ("step", "when", "next_step"),
+    [pytest.param(*crash, marks=() if crash in CRASHES_IN_CI else pytest.mark.night) for crash in CRASHES],
+)
 async def test_a_crash_at_any_step_leaks_nothing(node, tmp_path: Path, step: str, when: str, next_step: str) -> None:
     owner = networks if step == "_write_record" else Engine
     real: Callable[..., Any] = getattr(owner, step)

@@ -74,6 +74,7 @@ def test_a_container_notices_that_its_gateway_has_a_new_mac_address(fleet: Conta
         assert "Connection refused" in fleet.rmctl("exec", "shop/web", "--", "timeout", "12", "wget", "10.213.0.1").err
 
 
+@pytest.mark.night
 def test_names_resolve_and_replicas_are_isolated_on_an_engine_without_dns() -> None:
     with a_container_node(backend="cni") as host, a_container_fleet() as fleet:
         fleet.agent("a", host=host)

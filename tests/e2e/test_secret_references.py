@@ -9,10 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.container_engine import CONTAINER_PROGRAMS, an_engine
+from tests.support import container_engine
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.waiting import until
 
+site = container_engine.site
 PASSWORD = f"{secrets.token_hex(12)} $${{param.x}}/$"
 NO_ENGINE = ("--engine", "none")
 BUNDLE = """\
@@ -128,12 +130,9 @@ jobs:
 
 
 @pytest.mark.needs(*CONTAINER_PROGRAMS)
-def test_a_container_gets_the_value_and_an_engine_error_does_not_quote_it(
-    tmp_path_factory: pytest.TempPathFactory,
-) -> None:
-    with an_engine(tmp_path_factory.mktemp("site")) as site, a_fleet() as fleet:
+def test_a_container_gets_the_value_and_an_engine_error_does_not_quote_it(site: Site) -> None:
+    with a_fleet() as fleet:
         image, engine = f"{site.registry}/shell:1", ("--engine", f"unix:{site.socket}")
-        site.push_shell(image)
         fleet.server()
         fleet.agent("mybox", *engine)
         assert fleet.rmctl("wait", "node/mybox").code == 0

@@ -10,11 +10,13 @@ from typing import Any
 
 import pytest
 
+from tests.support import container_engine
 from tests.support.cli_runs import CliResult
-from tests.support.container_engine import CONTAINER_PROGRAMS, an_engine
+from tests.support.container_engine import CONTAINER_PROGRAMS
 from tests.support.fleet import Fleet, Process, a_fleet
 from tests.support.waiting import until
 
+engine = container_engine.site
 JOBS = ("web", "web-2", "web-3")
 RELOADS = 'grep -q bad c && exit 1; trap "grep -q bad c && exit 1" HUP; while :; do sleep 0.1; done'
 GUARDED = ("--wait", "--undo-on-failure")
@@ -118,8 +120,8 @@ def test_a_timeout_is_undone_and_a_good_change_is_not(site: Site) -> None:
 
 
 @pytest.mark.needs(*CONTAINER_PROGRAMS)
-def test_undo_and_a_higher_count_use_the_digest_of_their_version(tmp_path_factory: pytest.TempPathFactory) -> None:
-    with an_engine(tmp_path_factory.mktemp("site")) as engine, a_fleet() as fleet:
+def test_undo_and_a_higher_count_use_the_digest_of_their_version(engine: container_engine.Site) -> None:
+    with a_fleet() as fleet:
         image = f"{engine.registry}/app:latest"
         entry = {
             "image": image,

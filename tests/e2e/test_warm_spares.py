@@ -4,21 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine
+from tests.support import container_engine
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site
 from tests.support.fleet import Fleet, a_fleet
 
 pytestmark = pytest.mark.needs(*CONTAINER_PROGRAMS)
+site = container_engine.site
 TEMPLATE = "apiVersion: rmctl/v1\nkind: template\nmetadata: {name: web}\nspec: {images: [IMAGE]}\n"
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
-    with an_engine(tmp_path) as running:
-        yield running
 
 
 @pytest.fixture

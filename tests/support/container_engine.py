@@ -1,4 +1,7 @@
-"""Runs Podman and loopback registries in a temporary directory, and builds test images."""
+"""Runs Podman and loopback registries in a temporary directory, and builds test images.
+
+The tests of one worker share an engine. They get it from the fixture `site`, which resets it first.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,7 @@ import io
 import json
 import os
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -17,13 +21,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import httpx
 import pytest
 
 from rmctl.agent.containers.engine import Engine, EngineUnreachable
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.records.effect import ApplyResult, Deferred
 from tests.support.agent_world import World, a_world
-from tests.support.waiting import POLL_SECONDS
+from tests.support.waiting import POLL_SECONDS, TIMEOUT_SECONDS
 
 CONTAINER_PROGRAMS = ("podman", "docker-registry", "busybox", "cni", "root")
 USER, PASSWORD = "ana", "secret-of-the-test"
@@ -58,6 +63,7 @@ class Site:
     def __init__(self, directory: Path, registry: Registry, private: Registry) -> None:
         self.directory = directory
         self._registry = registry
+        self._private = private
         self.registry = registry.address
         self.private = private.address
         self.socket = directory / "engine.sock"
@@ -74,6 +80,32 @@ class Site:
             "REGISTRY_AUTH_FILE": self._file("auth.json", "{}"),
             "TMPDIR": str(directory),
         }
+        self._shell_id = ""
+
+    def install_shell(self) -> None:
+        """Put the image `shell:1` into the public registry and the engine. `reset` returns to this state."""
+        self.push_shell(f"{self.registry}/shell:1")
+        self._shell_id = self.podman("pull", "--quiet", f"{self.registry}/shell:1").strip()
+        shutil.copytree(self._registry.storage, self.directory / "initial-images")
+
+    def reset(self) -> None:
+        """Remove every container and volume, and every image but `shell:1`, from the engine and the registries."""
+        transport = httpx.HTTPTransport(uds=str(self.socket), verify=False)  # there is no TLS: skip loading the CAs
+        with httpx.Client(transport=transport, base_url="http://engine/v4.0.0/libpod", timeout=TIMEOUT_SECONDS) as api:
+            # Listing through the API is several times cheaper than a podman command, and usually finds nothing.
+            containers, volumes, images = (
+                api.get(path).raise_for_status().json()
+                for path in ("containers/json?all=true", "volumes/json", "images/json")
+            )
+        if containers:
+            self.podman("rm", "--all", "--force", "--time=0")
+        if volumes:
+            self.podman("volume", "rm", "--all", "--force")
+        if others := {image["Id"] for image in images} - {self._shell_id}:
+            self.podman("rmi", "--force", "--ignore", *others)
+        for registry in (self._registry, self._private):
+            shutil.rmtree(registry.storage, ignore_errors=True)
+        shutil.copytree(self.directory / "initial-images", self._registry.storage)
 
     def push(self, reference: str, content: bytes = b"") -> None:
         """Build a single-file image and push it to a registry, leaving no local copy."""
@@ -163,6 +195,7 @@ class Registry(NamedTuple):
     address: str
     process: subprocess.Popen[bytes]
     log: Path
+    storage: Path
 
 
 @contextmanager
@@ -170,7 +203,9 @@ def an_engine(directory: Path) -> Iterator[Site]:
     with _registry(directory / "open") as registry, _registry(directory / "private", login=True) as private:
         site = Site(directory, registry, private)
         with running_engine(site, site.socket):
+            site.install_shell()
             yield site
+            site.reset()  # a container would outlive the engine
 
 
 @contextmanager
@@ -210,7 +245,7 @@ def _registry(directory: Path, *, login: bool = False) -> Iterator[Registry]:
     command, log = ["docker-registry", "serve", str(directory / "settings.yml")], directory / "log"
     with running_process(command, dict(os.environ), log) as process:
         _wait_for(process, lambda: socket.create_connection((host, port)).close(), OSError)
-        yield Registry(f"{host}:{port}", process, log)
+        yield Registry(f"{host}:{port}", process, log, directory / "images")
 
 
 @contextmanager
@@ -244,6 +279,13 @@ def _wait_for(process: subprocess.Popen[bytes], probe: Callable[[], None], retry
         except retry_on:
             assert process.poll() is None, f"{process.args!r} has exited"
             time.sleep(POLL_SECONDS)
+
+
+@pytest.fixture
+def site(shared_engine: Site) -> Site:
+    """Imported by the test modules that use it. It resets before a test, when the previous one's agents have exited."""
+    shared_engine.reset()
+    return shared_engine
 
 
 @pytest.fixture
