@@ -177,7 +177,17 @@ def booted(agent_flags: str = "") -> Iterator[Lab]:
         assert holder.poll() is None, "the private systemd did not boot; see the standard error"
         if (python := machine.run("ana", f"{sys.executable} -c 'import rmctl'")).code:
             pytest.skip(f"other users cannot run this checkout: {python.err}")
+        cleanup.callback(_kill_services, psutil.Process(machine.pid))
         yield machine
+
+
+def _kill_services(systemd: psutil.Process) -> None:
+    """Let systemd reap its processes. The kernel discards the CPU time of those that die with the PID namespace."""
+    processes = systemd.children(recursive=True)
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+    psutil.wait_procs(processes, TIMEOUT_SECONDS)
 
 
 def _find_obstacle() -> str:
