@@ -78,6 +78,8 @@ class Kind:
     """Whether the status that drops the last finalizer appears only in the DELETED revision, which saves a write."""
     one_shot: bool = False
     """Whether the resource is a one-time operation, which has no history and cannot be undone."""
+    since: str = ""
+    """The release that added a built-in kind."""
     has_agent: bool = False
     """Whether an agent creates the resource on connecting.
 

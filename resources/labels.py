@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from rmctl.resources.names import MAX_LABEL
 from rmctl.resources.selectors import KEY, VALUE
 
@@ -32,7 +34,14 @@ ID_LABEL = "rmctl/id"
 """The number that `metadata.generateName` gave a bundle."""
 PERSONAL_LABEL = "rmctl/personal"
 """Set on a bundle that its user created in their personal project."""
+COMPOSE_LABEL = "compose-project"
+"""Names the bundle whose compose file created a volume that has a `name`. The client sets it."""
 VALUE_RULE = "expected letters, digits, - _ and ., starting and ending with a letter or digit"
+
+
+def is_volume_of(bundle: str, volume: str, labels: Mapping[str, str]) -> bool:
+    """Return True if the volume was created for the bundle, so that `--delete-volumes` deletes it."""
+    return volume.startswith(f"{bundle}.") or labels.get(COMPOSE_LABEL) == bundle
 
 
 def uses_label(bundle: str) -> str:

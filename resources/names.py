@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from rmctl.resources.version import VERSION
+
 LABEL = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?", re.ASCII)
 KIND = re.compile(r"[a-z][a-z0-9-]{0,62}", re.ASCII)
 KIND_RULE = "expected at most 63 lower-case letters, digits and hyphens, starting with a letter"
@@ -16,7 +18,7 @@ BUILT_IN_PREFIX = "builtin-"
 RESERVED_KINDS = frozenset({"pool", "node", "bundle", "job", "reservation", "template", "schedule", "webhook"})
 """The kinds in the first release. Never extend this set: users may already have defined any other name."""
 STORED_NAMES_HEADER = "Rmctl-Stored-Kinds"
-"""The HTTP header with which a client says that the kind in its URL is already the stored name."""
+"""The HTTP header with which a client says that a kind in its URL is the stored name, for the kinds that it knows."""
 TYPE = re.compile(r"[A-Za-z][A-Za-z0-9_.\-/]{0,126}", re.ASCII)
 """The syntax of event, condition and effect types, and of finalizers."""
 VOLUME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?", re.ASCII)
@@ -38,27 +40,29 @@ class KindName(NamedTuple):
     namespaced: bool = True
     order: int = 100
     has_agent: bool = False
+    since: str = VERSION
+    """The release that added a built-in kind. To an older client or server, the name may mean a custom kind."""
 
 
 BUILT_IN_KINDS = (
-    KindName("pool", "pools", ("po",), namespaced=False, order=10),
-    KindName("node", "nodes", ("no",), namespaced=False, order=30, has_agent=True),
-    KindName("interruption", "interruptions", ("intr",), namespaced=False, order=35),
-    KindName("drain", "drains", ("dr",), namespaced=False, order=40),
-    KindName("migration", "migrations", ("mig",), order=45),
-    KindName("bundle", "bundles", ("bd",), order=50),
-    KindName("job", "jobs", ("jb",), order=60),
-    KindName("volume", "volumes", ("vol",), order=62),
-    KindName("edge", "edges", namespaced=False, order=56),
-    KindName("address", "addresses", ("addr",), namespaced=False, order=57),
-    KindName("route", "routes", ("rt",), order=63),
-    KindName("reservation", "reservations", ("rsv",), order=65),
-    KindName("template", "templates", ("tpl",), order=70),
-    KindName("schedule", "schedules", order=80),
-    KindName("webhook", "webhooks", order=82),
-    KindName("alert", "alerts", order=84),
-    KindName("spare-pool", "spare-pools", ("sp",), namespaced=False, order=20),
-    KindName("node-service", "node-services", ("nsv",), namespaced=False, order=55),
+    KindName("pool", "pools", ("po",), namespaced=False, order=10, since="0.1.0"),
+    KindName("node", "nodes", ("no",), namespaced=False, order=30, has_agent=True, since="0.1.0"),
+    KindName("interruption", "interruptions", ("intr",), namespaced=False, order=35, since="0.1.0"),
+    KindName("drain", "drains", ("dr",), namespaced=False, order=40, since="0.1.0"),
+    KindName("migration", "migrations", ("mig",), order=45, since="0.1.0"),
+    KindName("bundle", "bundles", ("bd",), order=50, since="0.1.0"),
+    KindName("job", "jobs", ("jb",), order=60, since="0.1.0"),
+    KindName("volume", "volumes", ("vol",), order=62, since="0.3.0"),
+    KindName("edge", "edges", namespaced=False, order=56, since="0.3.0"),
+    KindName("address", "addresses", ("addr",), namespaced=False, order=57, since="0.3.0"),
+    KindName("route", "routes", ("rt",), order=63, since="0.3.0"),
+    KindName("reservation", "reservations", ("rsv",), order=65, since="0.1.0"),
+    KindName("template", "templates", ("tpl",), order=70, since="0.1.0"),
+    KindName("schedule", "schedules", order=80, since="0.1.0"),
+    KindName("webhook", "webhooks", order=82, since="0.1.0"),
+    KindName("alert", "alerts", order=84, since="0.1.0"),
+    KindName("spare-pool", "spare-pools", ("sp",), namespaced=False, order=20, since="0.1.0"),
+    KindName("node-service", "node-services", ("nsv",), namespaced=False, order=55, since="0.1.0"),
 )
 """Defined separately from the registry's models, so that the CLI can start without importing pydantic."""
 

@@ -109,8 +109,6 @@ def read(
     annotations = _string_map(metadata, "annotations", errors)
     errors += _label_problems(labels)
     errors += _annotation_problems(annotations)
-    if USER_ANNOTATION in annotations:
-        errors.append(FieldError(f"metadata.annotations.{USER_ANNOTATION}", "reserved: the server sets metadata.user"))
     version = resource_version(metadata.get("resourceVersion"), errors)
     uid = metadata.get("uid")
     if uid is not None and not isinstance(uid, str):
@@ -124,6 +122,8 @@ def read(
         raise Invalid(errors)
     spec = _with_canonical_names(spec, resolved_kind.spec.renamed_fields)
     sent = {key: metadata[key] for key in SERVER_FIELDS if metadata.get(key)}
+    if USER_ANNOTATION in annotations:  # storing it would grant access, and 0.2.0 did not reject it
+        sent[USER_ANNOTATION] = annotations.pop(USER_ANNOTATION)
     if resolved_kind.name not in BUILT_IN:
         annotations |= _key_annotation(metadata, resolved_name)
         sent.pop("key", None)

@@ -18,7 +18,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from rmctl.api.http import messages, roles
+from rmctl.api.http import messages, old_clients, roles
 from rmctl.api.http.audit import DeniedRequestLog
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.metrics import Metrics
@@ -30,7 +30,7 @@ from rmctl.api.http.problems import Problem
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources import registry
-from rmctl.resources.names import BUILT_IN_PREFIX, STORED_NAMES_HEADER
+from rmctl.resources.names import BUILT_IN_PREFIX
 from rmctl.resources.owners import personal_project
 from rmctl.store.auth import api_tokens, credentials
 from rmctl.store.auth.api_tokens import Purpose
@@ -301,18 +301,13 @@ class ShadowedKindsMiddleware:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http" and _needs_resolving(scope):
-            path = PLURAL_IN_PATH.sub(_resolved, raw_path(scope))
-            query = KIND_IN_QUERY.sub(_resolved, scope["query_string"].decode("latin-1"))
+        if scope["type"] == "http" and (registry.SHADOWED or BUILT_IN_PREFIX in scope["path"]):
+            resolved = partial(_resolved, old_clients.kind_resolver(Headers(scope=scope)))
+            path = PLURAL_IN_PATH.sub(resolved, raw_path(scope))
+            query = KIND_IN_QUERY.sub(resolved, scope["query_string"].decode("latin-1"))
             scope = {**scope, "path": path, "raw_path": path.encode("latin-1"), "query_string": query.encode("latin-1")}
         await self._app(scope, receive, send)
 
 
-def _needs_resolving(scope: Scope) -> bool:
-    return bool(registry.SHADOWED or BUILT_IN_PREFIX in scope["path"]) and STORED_NAMES_HEADER not in Headers(
-        scope=scope
-    )
-
-
-def _resolved(match: re.Match[str]) -> str:
-    return match[1] + registry.resolve(match[2])
+def _resolved(resolve: Callable[[str], str], match: re.Match[str]) -> str:
+    return match[1] + resolve(match[2])

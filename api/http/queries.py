@@ -32,6 +32,8 @@ class WriteOptions:
     validation: Validation = "Strict"
     caller: Caller | None = None
     """None for the server's internal writes. Routes get their options from `endpoints.write_options`."""
+    client: str = ""
+    """The version of the rmctl client. Empty for any other program."""
     undo_timeout_seconds: float | None = None
     """If set, the server rolls the batch back unless it becomes ready within this timeout."""
     find_crowded: CrowdedFinder = lambda _tx, _change: frozenset()

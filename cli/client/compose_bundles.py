@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from rmctl.cli.client import volumes
+from rmctl.cli.client.bundle_fallback import fall_back_if_needed
 from rmctl.cli.client.deleting import NOT_FOUND
 from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import BUNDLE, JOB, POOL, VOLUME
@@ -19,6 +20,7 @@ from rmctl.cli.manifests.manifest import API_VERSION, Manifest
 from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.changes import volume_name
 from rmctl.cli.views.wire import name, spec, status
+from rmctl.resources.labels import COMPOSE_LABEL
 from rmctl.resources.names import ROLES
 
 DEFAULT_POOL = "default"
@@ -40,8 +42,9 @@ def warn_of_project_flag(session: Session, options: ComposeOptions) -> None:
         warn(f"-p selects the rmctl project, as -n does; the equivalent of compose's -p is --name {session.project}")
 
 
-def complete_compose(session: Session, manifests: list[Manifest]) -> None:
-    """Set the pool of a compose file's bundle, and add its missing volumes. Raises UsageError."""
+def complete_manifests(session: Session, manifests: list[Manifest]) -> None:
+    """Adapt bundles to an older server, and give a compose bundle its pool and missing volumes. Raises UsageError."""
+    fall_back_if_needed(session, manifests)
     for manifest in [manifest for manifest in manifests if manifest.is_compose]:
         manifests[-1:-1] = list(_missing_volumes(session, manifest, manifests))
         if "pool" not in spec(manifest.document):
@@ -63,7 +66,7 @@ def _missing_volumes(session: Session, bundle: Manifest, manifests: Sequence[Man
             if is_external:
                 adopt = session.command("volume adopt", used, "--node NODE --engine-volume", used.name)
                 raise UsageError(f"the external {used} does not exist", hint=f"apply or import it, or run {adopt}")
-            metadata = {"name": used.name, "labels": {volumes.COMPOSE_LABEL: bundle.name}}
+            metadata = {"name": used.name, "labels": {COMPOSE_LABEL: bundle.name}}
             yield Manifest(
                 {"apiVersion": API_VERSION, "kind": "volume", "metadata": metadata, "spec": {}}, bundle.origin
             )

@@ -86,6 +86,7 @@ class _UnbufferedResponse(HTTPResponse):
 class ServerFacts:
     """What the responses have revealed about the server. All connections of a session share one instance."""
 
+    version = ""
     is_older = False
     knows_member = False
     """Whether the token has the role `member`."""
@@ -411,6 +412,7 @@ class Client:
         self.is_limited = "Rmctl-Limited" in response.headers
         self.server.knows_member = "Rmctl-Member" in response.headers
         server = response.headers.get(VERSION_HEADER)
+        self.server.version = server or self.server.version
         self.server.is_older = server is None or is_older(server, VERSION)
         if server is not None and _major_version(server) != _major_version(VERSION):
             raise Unreachable(messages.SKEW.format(address=self.address, server=server, client=VERSION))

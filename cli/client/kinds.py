@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from rmctl.cli.client.version_skew import server_predates
 from rmctl.cli.errors import ApiStatusError, UnknownKind
 from rmctl.resources.names import BUILT_IN_KINDS, BUILT_IN_PREFIX, CUSTOM_PREFIX, RESERVED_KINDS, built_in_kind
 from rmctl.resources.names import KindName as KindName  # noqa: PLC0414 - re-exported
+from rmctl.resources.version import is_older
 
 if TYPE_CHECKING:
     from rmctl.cli.client.http import Client
@@ -29,7 +31,7 @@ def find_kind(word: str, kinds: Iterable[KindName] = KINDS) -> KindName | None:
 def is_newer_kind(word: str) -> bool:
     """Return True for the name of a kind that an earlier release accepted as a bundle's name in `BUNDLE/JOB`."""
     kind = find_kind(word)
-    return kind is not None and kind.name in ("address", "edge", "route", VOLUME.name)
+    return kind is not None and is_older("0.2.0", kind.since)
 
 
 def resolve_kind(word: str, client: Client) -> KindName:
@@ -64,7 +66,8 @@ def resolve_kind(word: str, client: Client) -> KindName:
 def discover_kinds(client: Client) -> list[KindName]:
     """Return the server's kinds under their stored names.
 
-    A custom kind that shadows a built-in kind gets the built-in kind's names as its short names.
+    A custom kind that shadows a built-in kind gets the built-in kind's names as its short names. On a server that
+    predates the built-in kind, it is stored under the plain name.
     """
     served = {kind.name: kind for kind in _fetch_api_resources(client)}
     for kind in KINDS:
@@ -73,7 +76,7 @@ def discover_kinds(client: Client) -> list[KindName]:
         if custom is not None and prefixed in served:
             del served[prefixed]
             served |= {kind.name: kind, custom.name: custom._replace(short=(kind.name, kind.plural))}
-        elif kind.name in served:
+        elif kind.name in served and not server_predates(client, kind.since):
             served[kind.name] = kind
     return list(served.values())
 

@@ -46,7 +46,7 @@ class Target(NamedTuple):
 def target_named(kind: KindName, name: str, project: str = "") -> Target:
     """Build a target from a display name. Raises UsageError if the name is invalid."""
     wire = wire_name(kind, name)
-    return Target(kind, wire, project, name if kind.name not in (JOB.name, VOLUME.name) and wire != name else "")
+    return Target(kind, wire, project, name if kind not in (JOB, VOLUME) and wire != name else "")
 
 
 def targets(words: Sequence[str], find: KindResolver) -> list[Target]:
@@ -145,11 +145,11 @@ def wire_name(kind: KindName, name: str) -> str:
         if key is None:
             raise _bad_job_name(name)
         return key.wire
-    if kind.name == VOLUME.name:
+    if kind == VOLUME:
         if (stored := volume_name(name)) is None:
             raise UsageError(messages.BAD_NAME.format(kind=kind.name, name=name, problem=VOLUME_RULE))
         return stored
-    if all(kind.name != known.name for known in KINDS) and key_problem(name) is None:
+    if kind not in KINDS and key_problem(name) is None:
         return to_wire_name(name)
     problem = None
     if "." not in name or not re.fullmatch(SUBDOMAIN, name, re.ASCII) or ".." in name:

@@ -13,6 +13,7 @@ from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import BUNDLE, VOLUME
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.version_skew import server_predates
 from rmctl.cli.client.watching import Deadline, Topic, watch
 from rmctl.cli.errors import ApiStatusError, CliError, Stalled, UsageError
 from rmctl.cli.output.formats import emit
@@ -20,9 +21,8 @@ from rmctl.cli.output.progress import LiveProgress, open_progress, transfer_bar
 from rmctl.cli.output.terminal import out, print_info, safe, warn
 from rmctl.cli.views.wire import Document, metadata, name, parse_timestamp, ready, status
 from rmctl.resources.durations import format_duration
+from rmctl.resources.labels import is_volume_of
 
-COMPOSE_LABEL = "compose-project"
-"""Names the bundle whose compose file created a volume that has a `name`."""
 OUTCOMES = {
     "backup": "was backed up as {backup}",
     "restore": "was restored from backup {backup} on {node}",
@@ -66,7 +66,7 @@ def confirm_deletion(session: Session, targets: Sequence[Target], copy_id: str |
     doomed = [
         f"{target} ({copy['state']} copy on {copy['node']})"
         for target in targets
-        if target.kind.name == VOLUME.name
+        if target.kind == VOLUME
         for copy in copies_in(find(session, target))
         if copy_id in (None, copy["id"])
     ]
@@ -81,18 +81,19 @@ def owned_by(session: Session, targets: Sequence[Target]) -> list[Target]:
         for bundle in targets
         if bundle.kind.name == BUNDLE.name
         for volume in list_all(session, bundle.project)
-        if bundle.name in (name(volume).rpartition(".")[0].partition(".")[0], _labels(volume).get(COMPOSE_LABEL))
+        if is_volume_of(bundle.name, name(volume), _labels(volume))
     ]
 
 
 def list_all(session: Session, project: str = "") -> list[Document]:
-    """Return nothing if the server predates volumes."""
+    """Return nothing if the server predates volumes, even if it has a custom kind of that name."""
     try:
-        return fetch_all(session, VOLUME, project=project).items
+        items = fetch_all(session, VOLUME, project=project).items
     except ApiStatusError as error:
         if error.code != 404:
             raise
         return []
+    return [] if server_predates(session.client, VOLUME.since) else items
 
 
 def _labels(volume: Document) -> Document:

@@ -16,7 +16,7 @@ from rmctl.cli import messages
 from rmctl.cli.client import paths
 from rmctl.cli.client.compose_bundles import (
     DEFAULT_POOL,
-    complete_compose,
+    complete_manifests,
     endpoint_lines,
     load_manifests,
     refuse_data_loss,
@@ -140,9 +140,9 @@ def apply(
     manifests = load_manifests(session, files, recursive, ComposeOptions(env_files, profiles, pool, name))
     pruning.check_input(files, manifests)
     compose = next((manifest for manifest in manifests if manifest.is_compose), None)
-    if compose is not None and dry_run != "client":
-        complete_compose(session, manifests)
-        if not delete_volumes:
+    if dry_run != "client":
+        complete_manifests(session, manifests)
+        if compose is not None and not delete_volumes:
             planned = send(session, manifests, dry_run=True, force=force_conflicts)
             refuse_data_loss(planned, alternative="keep a service that mounts each volume")
     body = {"fieldManager": MANAGER, "dryRun": bool(dry_run), "force": force_conflicts}
@@ -180,7 +180,8 @@ def apply(
 def _print_compose_summary(session: Session, item: Item, *, is_ready: bool) -> None:
     if is_ready:
         out_lines(map(safe, endpoint_lines(session, item["name"])))
-    if item["outcome"] == "created" and spec(item["object"]).get("volumes"):
+    stored = spec(item["object"])
+    if item["outcome"] == "created" and stored.get("volumes") and stored.get("persistentVolumes"):
         print_info(f"`{session.command('delete', item_name(item))}` keeps the data, unless you add --delete-volumes")
 
 
@@ -337,7 +338,7 @@ def diff(
     pruning.check_flags()
     manifests = load_manifests(session, files, recursive, ComposeOptions(env_files, profiles, pool, name))
     pruning.check_input(files, manifests)
-    complete_compose(session, manifests)
+    complete_manifests(session, manifests)
     body = {"fieldManager": MANAGER, "dryRun": True, "force": force_conflicts}
     response = _post(session, paths.BATCH, body | pruning.request_fields(delete_volumes=True), manifests)
     pairs = [(_fetch_live(session, item), item) for item in response.get("items", [])]
@@ -518,7 +519,7 @@ def _plan(
     if offline:
         response = {"items": _check_offline(manifests)}
     else:
-        complete_compose(session, manifests)
+        complete_manifests(session, manifests)
         query = urlencode([("trace", "true")] * trace + [("lose", what) for what in lose])
         path = f"{paths.PLAN}?{query}" if query else paths.PLAN
         body = {"fieldManager": MANAGER, **pruning.request_fields(delete_volumes=True)}

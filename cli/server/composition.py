@@ -68,6 +68,7 @@ from rmctl.store.auth.secrets import SecretFiles, any_sealed
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import scheduled_backups
 from rmctl.store.maintenance.shadowing_kinds import rename_shadowing_kinds
+from rmctl.store.maintenance.user_annotations import rename_user_annotations
 from rmctl.store.specs import texts
 from rmctl.store.store import Store
 
@@ -116,6 +117,7 @@ class Server:
         self._store = (
             cluster.store if cluster else Store.open(directory, self._environment, WATCHES, migrated=failpoint.migrated)
         )
+        self._store.write(rename_user_annotations)
         self._store.write(rename_shadowing_kinds)
         self._store.write(create_existing_volumes)
         with self._store.read() as tx:

@@ -1,22 +1,17 @@
-"""The CLI and the agent of the previous release, unpacked from git, work with this server."""
+"""The CLI and the agent of earlier releases, unpacked from git, work with this server."""
 
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from rmctl.resources.version import VERSION
-from tests.architecture.test_releases import RELEASES
-from tests.architecture.tree import PACKAGES, ROOT
+from tests.compatibility.releases import EVERY_RELEASE, output, released
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.waiting import until
 
-PREVIOUS = [release for release in RELEASES if release.commit and release.version != VERSION][-1]
 BUNDLE = """\
 apiVersion: rmctl/v1
 kind: bundle
@@ -39,31 +34,18 @@ def current() -> Iterator[Fleet]:
 
 
 @pytest.fixture
-def previous(current: Fleet, tmp_path: Path) -> Iterator[Fleet]:
-    """Runs the previous release on the same data directory."""
-    archive = subprocess.run(["git", "archive", PREVIOUS.commit, *PACKAGES], cwd=ROOT, capture_output=True, check=False)
-    assert archive.returncode == 0, f"this test needs a full Git clone, with commit {PREVIOUS.commit}"
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
-    fleet = Fleet(current.directory, (sys.executable, "-P", "-m", "rmctl"))
-    fleet.cwd = tmp_path
-    fleet.environment["PYTHONPATH"] = str(tmp_path)
-    fleet.environment.pop("PYTHONDONTWRITEBYTECODE", None)  # compile each module once, not once per command
-    yield fleet
-    fleet.stop_processes()
-
-
-def output(fleet: Fleet, *args: str, stdin: str = "") -> str:
-    result = fleet.rmctl(*args, stdin=stdin)
-    assert result.code == 0, result
-    return result.out
+def previous(current: Fleet, version: str) -> Iterator[Fleet]:
+    with released(version, current) as fleet:
+        yield fleet
 
 
 @pytest.mark.slow
-def test_the_previous_cli_and_agent_work_until_they_are_upgraded(current: Fleet, previous: Fleet) -> None:
+@pytest.mark.parametrize("version", EVERY_RELEASE)
+def test_the_previous_cli_and_agent_work_until_they_are_upgraded(current: Fleet, previous: Fleet, version: str) -> None:
     """One test, because unpacking and starting the release takes most of its time."""
     current.server()
     versions = json.loads(output(previous, "version", "-o", "json"))
-    assert (versions["client"], versions["server"]) == (PREVIOUS.version, VERSION)
+    assert (versions["client"], versions["server"]) == (version, VERSION)
 
     agent = previous.joined("box", output(current, "node", "token", "box").strip(), "--capacity", "4", "--no-gpus")
     assert agent.line.startswith("rmctl agent ready"), (current.directory / "agent.log").read_text()
@@ -72,17 +54,16 @@ def test_the_previous_cli_and_agent_work_until_they_are_upgraded(current: Fleet,
     until(lambda: output(current, "logs", "site/web"), lambda log: log == "hello world\n")
     assert output(previous, "logs", "site/web") == "hello world\n"
     assert previous.rmctl("exec", "site/web", "--", "sh", "-c", "exit 9").code == 9
-    code, out, err = current.rmctl("exec", "site/web", "--", "cat", "greeting")
-    assert (code, out, "the agent on box is too old for this request, so secrets are" in err) == (0, "hello", True)
-    assert current.rmctl("exec", "site/web", "--timeout", "0", "--", "true").code == 3
-    code, _, err = current.rmctl("cp", "site/web:greeting", str(current.directory))
-    assert (code, "upgrade the agent on box" in err) == (3, True)
+    if version == "0.2.0":
+        check_that_streams_need_an_upgraded_agent(current)
+    else:
+        assert current.rmctl("exec", "site/web", "--", "cat", "greeting") == (0, "hello", "")
     assert output(previous, "get", "jobs").splitlines()[1].split()[0] == "job/site/primary/web"
     assert "box" in output(previous, "describe", "job/site/primary/web")
 
     output(previous, "run", "--name", "sweep", "--array", "0-1", "--", "sh", "-c", "echo task $RM_TASK_INDEX")
     assert "task 1" in output(current, "logs", "sweep/run", "--task", "1")
-    assert f"older than the server ({VERSION}): box ({PREVIOUS.version})" in current.rmctl("doctor").out
+    assert f"older than the server ({VERSION}): box ({version})" in current.rmctl("doctor").out
 
     instance = ("get", "job/site/primary/web", "-o", "jsonpath={.status.phase} {.status.pid} {.status.instanceId}")
     before = output(current, *instance)
@@ -93,3 +74,11 @@ def test_the_previous_cli_and_agent_work_until_they_are_upgraded(current: Fleet,
     assert output(current, "exec", "site/web", "--", "cat", "greeting") == "hello"
     assert output(current, *instance) == before
     assert output(previous, "delete", "bundle/site") == "bundle/site deleted\n"
+
+
+def check_that_streams_need_an_upgraded_agent(current: Fleet) -> None:
+    code, out, err = current.rmctl("exec", "site/web", "--", "cat", "greeting")
+    assert (code, out, "the agent on box is too old for this request, so secrets are" in err) == (0, "hello", True)
+    assert current.rmctl("exec", "site/web", "--timeout", "0", "--", "true").code == 3
+    code, _, err = current.rmctl("cp", "site/web:greeting", str(current.directory))
+    assert (code, "upgrade the agent on box" in err) == (3, True)

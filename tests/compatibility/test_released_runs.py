@@ -1,14 +1,13 @@
-"""Runs that the previous release left waiting resume under this server."""
+"""Runs that an earlier release left waiting resume under this server."""
 
 from __future__ import annotations
 
-import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.architecture.tree import ROOT
-from tests.compatibility.test_previous_release import PREVIOUS, current, previous  # noqa: F401  fixtures
+from tests.compatibility.releases import EVERY_RELEASE
+from tests.compatibility.test_previous_release import current, previous  # noqa: F401  fixtures
 from tests.support.fleet import Fleet
 from tests.support.workflow_site import WorkflowSite
 
@@ -27,10 +26,9 @@ BODY = """
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("version", EVERY_RELEASE)
 @pytest.mark.parametrize("engine", ["store", pytest.param("dbos", marks=pytest.mark.night)])
 def test_a_waiting_run_resumes_after_an_upgrade(current: Fleet, previous: Fleet, tmp_path: Path, engine: str) -> None:  # noqa: F811
-    migrations = subprocess.check_output(["git", "archive", PREVIOUS.commit, "migrations"], cwd=ROOT)
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=migrations, check=True)
     project = tmp_path / "project"
     site = WorkflowSite([current], project, engine)
     previous.cwd = project

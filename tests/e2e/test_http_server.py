@@ -17,6 +17,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
+from rmctl.resources.version import VERSION
 from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger
@@ -57,9 +58,9 @@ def test_health_and_readiness():
 
 
 def test_every_response_has_the_version_header(served):
-    assert served.client.get("/healthz").headers["rmctl-version"] == "0.1.0"
-    assert served.client.get("/nowhere").headers["rmctl-version"] == "0.1.0"
-    assert served.client.get("/version").json()["rmctl"] == "0.1.0"
+    assert served.client.get("/healthz").headers["rmctl-version"] == VERSION
+    assert served.client.get("/nowhere").headers["rmctl-version"] == VERSION
+    assert served.client.get("/version").json()["rmctl"] == VERSION
 
 
 def test_an_unexpected_error_is_counted_logged_once_and_has_the_version_header():
@@ -75,7 +76,7 @@ def test_an_unexpected_error_is_counted_logged_once_and_has_the_version_header()
         assert (response.status_code, response.json()["reason"], response.headers["rmctl-version"]) == (
             500,
             "InternalError",
-            "0.1.0",
+            VERSION,
         )
         assert served.client.get("/readyz").status_code == 200
         assert 'rm_http_requests_total{code="500",method="GET"} 1.0' in served.client.get("/metrics").text
@@ -324,7 +325,7 @@ def test_invalid_join_token_requests_are_rejected(served, body, field, message):
 
 def test_the_server_reports_its_status_and_stops_on_request(served):
     about = served.get("server")
-    assert (about["version"], about["ready"], about["pid"] > 0) == ("0.1.0", True, True)
+    assert (about["version"], about["ready"], about["pid"] > 0) == (VERSION, True, True)
     assert served.client.post(f"{API}/server/stop").status_code == 202
     assert served.stopped.is_set()
 

@@ -22,6 +22,7 @@ from rmctl.api.http.protocol import PeerProtocol
 from rmctl.api.http.services import Caller, ServerInfo, Services
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
+from rmctl.resources.version import VERSION
 from rmctl.store import resources
 from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_pool
@@ -88,7 +89,7 @@ def serving(**services: Any) -> Iterator[ApiServer]:
                 **{
                     "store": store,
                     "now": time.time,
-                    "server": ServerInfo("0.1.0", os.getpid(), str(directory), time.time()),
+                    "server": ServerInfo(VERSION, os.getpid(), str(directory), time.time()),
                     "stop": stopped.set,
                     "token": environment.token,
                     "tokens": {TOKEN: Caller("tester")},

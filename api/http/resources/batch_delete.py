@@ -8,17 +8,16 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import envelope, messages, projects
+from rmctl.api.http import envelope, messages, old_clients, projects
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources import request_refs, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.resources.volumes import lost_volumes
 from rmctl.api.http.services import Caller
-from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
-from rmctl.resources.names import STORED_NAMES_HEADER, Ref
+from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError
 from rmctl.resources.wire import API_VERSION
 from rmctl.store.db.transaction import Tx
@@ -41,15 +40,15 @@ class BatchDeleteRoutes(RouteGroup):
         return [Route(f"{ROOT}/batch/delete", self.post, methods=["POST"])]
 
     async def post(self, request: Request) -> Response:
-        resolve_kind = str if STORED_NAMES_HEADER in request.headers else registry.resolve
+        resolve_kind = old_clients.kind_resolver(request.headers)
         body = await messages.document(request)
         entries, dry_run = request_refs.read(body, PRECONDITIONS, MAX_DELETIONS_PER_REQUEST, resolve_kind)
         deletions = list(map(_read_preconditions, entries))
-        caller = messages.caller(request)
+        caller, client = messages.caller(request), old_clients.client_version(request.headers)
         projects.check_refs(caller, (deletion.ref for deletion in deletions))
 
         def delete_all(tx: Tx) -> tuple[list[Document], tuple[str, ...]]:
-            items = [_delete(tx, deletion, caller) for deletion in deletions]
+            items = [_delete(tx, deletion, caller, client) for deletion in deletions]
             return items, pause_warnings(tx) if any(item["outcome"] == "deleting" for item in items) else ()
 
         items, warnings = await self._threads.write(delete_all, dry_run=write_options(request).dry_run or dry_run)
@@ -68,12 +67,14 @@ def _read_preconditions(entry: request_refs.Entry) -> DeletionRequest:
     return DeletionRequest(entry.ref, uid and envelope.printable(uid), number)
 
 
-def _delete(tx: Tx, deletion: DeletionRequest, caller: Caller) -> Document:
+def _delete(tx: Tx, deletion: DeletionRequest, caller: Caller, client: str) -> Document:
     """Delete one resource, and return its item in the response."""
     ref = deletion.ref
     item: Document = {"kind": ref.kind, "name": ref.name, **({"project": ref.project} if ref.project else {})}
     try:
-        deleted = writes.delete(tx, ref, caller, uid=deletion.uid, resource_version=deletion.resource_version)
+        deleted = writes.delete(
+            tx, ref, caller, uid=deletion.uid, resource_version=deletion.resource_version, client=client
+        )
     except Problem as problem:
         if problem.code not in SKIPPED_CODES:
             raise

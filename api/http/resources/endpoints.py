@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from rmctl.api.http import audit, envelope, json_yaml, messages, presentation, projects, queries
+from rmctl.api.http import audit, envelope, json_yaml, messages, old_clients, presentation, projects, queries
 from rmctl.api.http.notices import bulk_apply_warnings, list_warnings, pause_warnings
 from rmctl.api.http.presentation import read_tiers, show
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers
@@ -198,13 +198,15 @@ class ResourceRoutes(RouteGroup):
         if problems:
             raise bad_request(f"preconditions: {problems[0].message}")
 
-        caller = messages.caller(request)
+        caller, client = messages.caller(request), old_clients.client_version(request.headers)
         orphan = options.get("propagationPolicy", request.query_params.get("propagationPolicy")) == "Orphan"
 
         def delete_and_audit(tx: Tx) -> tuple[Document, Warnings]:
             if orphan:
                 writes.reject_orphaning(tx, ref)
-            deleted = writes.delete(tx, ref, caller, uid=preconditions.get("uid"), resource_version=version)
+            deleted = writes.delete(
+                tx, ref, caller, uid=preconditions.get("uid"), resource_version=version, client=client
+            )
             if deleted.after is None:
                 return deletion_status(deleted.before), deleted.warnings
             return show(tx, deleted.after), (*pause_warnings(tx), *deleted.warnings)
@@ -318,11 +320,12 @@ def requested_ref(request: Request) -> Ref:
 def write_options(request: Request) -> WriteOptions:
     options = queries.write_options(request.query_params, request.headers.get("user-agent", ""))
     caller, find_crowded = messages.caller(request), request.app.state.services.find_crowded
-    return replace(options, caller=caller, pending_blobs=_pending_blobs(request), find_crowded=find_crowded)
+    client, pending_blobs = old_clients.client_version(request.headers), _pending_blobs(request)
+    return replace(options, caller=caller, client=client, pending_blobs=pending_blobs, find_crowded=find_crowded)
 
 
 def _pending_blobs(request: Request) -> tuple[str, ...]:
-    if request.headers.get("user-agent") == "rmctl/0.2.0":  # it uploads blobs, but does not list them
+    if old_clients.client_version(request.headers) == "0.2.0":  # it uploads blobs, but does not list them
         return (ANY_DIGEST,)
     return tuple(request.headers.get(PENDING_HEADER, "").replace(",", " ").split())
 

@@ -15,7 +15,7 @@ from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.registry import BY_NAME
-from rmctl.resources.resource import Spec
+from rmctl.resources.resource import USER_ANNOTATION, Spec
 from rmctl.resources.validation import FieldError, Invalid, parse
 from rmctl.resources.wire import to_wire
 from rmctl.store.resource_rows import AnyResource
@@ -53,7 +53,9 @@ def ignored_fields(live: AnyResource | None, submission: Submission) -> list[str
     current: Document = to_wire(live) if live is not None else {"metadata": {}}
     warnings = []
     for key, value in submission.sent.items():
-        if value != (current.get("status") if key == "status" else current["metadata"].get(key)):
+        if key == USER_ANNOTATION:
+            warnings.append(f"the annotation {key} is reserved, and was ignored; the server sets metadata.user")
+        elif value != (current.get("status") if key == "status" else current["metadata"].get(key)):
             path = "status" if key == "status" else f"metadata.{key}"
             warnings.append(f"{path} is set by the server; the submitted value was ignored")
     return warnings

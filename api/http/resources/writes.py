@@ -36,7 +36,12 @@ from rmctl.api.http.resources.extensions import check_extension, record_adjustme
 from rmctl.api.http.resources.hooks import admit, hooks_of
 from rmctl.api.http.resources.job_writes import VERBS_MANAGER
 from rmctl.api.http.resources.references import References
-from rmctl.api.http.resources.volumes import describe_retention, warn_of_lost_volumes
+from rmctl.api.http.resources.volumes import (
+    check_apply_by_old_client,
+    check_deletion_by_old_client,
+    describe_retention,
+    warn_of_lost_volumes,
+)
 from rmctl.api.http.services import Caller
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_blobs
@@ -181,6 +186,7 @@ def apply(
     if live is None:
         return WriteResult(written, "created", tuple(warnings))
     if written.generation != live.generation:
+        check_apply_by_old_client(tx, live, written, options.client, lookups)
         warnings += _warn_of_undone(tx, undone, written)
     result = _result(tx, live, written, warnings, options, lookups)
     if result.interrupted.volumes:
@@ -259,10 +265,11 @@ def restore(
 
 
 def delete(
-    tx: Tx, ref: Ref, caller: Caller, *, uid: str | None = None, resource_version: int | None = None
+    tx: Tx, ref: Ref, caller: Caller, *, uid: str | None = None, resource_version: int | None = None, client: str = ""
 ) -> Deletion:
     """Request and audit a resource's deletion. This is idempotent. Raises Problem before writing anything."""
     personal.check_kind(caller, ref.project, ref.kind)
+    check_deletion_by_old_client(tx, ref, client)  # even if the bundle is gone, since its volumes outlive it
     live = get_live(tx, ref, uid)
     if resource_version is not None and resource_version != live.resource_version:
         raise stale(ref, resource_version, live.resource_version)

@@ -143,7 +143,7 @@ def _check_flags(dry_run: str, reason: str, *, force: bool) -> None:
 
 
 def _delete_copy(session: Session, targets: Sequence[Target], copy: str, *, is_plain: bool, yes: bool) -> int:
-    if not is_plain or [target.kind.name for target in targets] != [VOLUME.name]:
+    if not is_plain or [target.kind for target in targets] != [VOLUME]:
         raise UsageError("--copy requires one volume, and cannot be combined with --dry-run, --force, --uid or -o")
     if not yes:
         volumes.confirm_deletion(session, targets, copy)
@@ -201,9 +201,9 @@ def _request_deletion(
 
     Any other error is raised.
     """
-    others = [target for target in targets if target.kind.name != VOLUME.name]
+    others = [target for target in targets if target.kind != VOLUME]
     results = list(zip(others, request_deletions(session, others, uid, dry_run=dry_run), strict=True))
-    doomed = (target for target in targets if target.kind.name == VOLUME.name)
+    doomed = (target for target in targets if target.kind == VOLUME)
     results += [(volume, volumes.delete(session, volume, uid, dry_run=dry_run)) for volume in doomed]
     errors = [(target, error) for target, error in results if error is not None]
     return (

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
+from typing import Any
+
 import pytest
 
 from rmctl.resources.version import VERSION
-from tests.support.cli_runs import Rmctl
+from tests.support.cli_runs import CliResult, Rmctl
 from tests.support.fake_api import FakeApi, Request, Response, status
+from tests.support.http_serving import a_document
 
 HINT = f"the server has version 0.1.0 and this client has {VERSION}; if this is a newer feature, upgrade the server"
 
@@ -48,3 +53,74 @@ def test_an_older_server_is_named_if_it_lacks_a_field_or_route(
 ) -> None:
     api.on("GET pools", of_version(version, response))
     assert ("upgrade the server" in rmctl("get", "pools").err) is is_named
+
+
+@pytest.fixture
+def old_server(api: FakeApi) -> FakeApi:
+    """A 0.2.0 server without bundles, which accepts every batch."""
+
+    def accept(request: Request) -> Response:
+        items = [
+            {"kind": sent["kind"], "name": sent["metadata"]["name"], "outcome": "created", "object": sent}
+            for sent in request.body["documents"]
+        ]
+        return of_version("0.2.0", Response({"items": items}))
+
+    api.on("GET /version", of_version("0.2.0", Response({})))
+    api.on("GET /apis/rmctl/v1", of_version("0.2.0", Response({"resources": []})))
+    api.on("POST /apis/rmctl/v1/batch", accept)
+    return api
+
+
+def apply(api: FakeApi, rmctl: Rmctl, file: Path, text: str) -> tuple[CliResult, list[dict[str, Any]]]:
+    """Return the result, and the specs in the last batch."""
+    file.write_text(text)
+    result = rmctl("apply", "-f", str(file), *(("--pool", "default") if "services" in text else ()))
+    batches = api.sent("POST", "/apis/rmctl/v1/batch")
+    return result, [document["spec"] for batch in batches[-1:] for document in batch.body["documents"]]
+
+
+def test_a_compose_file_without_volumes_needs_no_new_field(old_server: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
+    text = 'name: cmp\nservices:\n  w: {image: "busybox:1", ports: ["127.0.0.1:9000-9040:80-120/udp", "70:80"]}'
+    result, (spec,) = apply(old_server, rmctl, tmp_path / "compose.yaml", text)
+    assert (result.code, "warning" in result.err, sorted(spec)) == (0, False, ["jobs", "network", "pool"])
+    ports = [f"127.0.0.1:{9000 + offset}:{80 + offset}/udp" for offset in range(41)]
+    assert spec["jobs"][0]["requirements"]["requiredHostPorts"] == [*ports, "70:80/tcp"]
+
+
+@pytest.mark.parametrize(
+    ("mount", "declared", "volumes"),
+    [("pg:/data", "{}", ["pg"]), ("pg:/data", "{name: shared}", ["pg"]), ("/data", "{}", None)],
+)
+def test_compose_volumes_fall_back_to_scoped_ones_with_a_warning(
+    old_server: FakeApi, rmctl: Rmctl, tmp_path: Path, mount: str, declared: str, volumes: list[str] | None
+) -> None:
+    text = f'name: cmp\nservices:\n  w: {{image: "db:1", volumes: ["{mount}"]}}\nvolumes: {{pg: {declared}}}'
+    result, (spec,) = apply(old_server, rmctl, tmp_path / "compose.yaml", text)
+    assert (result.code, spec.get("volumes"), "persistentVolumes" in spec) == (0, volumes, False)
+    assert ("are not persistent" in result.err, "keeps the data" in result.err) == (True, False)
+    assert ("volume/shared" in result.err) is ("name" in declared)
+
+
+def test_an_external_volume_is_not_replaced_by_an_empty_one(old_server: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
+    text = 'name: cmp\nservices:\n  w: {image: "db:1", volumes: ["pg:/data"]}\nvolumes: {pg: {external: true}}'
+    result, sent = apply(old_server, rmctl, tmp_path / "compose.yaml", text)
+    assert (result.code, sent, "upgrade the server" in result.err) == (2, [], True)
+
+
+@pytest.mark.parametrize(
+    ("job", "is_sent", "warns"),
+    [
+        ({"command": ["true"]}, False, False),
+        ({"image": "db:1"}, False, True),
+        ({"image": "db:1", "container": {"volumes": {"/data": "pg"}}}, True, False),
+        ({"template": "db"}, True, False),
+        ("malformed", True, False),
+    ],
+)
+def test_a_manifests_persistent_volumes_is_omitted_only_if_it_has_no_volumes(
+    old_server: FakeApi, rmctl: Rmctl, tmp_path: Path, job: object, is_sent: bool, warns: bool
+) -> None:
+    document = a_document(spec={"persistentVolumes": True, "jobs": [job]})
+    result, (spec,) = apply(old_server, rmctl, tmp_path / "bundle.yaml", json.dumps(document))
+    assert ("persistentVolumes" in spec, "warning" in result.err) == (is_sent, warns)

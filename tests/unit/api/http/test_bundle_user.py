@@ -58,9 +58,20 @@ def test_no_write_changes_the_user(served: ApiServer) -> None:
         assert user_of(served, "edited") == "ana"
 
 
-def test_the_stored_annotation_cannot_be_submitted(served: ApiServer) -> None:
-    response = create_as_ana(served, "forged", annotations={"rmctl/user": "ben"})
-    assert (response.status_code, "the server sets metadata.user" in response.text) == (422, True)
+def test_a_submitted_annotation_is_ignored(served: ApiServer) -> None:
+    """Version 0.2.0 accepted it like any other annotation."""
+    annotations = {"rmctl/user": "ben", "team": "web"}
+    response = create_as_ana(served, "forged", annotations=annotations)
+    assert (response.status_code, "rmctl/user is reserved" in response.headers["warning"]) == (201, True)
+    assert served.get("bundles/forged")["metadata"]["annotations"] == {"team": "web"}
+
+    served.store.write(lambda tx: resources.create(tx, Ref("bundle", "unowned", "default"), a_bundle()))
+    for name, user in (("forged", "ana"), ("unowned", None)):
+        document = a_document(name=name, annotations=annotations)
+        assert served.apply(document, force=True).is_success
+        assert served.client.put(f"{API}/bundles/{name}", json=document).is_success
+        assert served.patch(f"bundles/{name}", {"metadata": {"annotations": annotations}}).is_success
+        assert user_of(served, name) == user
 
 
 def test_an_edit_does_not_give_an_older_bundle_a_user(served: ApiServer) -> None:

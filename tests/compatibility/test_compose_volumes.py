@@ -1,0 +1,55 @@
+"""Compose volumes are persistent since 0.3.0. Neither side of that change loses or keeps data unexpectedly."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+
+import pytest
+
+from tests.compatibility.releases import output, released
+from tests.compatibility.test_everyday_commands import current  # noqa: F401  a fixture
+from tests.support.fleet import Fleet
+from tests.support.http_serving import serving
+from tests.unit.api.http.test_old_clients_and_volumes import put_volume
+
+pytestmark = [pytest.mark.night, pytest.mark.slow]
+SHOP = ("-f", "shop/compose.yaml", "--pool", "default")
+
+
+@pytest.fixture
+def old(current: Fleet) -> Iterator[Fleet]:  # noqa: F811
+    with released("0.2.0", current) as fleet:
+        yield fleet
+
+
+def test_an_old_server_gets_the_bundle_that_its_own_client_sends(current: Fleet, old: Fleet) -> None:  # noqa: F811
+    old.server()
+    old.agent("a", "--capacity", "4", "--no-gpus", "--engine", "none")
+    output(old, "apply", *SHOP)
+    code, out, err = current.rmctl("apply", *SHOP)
+    assert (code, out, "are not persistent" in err) == (0, "bundle/shop unchanged\n", True), err
+
+    code, _, err = current.rmctl("sbatch", "--wrap", "true")
+    assert (code != 0, "upgrade the server" in err) == (True, True), err
+    assert output(old, "get", "bundles", "-o", "name") == "bundle/shop\n"
+
+
+def test_the_previous_client_and_this_one_send_the_same_bundle(current: Fleet) -> None:  # noqa: F811
+    current.server()
+    with released("0.3.0", current) as previous:
+        for project in ("shop", "plain"):
+            arguments = ("apply", "-f", f"{project}/compose.yaml")
+            output(previous, *arguments)
+            assert output(current, *arguments).endswith(" unchanged\n")
+
+
+def test_an_old_clients_delete_volumes_fails_if_it_would_keep_data(current: Fleet, old: Fleet) -> None:  # noqa: F811
+    with serving() as served:
+        served.put_pool("default")
+        server = ("--server", f"unix:{served.store.directory.parent}/rmctl.sock")
+        output(current, *server, "apply", *SHOP)
+        put_volume(served, "shop.primary.cache")
+        code, _, err = old.rmctl(*server, "delete", *SHOP[:2], "--delete-volumes", "--ignore-not-found")
+        assert (code, "volume/shop/primary/cache" in err, "upgrade" in err) == (3, True, True), err
+        assert "deletionTimestamp" not in json.dumps(served.get("bundles/shop"))
