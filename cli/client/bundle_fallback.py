@@ -8,7 +8,6 @@ from contextlib import suppress
 from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import BUNDLE, VOLUME
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.version_skew import server_predates
 from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.manifests.manifest import Manifest
 from rmctl.cli.output.terminal import warn
@@ -24,7 +23,7 @@ def fall_back_if_needed(session: Session, manifests: Sequence[Manifest]) -> None
     if bundles and not session.client.server.version:
         with suppress(ApiStatusError):  # an error names the version too
             session.client.get(paths.VERSION)
-    if not server_predates(session.client, VOLUME.since):
+    if not session.client.server.predates(VOLUME.since):
         return
     server = f"the server has version {session.client.server.version}"
     for bundle in bundles:

@@ -91,6 +91,10 @@ class ServerFacts:
     knows_member = False
     """Whether the token has the role `member`."""
 
+    def predates(self, release: str) -> bool:
+        """Return False if no response has named the server's version yet."""
+        return bool(self.version) and is_older(self.version, release)
+
 
 class Client:
     """A client for one server. Requests share a connection; each stream opens its own."""

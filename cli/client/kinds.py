@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from rmctl.cli.client.version_skew import server_predates
 from rmctl.cli.errors import ApiStatusError, UnknownKind
 from rmctl.resources.names import BUILT_IN_KINDS, BUILT_IN_PREFIX, CUSTOM_PREFIX, RESERVED_KINDS, built_in_kind
 from rmctl.resources.names import KindName as KindName  # noqa: PLC0414 - re-exported
@@ -76,7 +75,7 @@ def discover_kinds(client: Client) -> list[KindName]:
         if custom is not None and prefixed in served:
             del served[prefixed]
             served |= {kind.name: kind, custom.name: custom._replace(short=(kind.name, kind.plural))}
-        elif kind.name in served and not server_predates(client, kind.since):
+        elif kind.name in served and not client.server.predates(kind.since):
             served[kind.name] = kind
     return list(served.values())
 

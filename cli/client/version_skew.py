@@ -2,24 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rmctl.cli.errors import ApiStatusError
 from rmctl.resources.version import VERSION, is_older
-
-if TYPE_CHECKING:
-    from rmctl.cli.client.http import Client
 
 UNKNOWN_FIELD = "FieldValueUnknown"
 UNSUPPORTED_PREFIXES = ("unknown field ", "path not found", "there is nothing at this path")
 """Released servers give no typed reason for an unknown route, or for an unknown field outside a spec."""
 OPTIONAL_RUN_FIELDS = ("runToCompletion", "submitDir")
 """The job fields that `rmctl run` sets unasked, and that the command can run without."""
-
-
-def server_predates(client: Client, release: str) -> bool:
-    """Return False if no response has named the server's version yet."""
-    return bool(client.server.version) and is_older(client.server.version, release)
 
 
 def with_skew_hint(error: ApiStatusError, server_version: str | None) -> ApiStatusError:

@@ -13,7 +13,6 @@ from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import BUNDLE, VOLUME
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.version_skew import server_predates
 from rmctl.cli.client.watching import Deadline, Topic, watch
 from rmctl.cli.errors import ApiStatusError, CliError, Stalled, UsageError
 from rmctl.cli.output.formats import emit
@@ -93,7 +92,7 @@ def list_all(session: Session, project: str = "") -> list[Document]:
         if error.code != 404:
             raise
         return []
-    return [] if server_predates(session.client, VOLUME.since) else items
+    return [] if session.client.server.predates(VOLUME.since) else items
 
 
 def _labels(volume: Document) -> Document:
