@@ -37,6 +37,7 @@ from rmctl.cli.server.sockets import local_host_names, tcp_socket, unix_socket
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.user_upgrade import rename_user_annotations
 from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.explanation import explain
@@ -68,7 +69,6 @@ from rmctl.store.auth.secrets import SecretFiles, any_sealed
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import scheduled_backups
 from rmctl.store.maintenance.shadowing_kinds import rename_shadowing_kinds
-from rmctl.store.maintenance.user_annotations import rename_user_annotations
 from rmctl.store.specs import texts
 from rmctl.store.store import Store
 

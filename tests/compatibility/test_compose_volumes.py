@@ -1,4 +1,4 @@
-"""Compose volumes are persistent since 0.3.0. Neither side of that change loses or keeps data unexpectedly."""
+"""Compose volumes, which are persistent since 0.3.0, work with a client or server from before that change."""
 
 from __future__ import annotations
 

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.fleet.user_upgrade import rename_user_annotations
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import RESERVED_KINDS, Ref
 from rmctl.store import resources
 from rmctl.store.db import meta
 from rmctl.store.maintenance.shadowing_kinds import KNOWN_KINDS
-from rmctl.store.maintenance.user_annotations import rename_user_annotations
 from tests.support.builders import a_bundle
 from tests.support.stores import open_store
 
