@@ -20,9 +20,8 @@ from rmctl.cli.output.progress import LiveProgress, open_progress, transfer_bar
 from rmctl.cli.output.terminal import out, print_info, safe, warn
 from rmctl.cli.views.wire import Document, metadata, name, parse_timestamp, ready, status
 from rmctl.resources.durations import format_duration
+from rmctl.resources.labels import is_volume_of
 
-COMPOSE_LABEL = "compose-project"
-"""Names the bundle whose compose file created a volume that has a `name`."""
 OUTCOMES = {
     "backup": "was backed up as {backup}",
     "restore": "was restored from backup {backup} on {node}",
@@ -66,7 +65,7 @@ def confirm_deletion(session: Session, targets: Sequence[Target], copy_id: str |
     doomed = [
         f"{target} ({copy['state']} copy on {copy['node']})"
         for target in targets
-        if target.kind.name == VOLUME.name
+        if target.kind == VOLUME
         for copy in copies_in(find(session, target))
         if copy_id in (None, copy["id"])
     ]
@@ -81,18 +80,19 @@ def owned_by(session: Session, targets: Sequence[Target]) -> list[Target]:
         for bundle in targets
         if bundle.kind.name == BUNDLE.name
         for volume in list_all(session, bundle.project)
-        if bundle.name in (name(volume).rpartition(".")[0].partition(".")[0], _labels(volume).get(COMPOSE_LABEL))
+        if is_volume_of(bundle.name, name(volume), _labels(volume))
     ]
 
 
 def list_all(session: Session, project: str = "") -> list[Document]:
-    """Return nothing if the server predates volumes."""
+    """Return nothing if the server predates volumes, even if it has a custom kind of that name."""
     try:
-        return fetch_all(session, VOLUME, project=project).items
+        items = fetch_all(session, VOLUME, project=project).items
     except ApiStatusError as error:
         if error.code != 404:
             raise
         return []
+    return [] if session.client.server.predates(VOLUME.since) else items
 
 
 def _labels(volume: Document) -> Document:

@@ -37,6 +37,7 @@ from rmctl.cli.server.sockets import local_host_names, tcp_socket, unix_socket
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.user_upgrade import rename_user_annotations
 from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.explanation import explain
@@ -116,6 +117,7 @@ class Server:
         self._store = (
             cluster.store if cluster else Store.open(directory, self._environment, WATCHES, migrated=failpoint.migrated)
         )
+        self._store.write(rename_user_annotations)
         self._store.write(rename_shadowing_kinds)
         self._store.write(create_existing_volumes)
         with self._store.read() as tx:
