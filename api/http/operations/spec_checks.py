@@ -110,7 +110,8 @@ def users_from_annotations(tx: Tx) -> Iterator[str]:
             yield (
                 f'{_name(bundle)}: its user "{printable(bundle.user or "")}" comes from the annotation '
                 f"{USER_ANNOTATION}, and may enter its jobs; remove the annotation from the manifest, and to revoke "
-                "that access, delete the bundle and apply it again"
+                "that access, delete the bundle and apply it again, which stops its jobs and retires any volumes that "
+                "are not persistent"
             )
 
 
