@@ -13,6 +13,8 @@ Document = dict[str, Any]
 MAX_DEPTH = 64
 """The maximum nesting depth of a document, which keeps recursive readers from overflowing the stack."""
 
+_SCALARS = frozenset({str, int, float, bool, type(None)})
+"""Checking for these first is several times faster than asking whether each is a Mapping."""
 _encoder = json.JSONEncoder(
     sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False, check_circular=False
 )
@@ -61,7 +63,7 @@ def size(value: object) -> int:
 def depth(value: object) -> int:
     """Return the maximum nesting depth of objects and arrays."""
     max_depth, level = 0, [value]
-    while level := [item for item in level if isinstance(item, Mapping | list | tuple)]:
+    while level := [item for item in level if type(item) not in _SCALARS and isinstance(item, Mapping | list | tuple)]:
         max_depth += 1
         level = [inner for item in level for inner in (item.values() if isinstance(item, Mapping) else item)]
     return max_depth

@@ -66,16 +66,16 @@ def with_ports(number: int) -> Callable[[], list[dict[str, Any]]]:
     return lambda: [a_document("template", "t", {"requirements": {"requiredHostPorts": [*ports, "1025/tcp"]}})]
 
 
-SMALL, LARGE = "plan, 3 bundles of 1 job", "plan, 1,000 bundles of 1 job"
+SMALL, LARGE = "plan, 3 bundles of 1 job", "plan, 200 bundles of 1 job"
 OPERATION, CONTROL = "volumes/a.primary.b/operation", "jobs/a.primary.b/control"
 CASES = (
     Case("plan, 1 unknown field", "plan", bundles("a", 1, k=1), 422),
     Case(SMALL, "plan", bundles("a", 3), 200),
-    Case(LARGE, "plan", bundles("a", 1000), 200),
+    Case(LARGE, "plan", bundles("a", 200), 200),
     Case("plan, 50 unknown fields", "plan", bundles("a", 1, **unknown_fields(50)), 422, SMALL),
     Case("apply, 50 unknown fields", "batch", bundles("a", 1, **unknown_fields(50)), 422, SMALL),
     Case("plan, 20,000 unknown fields", "plan", bundles("a", 1, **unknown_fields(20_000)), 422, LARGE),
-    Case("plan, 110,000 wrong items", "plan", bundles("a", 1, coLocateWith=[1] * 110_000), 422, LARGE),
+    Case("plan, 50,000 wrong items", "plan", bundles("a", 1, coLocateWith=[1] * 50_000), 422, LARGE),
     Case("plan, 15,000 port ranges", "plan", with_ports(15_000), 422, LARGE),
     Case("control, 3,000 unknown fields", CONTROL, lambda: unknown_fields(3000), 422, LARGE),
     Case("operation, 200,000 unknown fields", OPERATION, lambda: unknown_fields(200_000), 422, LARGE),

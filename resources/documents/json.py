@@ -252,7 +252,7 @@ def _constant(name: str) -> Any:
 _START = Position(0)
 _decoder = json.JSONDecoder(
     object_pairs_hook=_object,
-    parse_int=lambda text: checked_integer(text, 10, 0, _START),
+    parse_int=lambda text: int(text) if len(text) < MAX_INTEGER_DIGITS else checked_integer(text, 10, 0, _START),
     parse_float=lambda text: checked_float(text, 0, _START),
     parse_constant=_constant,
 )

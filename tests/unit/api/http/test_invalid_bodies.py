@@ -193,6 +193,11 @@ def test_an_operation_with_200_000_unknown_fields_is_invalid(served):
     assert (response.status_code, causes(response)[19:]) == (422, ["unknown field k19", TOO_MANY])
 
 
+def test_a_control_request_with_3000_unknown_fields_is_invalid(served):
+    response = served.client.post(f"{API}/jobs/nope.primary.j/control", json={f"k{at}": 1 for at in range(3000)})
+    assert (response.status_code, len(causes(response))) == (422, 21)
+
+
 def test_a_long_choice_is_abbreviated(served):
     response = served.client.post(f"{API}/jobs/{JOB}/control", json={"action": "x" * 4_000_000})
     assert causes(response) == [f'"{"x" * 80}…" is not one of cancel, requeue, signal']
