@@ -18,6 +18,7 @@ from rmctl.controllers.workloads.expansion import (
     JOB_LABEL,
     JOBS_FINALIZER,
     ExpectedJob,
+    KeptJob,
 )
 from rmctl.controllers.workloads.image_pins import pin_service, with_digest
 from rmctl.controllers.workloads.rollout import Member, Version, next_batch
@@ -36,7 +37,7 @@ from rmctl.controllers.workloads.template_progress import templates_to_enqueue
 from rmctl.controllers.workloads.undone_restart import rewound_jobs, with_restart_time
 from rmctl.placement import FleetView
 from rmctl.resources import conditions, deletion
-from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.canonical_json import Document, fingerprint, without
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import latest, whole_milliseconds
 from rmctl.resources.kinds.job import Job
@@ -118,8 +119,55 @@ def _reconcile(service: NodeService, view: NodeServiceView, now: float) -> Decis
     try:
         expected = expand_service(service.name, service.spec, view.templates)
     except Invalid as invalid:
-        return Decision(_with_conditions(service, service.status, view, str(invalid)), finalizers=finalizers)
+        return replace(_hold_jobs(service, view, str(invalid)), finalizers=finalizers)
     return replace(_roll_out(service, view, expected, now), finalizers=finalizers)
+
+
+def planned_documents(service: NodeService, view: NodeServiceView, now: float) -> dict[str, Document]:
+    """Return the spec that each node's job ends up with unless an operator steps in, by job name."""
+    decision, nodes = _reconcile(service, view, now), _nodes_by_job(service, view)
+    assert isinstance(decision.status, NodeServiceStatus)
+    if conditions.find(decision.status.conditions, "Stalled") is not None or decision.status.rollout.is_paused:
+        current = {name: job.document for name, job in view.jobs.items() if name in nodes}
+        return current | {child.ref.name: child.spec for child in decision.children if isinstance(child, Apply)}
+    expected = expand_service(service.name, service.spec, view.templates)
+    return {name: document_on(expected, node.name, node.spec.pool, service.generation) for name, node in nodes.items()}
+
+
+def _nodes_by_job(service: NodeService, view: NodeServiceView) -> dict[str, Node]:
+    return {job_name_on(service.name, node.name): node for node in view.nodes}
+
+
+def _hold_jobs(service: NodeService, view: NodeServiceView, problem: str) -> Decision:
+    """While the spec cannot be expanded, the jobs keep their specs, but still follow the nodes that join and leave."""
+    nodes, added = _nodes_by_job(service, view), []
+    if (proven := _find_proven_job(view, service.status.rollout)) is not None:
+        added = [_copy_to(service, node, proven) for name, node in nodes.items() if name not in view.jobs]
+    status = _with_conditions(service, service.status, view, problem)
+    return Decision(status, children=(*added, *_leaving(view, nodes)))
+
+
+def _find_proven_job(view: NodeServiceView, rollout: RolloutProgress) -> Job | None:
+    """Return a job to copy to a new node: if possible, one that an unfinished rollout has not reached, and is ready."""
+
+    def doubts(job: Job) -> tuple[bool, bool, str]:
+        return rollout.is_active and job.labels.get(VERSION_LABEL) == rollout.target, not is_serving(job), job.name
+
+    return min(view.jobs.values(), key=doubts, default=None)
+
+
+def _copy_to(service: NodeService, node: Node, job: Job) -> Apply:
+    document = document_on(KeptJob.of(job), node.name, node.spec.pool, service.generation)
+    return Apply(
+        Ref("job", job_name_on(service.name, node.name), PROJECT),
+        without(document, "active"),
+        labels={**job.labels, JOB_LABEL: node.name},
+        finalizers=(INSTANCE_FINALIZER,),
+    )
+
+
+def _leaving(view: NodeServiceView, nodes: Mapping[str, Node]) -> list[Delete]:
+    return [Delete(job.ref) for name, job in view.jobs.items() if name not in nodes and not job.deleting]
 
 
 def _deleting(service: NodeService, view: NodeServiceView) -> Decision:
@@ -135,7 +183,7 @@ def _deleting(service: NodeService, view: NodeServiceView) -> Decision:
 def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob, now: float) -> Decision:
     """Create, update and delete jobs for the next batch. Each job's version is read from its label."""
     version = version_of(expected)
-    nodes = {job_name_on(service.name, node.name): node for node in view.nodes}
+    nodes = _nodes_by_job(service, view)
     rewound = rewound_jobs(view.change.trail, ((job, expected.spec) for job in view.jobs.values()))
     jobs = {**view.jobs, **rewound}
     members = [
@@ -163,9 +211,8 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
     written = (*(name for name in nodes if name not in view.jobs), *batch.release)
     current = (view.jobs[member.name] for member in members if member.state not in ("missing", "outdated"))
     written += tuple(job.name for job in current for pin in images if job.spec.image_digest != pin.digest)
-    leaving = (Delete(job.ref) for name, job in view.jobs.items() if name not in nodes and not job.deleting)
     applied = (_job_on(service, nodes[name], jobs.get(name), expected, version, images) for name in written)
-    children: tuple[Apply | Delete, ...] = (*applied, *leaving)
+    children: tuple[Apply | Delete, ...] = (*applied, *_leaving(view, nodes))
     return Decision(
         status,
         children=children,

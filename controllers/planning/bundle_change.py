@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.bundle.jobs import desired_document
+from rmctl.controllers.kinds.bundle.jobs import desired_document, existing_jobs
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.workloads.expansion import ExpectedJob, expand, needs_new_instance, template_names
@@ -17,6 +17,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.owners import account_of
+from rmctl.resources.validation import Invalid
 
 
 @dataclass(frozen=True)
@@ -83,4 +84,8 @@ def read_change(reader: FleetReader, bundle: Bundle) -> BundleChange:
     named = (reader.by_name(Template, name, bundle.project) for name in template_names(bundle.spec))
     templates = {template.name: template.spec for template in named if template is not None}
     jobs = {job.name: job for job in reader.owned(Job, bundle.uid)}
-    return BundleChange(bundle, expand(bundle.name, bundle.spec, templates, account_of(bundle)), jobs, reader.now)
+    try:
+        requested = expand(bundle.name, bundle.spec, templates, account_of(bundle))
+    except Invalid:  # an unchanged spec is not validated again
+        requested = existing_jobs(bundle, jobs.values())
+    return BundleChange(bundle, requested, jobs, reader.now)

@@ -10,7 +10,7 @@ from rmctl.controllers.fleet.changes import Reserve
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job.reloading import changed_files
 from rmctl.controllers.kinds.job.scheduling import seed_of
-from rmctl.controllers.kinds.node_service import NodeServiceController
+from rmctl.controllers.kinds.node_service import NodeServiceController, planned_documents
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.planning.bundle_change import read_change
 from rmctl.controllers.planning.explanation import advice_of, explain, members_of
@@ -22,7 +22,6 @@ from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, schedule
 from rmctl.controllers.workloads.dependencies import awaits_dependencies
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.expansion import needs_new_instance, restarts
-from rmctl.controllers.workloads.service_jobs import document_on, expand_service
 from rmctl.placement import FleetView, Placed, PoolPolicy, Provision, Request, claim_for
 from rmctl.placement.explain.suggestions import would_fit
 from rmctl.placement.explain.trace import describe_plan, format_trace, trace_of
@@ -35,7 +34,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.job_dependencies import GOAL_VERBS, EntryKey
 from rmctl.resources.kinds.job_entry import Schedule
-from rmctl.resources.kinds.node_service import PROJECT, NodeService, job_name_on
+from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.images import short_reference
@@ -313,13 +312,9 @@ def _subjects(reader: FleetReader, owner: Bundle | NodeService) -> Iterator[_Sub
         jobs = [SiblingSpec(Ref("job", job.key.wire, owner.project), job.spec) for job in change.expected]
     else:
         view = NodeServiceController().observe(owner, reader)
-        desired = expand_service(owner.name, owner.spec, view.templates)
-        documents = {
-            node.name: document_on(desired, node.name, node.spec.pool, owner.generation) for node in view.nodes
-        }
         jobs = [
-            SiblingSpec(Ref("job", job_name_on(owner.name, node), PROJECT), JobSpec.model_validate(document))
-            for node, document in documents.items()
+            SiblingSpec(Ref("job", name, PROJECT), JobSpec.model_validate(document))
+            for name, document in planned_documents(owner, view, reader.now).items()
         ]
     for job in jobs:
         before = reader.by_name(Job, job.ref.name, job.ref.project)
@@ -339,7 +334,8 @@ def _running_dependencies(reader: FleetReader, job: Job) -> Iterator[Job]:
                 other for other in reader.bundle_jobs(key.bundle, job.project) if other.spec.entry == key.entry
             ):
                 if awaits_dependencies(other):
-                    waiting += [other] * (other not in waiting)
+                    if other not in waiting:
+                        waiting.append(other)
                 elif goal != "ready" and reader.allocations(uid=other.uid):
                     yield other
 

@@ -57,7 +57,7 @@ def traffic_problems(entry: JobEntry, job: JobSpec, texts: Iterable[tuple[str, s
         if port_index(route, ports) is None:
             wanted = f"a {route.protocol.upper()} port" if route.port is None else f"{route.port}/{route.protocol}"
             problem = f"needs {wanted} in requiredHostPorts, not on 127.0.0.1; the job has {', '.join(ports) or 'none'}"
-            yield f"routes[{number}]" + ".port" * (route.port is not None), problem
+            yield f"routes[{number}]" if route.port is None else f"routes[{number}].port", problem
         elif route.protocol == "udp" and entry.count > 1:
             yield f"routes[{number}].listen", f"a UDP route has one backend, so it cannot have count: {entry.count}"
     if entry.address is not None and entry.count > 1:

@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.bundle import status as bundle_status
 from rmctl.controllers.kinds.bundle.addresses import with_addresses
-from rmctl.controllers.kinds.bundle.failover import plan_failover
-from rmctl.controllers.kinds.bundle.jobs import ExpansionCache, changes, desired_document, held_document, texts_of
+from rmctl.controllers.kinds.bundle.failover import FailoverPlan, plan_failover
+from rmctl.controllers.kinds.bundle.jobs import (
+    ExpansionCache,
+    changes,
+    desired_document,
+    existing_jobs,
+    held_document,
+    texts_of,
+)
 from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.replica_data import changed_volumes, plan_data, with_replica_data
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
+from rmctl.controllers.kinds.bundle.surplus import Surplus
 from rmctl.controllers.kinds.bundle.traffic import route_changes, with_replica_state
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
 from rmctl.controllers.kinds.bundle.watches import BUNDLE_WATCHES
@@ -26,6 +36,7 @@ from rmctl.controllers.workloads.rollout_inputs import describe_halt, latest_res
 from rmctl.controllers.workloads.template_progress import templates_to_enqueue
 from rmctl.controllers.workloads.undone_restart import rewound_jobs, with_rewound_jobs
 from rmctl.resources import conditions, deletion
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import earliest, whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle, BundleStatus, JobCounts
@@ -35,12 +46,21 @@ from rmctl.resources.kinds.route import Route
 from rmctl.resources.model import updated
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.validation import Invalid
 from rmctl.resources.values import changed
 from rmctl.store.specs.generations import record_images
 
 AWAITED_RECHECK_SECONDS = 300.0
 """Nothing enqueues a bundle when it is removed from a waiting job's `after`, so it has to poll."""
+
+
+class _Update(NamedTuple):
+    """The next step towards the bundle's spec. `documents` has the specs of the jobs that the plan does not hold."""
+
+    plan: RolloutPlan
+    documents: Mapping[str, Document]
+    images: tuple[ImagePin, ...]
 
 
 class BundleController:
@@ -63,42 +83,38 @@ class BundleController:
 
 
 def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: float) -> Decision:
+    """A spec that cannot be expanded only holds the jobs. Failover, addresses and routes follow them all the same."""
     jobs = {job.name: job for job in view.jobs}
     broken = bundle_status.find_broken(bundle, view.jobs, now)
+    expected: tuple[ExpectedJob, ...]
     try:
-        expected = jobs_in_force(bundle, cache.expanded(bundle, view.templates), view.jobs)
+        expected, problem = jobs_in_force(bundle, cache.expanded(bundle, view.templates), view.jobs), ""
     except Invalid as invalid:
-        return _reject_spec(bundle, view, broken, str(invalid))
-    documents = {
-        expected_job.key.wire: desired_document(
-            bundle, expected_job.document, jobs.get(expected_job.key.wire), broken=broken is not None
-        )
-        for expected_job in expected
-    }
-    rewound = rewound_jobs(
-        view.change.trail, ((jobs[job.key.wire], job.spec) for job in expected if job.key.wire in jobs)
-    )
-    images, documents = pin_bundle(bundle, expected, with_rewound_jobs(documents, rewound), jobs | rewound, view.change)
-    failover = plan_failover(bundle, expected, view, now)
+        expected, problem = existing_jobs(bundle, view.jobs), str(invalid)
+    failover = plan_failover(bundle, expected, view, now) if expected else FailoverPlan(bundle.status.active)
     if failover.active is not None:  # a job may refer to its own bundle by name
         view = changed(view, peers=changed(view.peers, active={**view.peers.active, bundle.name: failover.role}))
-    standby = other_role(failover.role) if failover.is_automatic else "backup"
-    plan = _with_cause(bundle, view, plan_rollout(bundle, expected, documents, view, now, standby))
+    if problem:
+        update = _hold_jobs(bundle, view, expected)
+    else:
+        update = _roll_out(bundle, view, expected, failover, now, broken=broken is not None)
+    plan = update.plan
     current_document = partial(held_document, bundle, broken=broken is not None)
     retained = (*expected, *map(KeptJob.of, plan.surplus.jobs))
     unchanged = plan.held | {job.name for job in plan.surplus.jobs}
-    documents |= {name: current_document(jobs[name]) for name in unchanged}
+    documents = {**update.documents, **{name: current_document(jobs[name]) for name in unchanged}}
     addressing = with_addresses(retained, documents, unchanged, jobs, view.peers, current_document)
     data = plan_data(bundle, expected, view, now)
     specs = with_replica_state(with_replica_data(addressing.documents, data), retained, failover, view)
     children = changes(bundle, retained, specs, jobs)
-    status = _status(bundle, view, expected, broken, changed(plan, waiting=addressing.waiting))
+    status = _status(bundle, view, expected, broken, changed(plan, waiting=addressing.waiting), problem)
     if failover.active is not None:
         status = updated(
             status, active=failover.active, conditions=(*status.conditions, *filter(None, [failover.condition]))
         )
-    held = tuple(sorted(map(job_display_name, plan.held | addressing.held)))
-    status = status.model_copy(update={"uses": addressing.uses, "images": images, "held": held, "data": data.replicas})
+    # `after` waits for a job that is listed as held, so a problem with the spec must not add any.
+    held = bundle.status.held if problem else tuple(sorted(map(job_display_name, plan.held | addressing.held)))
+    status = updated(status, uses=addressing.uses, images=update.images, held=held, data=data.replicas)
     if not children and not view.is_awaited:
         status = status.model_copy(update={"delete_at": bundle_status.deletion_time(bundle, view.jobs, now)})
     next_check = earliest(
@@ -116,6 +132,35 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     )
 
 
+def _hold_jobs(bundle: Bundle, view: BundleView, expected: Sequence[ExpectedJob]) -> _Update:
+    """Leave the jobs' specs, the rollout and the surplus jobs as they are."""
+    names = frozenset(job.key.wire for job in expected)
+    surplus = Surplus(tuple(job for job in view.jobs if job.name not in names and not job.deleting), "that is fixed")
+    return _Update(RolloutPlan(bundle.status.rollout, names, surplus=surplus), {}, bundle.status.images)
+
+
+def _roll_out(
+    bundle: Bundle,
+    view: BundleView,
+    expected: Sequence[ExpectedJob],
+    failover: FailoverPlan,
+    now: float,
+    *,
+    broken: bool,
+) -> _Update:
+    jobs = {job.name: job for job in view.jobs}
+    documents = {
+        job.key.wire: desired_document(bundle, job.document, jobs.get(job.key.wire), broken=broken) for job in expected
+    }
+    rewound = rewound_jobs(
+        view.change.trail, ((jobs[job.key.wire], job.spec) for job in expected if job.key.wire in jobs)
+    )
+    images, documents = pin_bundle(bundle, expected, with_rewound_jobs(documents, rewound), jobs | rewound, view.change)
+    standby = other_role(failover.role) if failover.is_automatic else "backup"
+    plan = _with_cause(bundle, view, plan_rollout(bundle, expected, documents, view, now, standby))
+    return _Update(plan, documents, images)
+
+
 def _with_cause(bundle: Bundle, view: BundleView, plan: RolloutPlan) -> RolloutPlan:
     cause = cause_of(bundle, view.change.trail, view.jobs, plan.rollout)
     stalled = plan.failed and describe_halt(plan.failed, bundle, cause, has_held_jobs=bool(plan.held))
@@ -123,26 +168,19 @@ def _with_cause(bundle: Bundle, view: BundleView, plan: RolloutPlan) -> RolloutP
     return changed(plan, rollout=rollout, stalled=stalled)
 
 
-def _reject_spec(bundle: Bundle, view: BundleView, broken: bundle_status.Breakage | None, problem: str) -> Decision:
-    """Report a spec that no longer expands because a template was deleted or changed. Existing jobs are left as is."""
-    plan = RolloutPlan(bundle.status.rollout)
-    status = _status(bundle, view, None, broken, plan, problem)
-    return Decision(status, finalizers=_with_finalizer(bundle.finalizers), events=_events(bundle, status, ()))
-
-
 def _status(
     bundle: Bundle,
     view: BundleView,
-    expected: tuple[ExpectedJob, ...] | None,
+    expected: Sequence[ExpectedJob],
     broken: bundle_status.Breakage | None,
     plan: RolloutPlan,
-    problem: str = "",
+    problem: str,
 ) -> BundleStatus:
-    """Build the status. `expected` is None if the spec cannot be expanded, in which case existing jobs are counted."""
-    names = None if expected is None else {expected_job.key.wire for expected_job in expected}
-    jobs = [job for job in view.jobs if names is None or job.name in names]
+    """Build the status. `problem` says why the spec cannot be expanded, or is empty."""
+    names = {expected_job.key.wire for expected_job in expected}
+    jobs = [job for job in view.jobs if job.name in names]
     created = {job.name for job in jobs}
-    missing = [expected_job.spec for expected_job in expected or () if expected_job.key.wire not in created]
+    missing = [expected_job.spec for expected_job in expected if expected_job.key.wire not in created]
     job_counts = bundle_status.counts(jobs, len(missing))
     ready = bundle_status.ready_condition(bundle, jobs, job_counts, broken, plan, problem)
     if plan.surplus.jobs:
@@ -162,7 +200,7 @@ def _status(
         jobs=job_counts,
         members=member_counts(bundle, jobs),
         rollout=plan.rollout,
-        surplus=bundle.status.surplus if expected is None else plan.surplus.names,
+        surplus=plan.surplus.names,
         images=bundle.status.images,
         data=bundle.status.data,
         active=bundle.status.active,

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from rmctl.controllers.runtime.decision import Apply, Delete
-from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER, ExpectedJob, expand
+from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER, ExpectedJob, KeptJob, expand
 from rmctl.controllers.workloads.one_offs import is_one_off
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339
@@ -14,13 +14,20 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_tasks import change_problem
 from rmctl.resources.kinds.template import TemplateSpec
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.owners import account_of
 
 USER_OWNED_FIELDS = ("active",)
 """Fields set by `rmctl start` and `rmctl stop`, which the bundle never overwrites."""
 MAX_CACHED_EXPANSIONS = 1024
 """Maximum number of bundles whose expansion is cached. The oldest entry is evicted first."""
+
+
+def existing_jobs(bundle: Bundle, jobs: Iterable[Job]) -> tuple[KeptJob, ...]:
+    """Return the jobs that stand in for a spec that cannot be expanded. Those with its latest version come first."""
+    status = bundle.status
+    wanted = (job for job in jobs if not job.deleting and job_display_name(job.name) not in status.surplus)
+    return tuple(map(KeptJob.of, sorted(wanted, key=lambda job: job_display_name(job.name) in status.held)))
 
 
 def desired_document(bundle: Bundle, document: Document, job: Job | None, *, broken: bool) -> Document:
@@ -47,7 +54,9 @@ def _rerun_requests(bundle: Bundle, document: Document, job: Job | None) -> Docu
 
 def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
     """Return the current spec of a job that the rollout has not reached yet. A new end applies to it immediately."""
-    document = without(job.document, "historyGeneration")
+    document = job.document
+    if not is_one_off(job.spec):  # a new generation would run a failed command again
+        document = without(document, "historyGeneration")
     if any(entry.job_name == job.spec.entry for entry in bundle.spec.jobs):
         end = bundle.spec.end_of(job.spec.entry)
         document = without(document, "endDateTime") | ({} if end is None else {"endDateTime": end})

@@ -47,9 +47,10 @@ def route_changes(
     bundle: Bundle, expected: Sequence[ExpectedJob], role: str, view: BundleView
 ) -> Iterator[Apply | Delete]:
     existing = {route.name: route for route in view.routes}
-    for index, entry in enumerate(bundle.spec.jobs):
+    for entry in bundle.spec.jobs:
         for route in entry.routes:
-            ports = next(job for job in expected if job.entry == index).spec.requirements.required_host_ports
+            first = next((job.spec for job in expected if job.spec.job_name == entry.job_name), None)
+            ports = () if first is None else first.requirements.required_host_ports
             before = existing.pop(route_name(route.claim), None)
             document = route.model_dump(mode="json", by_alias=True, exclude_none=True) | {
                 "bundle": bundle.name,
