@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import re
 import runpy
+from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
 from rmctl.api.http.openapi.schemas import schemas
 from rmctl.cli.client.schemas import SchemaSet, built_in_schemas
 from rmctl.cli.commands.explain import field_rows, unwrap_schema
+from rmctl.resources.field_uses import Declared
 from rmctl.resources.kind import KindSchema
+from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.job_entry import JobEntry, PartialRequirements
+from rmctl.resources.kinds.node_service import NodeServiceSpec, ServiceJob
+from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.registry import BUILT_IN, KINDS
 
 DIRECTORY = Path(__file__).resolve().parent / "kinds"
@@ -19,6 +25,25 @@ TABLE = re.compile(r"<!-- (spec|status|metadata|common status) -->\n.*?<!-- end 
 COMMON = ("observedGeneration", "conditions")
 PAGES = {**{kind.name: kind.name for kind in KINDS}, "pull-request": "pull-request", "common": KINDS[0].name}
 """Maps each page to the kind whose fields it shows. Any kind will do for the common fields."""
+WITH_USES: Mapping[str, Mapping[str, type[Declared]]] = {
+    "bundle": {"": BundleSpec, "jobs[]": JobEntry, "jobs[].requirements": PartialRequirements},
+    "node-service": {"": NodeServiceSpec, "job": ServiceJob, "job.requirements": PartialRequirements},
+    "template": {"": TemplateSpec, "requirements": PartialRequirements},
+}
+"""The kinds whose tables say what a change does, each with its models by path."""
+CHANGES = {
+    "restart": "restarts",
+    "mayRestart": "may restart",
+    "nextStart": "at next start",
+    "live": "live",
+    "request": "request",
+}
+UNDOS = {
+    "revert": "",
+    "keep": "; kept by undo",
+    "keepInRollout": "; kept by undo during a rollout",
+    "merge": "; additions kept by undo during a rollout",
+}
 SKELETON = """\
 # {name}
 
@@ -60,9 +85,25 @@ def table(kind: str, part: str) -> str:
         for row in field_rows(models, inner, "", recursive=True)
         if (row.name.partition("[")[0] in COMMON) == (part == "common status")
     ]
-    lines = [f"| `{row.name}` | {' | '.join(map(_escaped, row[1:]))} |\n" for row in rows]
+    cell_rows = [[f"`{row.name}`", *map(_escaped, row[1:])] for row in rows]
+    header = ["field", "type", "default, bounds", "description"]
+    if part == "spec" and kind in WITH_USES:
+        header.insert(3, "[a change](common.md#changes)")
+        for row, cells in zip(rows, cell_rows, strict=True):
+            cells.insert(3, _describe_use(row.name, WITH_USES[kind]))
+    lines = [f"| {' | '.join(cells)} |\n" for cells in (header, *cell_rows)]
+    lines.insert(1, f"|{'---|' * len(header)}\n")
     more = "\nIt also has the [common status fields](common.md#status).\n" if part == "status" else ""
-    return f"\n| field | type | default, bounds | description |\n|---|---|---|---|\n{''.join(lines)}{more}\n"
+    return f"\n{''.join(lines)}{more}\n"
+
+
+def _describe_use(path: str, models: Mapping[str, type[Declared]]) -> str:
+    """Return an empty string for a nested field that follows its parent."""
+    parent, _, key = path.rpartition(".")
+    if (model := models.get(parent)) is None:
+        return ""
+    use = next(model.uses[name] for name, field in model.model_fields.items() if field.alias == key)
+    return CHANGES[use.change] + ("" if use.change == "request" else UNDOS[use.undo])
 
 
 def _escaped(cell: str) -> str:

@@ -94,14 +94,17 @@ def planned_undo_lines(items: Sequence[Item]) -> Iterator[str]:
 
 
 def _restored_spec(item: Item) -> str:
-    kept = f" except for {', '.join(item['keptFields'])}" if item.get("keptFields") else ""
-    return f"the spec of generation {item.get('repeats')}{kept}"
+    return f"the spec of generation {item.get('repeats')}{_exceptions(item)}"
+
+
+def _exceptions(item: Item) -> str:
+    return f" except for {', '.join(item['keptFields'])}" if item.get("keptFields") else ""
 
 
 def _outcome(item: Item) -> str:
     source_generation, generation = item.get("repeats"), item.get("generation")
     if item.get("outcome") == "unchanged":
-        return f"unchanged: generation {source_generation} has the same spec"
+        return f"unchanged: generation {source_generation} has the same spec{_exceptions(item)}"
     if source_generation == generation:
         return "retained: its deletion was cancelled"
     verb = "restored" if item.get("outcome") == "created" else "undone"

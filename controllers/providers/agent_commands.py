@@ -36,45 +36,7 @@ from rmctl.resources.records.floating import Rank
 from rmctl.resources.records.images import name_of
 from rmctl.resources.records.task_rows import TaskRow
 
-PLACEMENT_FIELDS = {
-    "active",
-    "restarted_at",
-    "start_date_time",
-    "end_date_time",
-    "schedule",
-    "on_launch",
-    "override_reservation",
-    "priority",
-    "forbid",
-    "same_az",
-    "co_locate_with",
-    "separate_from",
-    "exclusive",
-    "single_use",
-    "launch_tier",
-    "run_to_completion",
-    "requeue",
-    "preemptible",
-    "movable",
-    "after",
-    "after_uids",
-    "address_in_use",
-    "images",
-    "node",
-    "peers",
-    "data_node",
-    "placing_stopped",
-    "history_generation",
-    "image_digest",
-    "tasks",
-    "count",
-    "retried_at",
-    "rerun_at",
-    "replica",
-    "failover_seconds",
-    "on_demotion",
-    "routed",
-}
+SERVER_ONLY_FIELDS = JobSpec.attributes_where(lambda use: not use.to_agent)
 """Job spec fields that are omitted from a start request, so that changing them does not alter its fingerprint."""
 
 
@@ -124,7 +86,7 @@ class StartRequest:
         """Defaults are omitted, so a new field does not change the fingerprint of existing effects."""
         values = {key: value for key, slot in _START_FIELDS if (value := getattr(self, slot.name)) != slot.default}
         values["spec"] = self.spec.model_dump(
-            mode="json", by_alias=True, exclude_defaults=True, exclude=PLACEMENT_FIELDS
+            mode="json", by_alias=True, exclude_defaults=True, exclude=SERVER_ONLY_FIELDS
         )
         return {key: list(value) if isinstance(value, tuple) else value for key, value in values.items()}
 

@@ -24,7 +24,7 @@ from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec, end_problem
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_dependencies import EntryKey
-from rmctl.resources.kinds.job_entry import EXPECTED_ENV_NAME, GivenWork, JobEntry, host_port, member_name
+from rmctl.resources.kinds.job_entry import EXPECTED_ENV_NAME, GivenWork, JobEntry, Requirements, host_port, member_name
 from rmctl.resources.kinds.job_files import JobFile, each_field, filled_texts, nesting_problem, to_job_file
 from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.job_references import READY, JobReference, job_references, reference_of
@@ -54,39 +54,9 @@ ROLE_LABEL = "rmctl/role"
 JOB_LABEL = "rmctl/job"
 TEMPLATE_LABEL = "rmctl/template"
 RUN_KEEP_MIB = 2048
-ENTRY_ONLY_FIELDS = (
-    "jobName",
-    "template",
-    "count",
-    "coLocateWith",
-    "separateFrom",
-    "exclusive",
-    "singleUse",
-    "launchTier",
-    "runToCompletion",
-    "gang",
-    "startDateTime",
-    "endDateTime",
-    "routes",
-)
-PROCESS_FIELDS = {
-    "command",
-    "image",
-    "container",
-    "working_dir",
-    "env",
-    "secret_env",
-    "parameters",
-    "restarted_at",
-    "node",
-    "gang_size",
-    "network",
-    "bundle_volumes",
-    "used_volumes",
-    "address",
-}
-FAILURE_POLICY_FIELDS = {"essential", "on_runtime_failure", "max_restarts_per_hour"}
-"""The failure policy fields. Changing them does not restart a running instance."""
+ENTRY_ONLY_FIELDS = JobEntry.keys_where(lambda use: not use.copied)
+PROCESS_FIELDS = JobSpec.attributes_where(lambda use: use.change == "restart")
+PROCESS_REQUIREMENTS = Requirements.attributes_where(lambda use: use.change == "restart")
 
 MAX_FINGERPRINTS = 4096
 _fingerprints: dict[int, tuple[JobSpec, str]] = {}
@@ -474,7 +444,6 @@ def _from_bundle(spec: BundleSpec, entry: JobEntry, job: str, rules: _Rules, *, 
         "routed": bool(entry.routes) or None,
         "exclusive": entry.exclusive or None,
         "singleUse": entry.single_use or None,
-        "launchTier": entry.launch_tier,
         "runToCompletion": entry.run_to_completion or _is_legacy_run(spec, entry) or None,
     }
     return {field: value for field, value in fields.items() if value is not None}
@@ -623,7 +592,7 @@ def run_fingerprint(spec: JobSpec) -> str:
             **spec.model_dump(mode="json", include=PROCESS_FIELDS, exclude_defaults=True),
             **({"files": files} if (files := _files_of_run(spec)) else {}),
             "requirements": spec.requirements.model_dump(
-                mode="json", exclude=FAILURE_POLICY_FIELDS, exclude_defaults=True
+                mode="json", include=PROCESS_REQUIREMENTS, exclude_defaults=True
             ),
         }
     )

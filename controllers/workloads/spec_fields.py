@@ -2,31 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from copy import deepcopy
 from typing import Any, NamedTuple
 
-from pydantic.alias_generators import to_camel
-
-from rmctl.controllers.workloads.expansion import PROCESS_FIELDS
 from rmctl.controllers.workloads.members import PROBES
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.field_uses import Use
+from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.job_entry import JobEntry
+from rmctl.resources.kinds.node_service import NodeServiceSpec
+from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.secret_references import secret_references
 
-ONE_SHOT_FIELDS = ("restartedAt", "retriedAt", "rerunAt")
+
+def _keys_where(matches: Callable[[Use], bool]) -> frozenset[str]:
+    """A name has the same meaning in all of these models, so a `Field` does not need to know its own."""
+    models = (BundleSpec, JobEntry, NodeServiceSpec, TemplateSpec)
+    return frozenset(key for model in models for key in model.keys_where(matches))
+
+
+ONE_SHOT_FIELDS = _keys_where(lambda use: use.change == "request")
 """Spec fields that request a one-time action. They are not part of a spec's version."""
-ROLLED_FIELDS = frozenset(map(to_camel, PROCESS_FIELDS)) | {
-    *PROBES,
-    "backupParameterOverrides",
-    "files",
-    "gang",
-    "reloadSignal",
-    "requirements",
-    "template",
-}
-"""The fields that give an entry a new version."""
-SCALE_AND_POLICY_FIELDS = ("priority", "resiliencePolicy", "deleteAfterSeconds", "nodes", "tiers")
-"""The fields of an owner that, like an entry's `count`, cannot make a rollout fail."""
+ROLLED_FIELDS = _keys_where(lambda use: use.change in ("restart", "mayRestart") and use.undo == "revert") | {*PROBES}
+"""The fields that give an entry a new version, and that an undo takes back."""
+ALWAYS_KEPT_FIELDS = _keys_where(lambda use: use.undo == "keep") - ONE_SHOT_FIELDS
+KEPT_IN_ROLLOUT_FIELDS = _keys_where(lambda use: use.undo == "keepInRollout") | ALWAYS_KEPT_FIELDS
+"""The fields that cannot make a rollout fail."""
 
 
 class Field(NamedTuple):
@@ -46,7 +48,7 @@ class Field(NamedTuple):
     @property
     def is_separable(self) -> bool:
         """Whether an undo may keep the field even if it was changed together with the version that failed."""
-        return self.name == "count" if self.entry else not self.in_job and self.name in SCALE_AND_POLICY_FIELDS
+        return self.name in KEPT_IN_ROLLOUT_FIELDS
 
 
 def entries(owner: str, spec: Document) -> dict[str, Document]:
@@ -104,6 +106,13 @@ def reverted(current: Document, earlier: Document, fields: Collection[str]) -> D
     return spec
 
 
+def with_current_values(earlier: Document, current: Document, names: Collection[str]) -> Document:
+    """Return a bundle's earlier spec with the current values of these fields, in the bundle and in each entry."""
+    current_entries = entries("", current)
+    jobs = [_with_values(entry, current_entries.get(entry["jobName"], entry), names) for entry in earlier["jobs"]]
+    return _with_values(earlier, current, names) | {"jobs": jobs}
+
+
 def _reverted_entry(
     entry: str, current: Document | None, earlier: Document | None, fields: Collection[str]
 ) -> Document | None:
@@ -112,9 +121,9 @@ def _reverted_entry(
     return _with_values(current, earlier, {name for name in (*current, *earlier) if str(Field(name, entry)) in fields})
 
 
-def _with_values(current: Document, earlier: Document, names: Collection[str]) -> Document:
-    kept = {name: value for name, value in current.items() if name not in names}
-    return kept | {name: value for name, value in earlier.items() if name in names}
+def _with_values(document: Document, source: Document, names: Collection[str]) -> Document:
+    kept = {name: value for name, value in document.items() if name not in names}
+    return kept | {name: value for name, value in source.items() if name in names}
 
 
 def differs_only_in_secrets(old: Document, new: Document, fields: Collection[Field]) -> bool:

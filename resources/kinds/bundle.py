@@ -9,6 +9,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from rmctl.resources.defaults import DEFAULT_POOL
 from rmctl.resources.errors import InvalidField
+from rmctl.resources.field_uses import Declared, Use
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.failover import Active, Failover, Role
 from rmctl.resources.kinds.job_entry import (
@@ -91,58 +92,62 @@ def end_problem(start: float | None, end: float | None) -> str:
     return f"must be after startDateTime ({rfc3339(start)}), got {rfc3339(end)}"
 
 
-class BundleSpec(Spec):
+class BundleSpec(Declared, Spec):
     """A set of jobs that are deployed together, as a primary replica and an optional backup replica."""
 
     refused_fields: ClassVar[Mapping[str, str]] = REFUSED_FIELDS
-    pool: Annotated[Text, Field(min_length=1)] = DEFAULT_POOL
+    pool: Annotated[Text, Field(min_length=1), Use("nextStart", "revert", to_agent=True)] = DEFAULT_POOL
     """The pool in which the jobs run."""
-    on_launch: Literal["avoidSpare", "allowSpare"] = "avoidSpare"
+    on_launch: Annotated[Literal["avoidSpare", "allowSpare"], Use("nextStart", "revert")] = "avoidSpare"
     """Whether a job's first placement avoids hot spares (`avoidSpare`) or treats them like any other node
     (`allowSpare`)."""
-    override_reservation: Bool = False
+    override_reservation: Annotated[Bool, Use("nextStart", "revert")] = False
     """Allow the jobs to use exclusive hot spares that are reserved for other templates."""
-    start_date_time: Timestamp | None = None
+    start_date_time: Annotated[Timestamp | None, Use("nextStart", "revert")] = None
     """The earliest time at which the jobs start. If unset, they start immediately."""
-    end_date_time: Timestamp | None = None
+    end_date_time: Annotated[Timestamp | None, Use("live", "keep")] = None
     """When the jobs are stopped, with their grace period. They then count as completed."""
-    resilience_policy: ResiliencePolicy | None = None
+    resilience_policy: Annotated[ResiliencePolicy | None, Use("live", "keepInRollout")] = None
     """If set, even to `{}`, a backup replica of all jobs also runs. If the rules cannot all be satisfied, the backup is
     placed so as to violate as few as possible, and the `ResilienceDegraded` condition lists the violations."""
-    failover: Failover | None = None
+    failover: Annotated[Failover | None, Use("live", "revert")] = None
     """Switch to the standby as soon as the active replica cannot serve, and before an update or a move stops it.
     Requires `resiliencePolicy`. On by default if a job has `routes` or `address`, unless the jobs keep data."""
-    intra_replica_placement: IntraReplicaPlacement = IntraReplicaPlacement()
+    intra_replica_placement: Annotated[IntraReplicaPlacement, Use("nextStart", "revert")] = IntraReplicaPlacement()
     """Placement of a replica's jobs relative to each other."""
-    network: Literal["private"] | None = None
+    network: Annotated[Literal["private"] | None, Use("restart", "revert", to_agent=True)] = None
     """`private` runs all jobs of a replica on one node. Containers that do not set `container.network` share a network
     on which their job names are host names, and only `requiredHostPorts` are published."""
     volumes: Annotated[
         tuple[Annotated[BundleVolume, BeforeValidator(_named_volume, json_schema_input_type=Text | BundleVolume)], ...],
         Field(max_length=MAX_VOLUMES),
+        Use("mayRestart", "merge"),
     ] = ()
     """Volumes that belong to the replica rather than to one job. The jobs that mount them share their data, and run on
     one node."""
-    persistent_volumes: Bool = False
+    persistent_volumes: Annotated[Bool, Use("live", "revert", to_agent=True)] = False
     """Keep the jobs' volumes until they are deleted by name. Otherwise, a volume's data is retired when its job, its
     name in `volumes` or the bundle is removed."""
-    priority: Annotated[Int, Field(ge=-1000, le=1000)] = 0
+    priority: Annotated[Int, Field(ge=-1000, le=1000), Use("live", "keepInRollout")] = 0
     """Pending jobs with a higher priority are scheduled first. Only `preemptible` jobs are preempted. A smaller job
     that fits is scheduled ahead of one that does not, unless the pool has `queue.backfill`."""
-    update: UpdateRule = UpdateRule()
+    update: Annotated[UpdateRule, Use("live", "revert")] = UpdateRule()
     """How a change is rolled out."""
-    restarted_at: Timestamp | None = None
+    restarted_at: Annotated[Timestamp | None, Use("request", "keep")] = None
     """Set by `rmctl restart`. A later time restarts all jobs except cron jobs and arrays."""
-    retried_at: Timestamp | None = None
+    retried_at: Annotated[Timestamp | None, Use("request", "keep")] = None
     """Set by `rmctl restart --failed`. A later time retries the failed jobs, and the failed tasks of arrays."""
-    rerun_at: Timestamp | None = None
+    rerun_at: Annotated[Timestamp | None, Use("request", "keep")] = None
     """Set by `rmctl restart --all`. A later time discards the results of all arrays, and runs their tasks again."""
-    delete_after_seconds: Annotated[Number, Field(ge=0, le=31_536_000)] | None = None
+    delete_after_seconds: Annotated[
+        Annotated[Number, Field(ge=0, le=31_536_000)] | None, Use("live", "keepInRollout")
+    ] = None
     """Delete the bundle this long after its last job has completed or failed permanently. If unset, the bundle is
     never deleted automatically."""
     jobs: Annotated[
         tuple[JobEntry, ...],
         Field(min_length=1, max_length=MAX_JOBS_PER_BUNDLE, json_schema_extra=merged_by("jobName")),
+        Use("mayRestart", "revert"),
     ]
     """The jobs in each replica. The limit of 64 includes the additional jobs created by `count`."""
 

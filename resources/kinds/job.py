@@ -8,19 +8,26 @@ from typing import Annotated, Literal, Self, get_args
 from pydantic import Field, model_validator
 
 from rmctl.resources import conditions
+from rmctl.resources.field_uses import Use
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.bundle import Flag
+from rmctl.resources.kinds.bundle import BundleSpec, Flag
 from rmctl.resources.kinds.failover import ReplicaState
 from rmctl.resources.kinds.job_control import Cancellation, Control
-from rmctl.resources.kinds.job_dependencies import After
-from rmctl.resources.kinds.job_entry import Names, Requirements, Schedule, SecretKey, TimeLimit, Work
+from rmctl.resources.kinds.job_entry import (
+    EntryFields,
+    JobEntry,
+    Names,
+    Requirements,
+    SecretKey,
+    TimeLimit,
+    Work,
+)
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.job_preemption import PreemptionStatus
 from rmctl.resources.kinds.job_protection import Protection
 from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress, Tasks
-from rmctl.resources.kinds.job_warning import StopWarning
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.names import Ref, bundle_of
@@ -47,20 +54,21 @@ class Forbid(Frozen):
     """`forbid` avoids the primary's cloud providers."""
 
 
-class JobSpec(Work, Spec):
+class JobSpec(EntryFields, Work, Spec):
     """One job of a bundle or node service: its entry merged with its template and its owner's settings."""
 
-    bundle: Text
+    mirrors = (JobEntry, BundleSpec)
+    bundle: Annotated[Text, Use("nextStart", "derived", to_agent=True)]
     """The name of the bundle or node service that owns the job."""
-    role: Literal["primary", "backup"]
+    role: Annotated[Literal["primary", "backup"], Use("nextStart", "derived", to_agent=True)]
     """The replica that the job belongs to."""
-    index: Annotated[Int, Field(ge=0, le=1)]
+    index: Annotated[Int, Field(ge=0, le=1), Use("nextStart", "derived", to_agent=True)]
     """The replica index: 0 for the primary, 1 for the backup."""
     pool: Text
     """The pool in which the job runs."""
-    job_name: Text
+    job_name: Annotated[Text, Use("nextStart", "derived", to_agent=True)]
     """The last part of BUNDLE/ROLE/JOB. For a node service, the name of the node."""
-    member: Annotated[Int, Field(ge=1)] = 1
+    member: Annotated[Int, Field(ge=1), Use("nextStart", "derived", to_agent=True)] = 1
     """The job's number within an entry with `count`."""
     template: Text | None = None
     """The name of the template that the job uses, whether or not it exists."""
@@ -68,25 +76,23 @@ class JobSpec(Work, Spec):
     """The files that are written before the job starts, by path."""
     requirements: Requirements
     """The resources that the job needs, and its failure policy."""
-    active: Bool = Field(default_factory=lambda data: data["start_mode"] == "auto")
+    active: Annotated[Bool, Use("live", "derived")] = Field(default_factory=lambda data: data["start_mode"] == "auto")
     """Whether the job should run. Initially follows `startMode`, and is changed by `rmctl start` and `rmctl stop`."""
-    restarted_at: Timestamp | None = None
+    restarted_at: Annotated[Timestamp | None, Use("restart", "derived")] = None
     """Set by `rmctl restart`. A later time restarts the job, or starts a run of a cron job."""
     start_date_time: Timestamp | None = None
     """The earliest time at which the job starts."""
     end_date_time: Timestamp | None = None
     """When the job is stopped, and counts as completed."""
-    schedule: Schedule | None = None
-    """When the job runs, if it is a cron job."""
     on_launch: Literal["avoidSpare", "allowSpare"] = "avoidSpare"
     """The bundle's `onLaunch`."""
     override_reservation: Bool = False
     """The bundle's `overrideReservation`."""
     priority: Int = 0
     """The bundle's `priority`."""
-    forbid: Forbid = Forbid()
+    forbid: Annotated[Forbid, Use("nextStart", "derived")] = Forbid()
     """For a backup job, the rules of the bundle's `resiliencePolicy`."""
-    same_az: Literal["hard", "soft", "off"] = "soft"
+    same_az: Annotated[Literal["hard", "soft", "off"], Use("nextStart", "derived")] = "soft"
     """The bundle's `intraReplicaPlacement.sameAz`."""
     co_locate_with: Names = ()
     """All jobs in the replica that share this job's node, directly or transitively."""
@@ -94,51 +100,27 @@ class JobSpec(Work, Spec):
     """All jobs in the replica that must not share this job's node, regardless of which entry declares the rule."""
     network: Literal["private"] | None = None
     """The bundle's `network`."""
-    host_names: dict[Text, tuple[Text, ...]] = Field(default_factory=dict)
+    host_names: Annotated[dict[Text, tuple[Text, ...]], Use("nextStart", "derived", to_agent=True)] = Field(
+        default_factory=dict
+    )
     """The host names of every job on the replica's private network, by job name. Empty if this job is not on it."""
-    bundle_volumes: Names = ()
+    bundle_volumes: Annotated[Names, Use("restart", "derived", to_agent=True)] = ()
     """The bundle's `volumes` that the job mounts."""
-    volume_ids: dict[Text, Text] = Field(default_factory=dict)
+    volume_ids: Annotated[dict[Text, Text], Use("nextStart", "derived", to_agent=True)] = Field(default_factory=dict)
     """The ID of each of `bundleVolumes`, from the bundle's status."""
-    used_volumes: dict[Text, Text] = Field(default_factory=dict)
+    used_volumes: Annotated[dict[Text, Text], Use("restart", "derived", to_agent=True)] = Field(default_factory=dict)
     """The `use` of each of `bundleVolumes` that has one."""
     persistent_volumes: Bool = False
     """The bundle's `persistentVolumes`."""
-    data_node: Text | None = None
+    data_node: Annotated[Text | None, Use("nextStart", "derived")] = None
     """The node that holds the replica's data, from the bundle's status."""
-    exclusive: Bool = False
-    """The value of the entry's `exclusive` field."""
-    single_use: Bool = False
-    """The entry's `singleUse`."""
-    launch_tier: Text | None = None
-    """The entry's `launchTier`."""
-    run_to_completion: Bool = False
-    """The entry's `runToCompletion`."""
-    warning: StopWarning | None = None
-    """The entry's `warning`."""
-    requeue: Bool = False
-    """The entry's `requeue`."""
-    preemptible: Bool = False
-    """The entry's `preemptible`."""
-    owner: Text | None = None
+    owner: Annotated[Text | None, Use("nextStart", "derived", to_agent=True)] = None
     """For a job of a personal project, the account that it runs as."""
-    submit_dir: Text | None = None
-    """The entry's `submitDir`."""
-    movable: Bool | None = None
-    """The entry's `movable`."""
-    interactive: Bool = False
-    """The entry's `interactive`."""
-    writable_directory: Bool = False
-    """The entry's `writableDirectory`."""
     time_limit_seconds: TimeLimit | None = None
     """How long each attempt may run."""
-    gang_size: Annotated[Int, Field(ge=1)] | None = None
+    gang_size: Annotated[Annotated[Int, Field(ge=1)] | None, Use("restart", "derived", to_agent=True)] = None
     """The number of jobs in the job's gang. Unset unless the entry sets `gang`."""
-    after: After = Field(default_factory=dict)
-    """The entry's `after`."""
-    after_uids: dict[Text, Text] = Field(default_factory=dict)
-    """The entry's `afterUids`."""
-    address_in_use: Bool = False
+    address_in_use: Annotated[Bool, Use("nextStart", "derived")] = False
     """Set for a job with `after` if another job in its bundle refers to its address."""
     tasks: Tasks | None = None
     """The job's tasks, if it is an array."""
@@ -148,35 +130,33 @@ class JobSpec(Work, Spec):
     """Set by `rmctl restart --failed`. A later time requeues an array's failed tasks."""
     rerun_at: Timestamp | None = None
     """Set by `rmctl restart --all`. A later time discards an array's results and runs all its tasks again."""
-    images: tuple[Text, ...] = ()
+    images: Annotated[tuple[Text, ...], Use("nextStart", "derived")] = ()
     """The job's `image` and its template's `images`. The scheduler prefers nodes that already have them."""
-    image_digest: Text | None = None
+    image_digest: Annotated[Text | None, Use("nextStart", "derived")] = None
     """The digest that `image` resolves to for this version of the entry. New instances use it, but a running instance
     is not restarted when it changes."""
     node: Text | None = None
     """The node that the job is pinned to."""
-    peers: dict[Text, tuple[Place, ...]] = Field(default_factory=dict)
+    peers: Annotated[dict[Text, tuple[Place, ...]], Use("live", "derived")] = Field(default_factory=dict)
     """The current addresses of the jobs that this job references, keyed by reference. The job does not start until all
     of them have an address."""
-    replica: ReplicaState | None = None
+    replica: Annotated[ReplicaState | None, Use("live", "derived")] = None
     """Whether the job's replica is active. Set only for a job that depends on it."""
-    failover_seconds: Number | None = None
+    failover_seconds: Annotated[Number | None, Use("live", "derived")] = None
     """The bundle's `failover.afterSeconds`, if it has failover."""
-    on_demotion: Literal["keep", "restart"] = "keep"
-    """The entry's `onDemotion`."""
-    routed: Bool = False
+    routed: Annotated[Bool, Use("live", "derived")] = False
     """Whether the entry has `routes`."""
     address: Text | None = None
     """The entry's `address`."""
-    floating_ip: Text | None = None
+    floating_ip: Annotated[Text | None, Use("nextStart", "derived", to_agent=True)] = None
     """The IP of that address, unless it is an Elastic IP."""
-    proxy: Text | None = None
+    proxy: Annotated[Text | None, Use("nextStart", "derived", to_agent=True)] = None
     """For a job of the edge, what it serves: `http`, or a port such as `9000/udp`."""
-    node_service: Bool = False
+    node_service: Annotated[Bool, Use("nextStart", "derived", to_agent=True)] = False
     """Whether a node service owns the job."""
-    placing_stopped: Bool = False
+    placing_stopped: Annotated[Bool, Use("live", "derived")] = False
     """Set while the bundle is broken: a running instance continues, but no new one is scheduled."""
-    history_generation: Count = 0
+    history_generation: Annotated[Count, Use("live", "derived")] = 0
     """The generation of the job's owner. An increase clears the restart history and a terminal failure without
     restarting a running instance."""
 

@@ -14,6 +14,7 @@ from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.defaults import DEFAULT_REQUIREMENTS
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.errors import InvalidField
+from rmctl.resources.field_uses import Declared, Use
 from rmctl.resources.kinds.job_container import (
     Aliases,
     ExtraHosts,
@@ -433,41 +434,43 @@ def _schedule(value: object) -> object:
     return value
 
 
-class PartialRequirements(Frozen):
+class PartialRequirements(Declared):
     """The resources that a job needs, and its failure policy. Unset fields come from the template or the defaults."""
 
-    required_capacity: Vcpu | None = None
+    required_capacity: Annotated[Vcpu | None, Use("restart", "revert")] = None
     """The CPU capacity to reserve, in vCPUs, in steps of 0.001."""
-    required_cores: Cores | None = None
+    required_cores: Annotated[Cores | None, Use("restart", "revert")] = None
     """The number of logical CPUs to pin the job to. No other job is pinned to them, but jobs without `requiredCores`
     may run on them unless the agent has `--isolate-cores`."""
-    required_memory_mib: Annotated[Memory | None, Field(alias="requiredMemoryMiB")] = None
+    required_memory_mib: Annotated[Memory | None, Field(alias="requiredMemoryMiB"), Use("restart", "revert")] = None
     """The memory to reserve. If nonzero, it is also enforced as a limit for containers, and for processes if the agent
     runs under systemd."""
-    required_capabilities: Capabilities | None = None
+    required_capabilities: Annotated[Capabilities | None, Use("restart", "revert")] = None
     """Capabilities that the node must have, as set by `rmctl agent --capability`."""
-    required_host_ports: Ports | None = None
+    required_host_ports: Annotated[Ports | None, Use("restart", "revert")] = None
     """Node ports to reserve exclusively, as `PORT/tcp`, `PORT/udp` or `PORT/sctp`. `8180:80/tcp` forwards node port
     8180 to container port 80, and `127.0.0.1:8180:80/tcp` does so only for clients on the node. `8101+/tcp` gives the
     jobs of an entry with `count` the ports 8101, 8102 and so on. `10000-10099/udp` reserves a range of up to 16,384
     ports, and `10000-10099:20000-20099/udp` forwards it to a range of the same length."""
-    required_gpu_capacity: GpuPart | None = None
+    required_gpu_capacity: Annotated[GpuPart | None, Use("restart", "revert")] = None
     """The share of one GPU to reserve; 1 is the whole device."""
-    required_gpu_model: Annotated[Text, Field(min_length=1)] | None = None
+    required_gpu_model: Annotated[Annotated[Text, Field(min_length=1)] | None, Use("restart", "revert")] = None
     """The GPU model that the job needs, such as `H100`. Requires `requiredGpuCapacity` or the capability
     `norsk.io/nvidia-gpu`."""
-    devices: Annotated[tuple[DeviceAsk, ...], Field(max_length=6)] | None = None
+    devices: Annotated[Annotated[tuple[DeviceAsk, ...], Field(max_length=6)] | None, Use("restart", "revert")] = None
     """Devices to reserve on the job's node."""
-    required_resources: Annotated[dict[Text, Int], AfterValidator(check_counted)] | None = None
+    required_resources: Annotated[
+        Annotated[dict[Text, Int], AfterValidator(check_counted)] | None, Use("restart", "revert")
+    ] = None
     """Amounts of counted resources to reserve, such as `{nvenc-sessions: 2}`. A node offers them with
     `rmctl agent --resource`. They are not enforced."""
-    on_runtime_failure: OnFailure | None = None
+    on_runtime_failure: Annotated[OnFailure | None, Use("live", "revert")] = None
     """What happens when the job fails or its node is lost. `avoidSpare` restarts it, using a hot spare only if no other
     node fits; `preferSpare` restarts it on a hot spare if possible; `drop` does not restart it."""
-    essential: Bool | None = None
+    essential: Annotated[Bool | None, Use("live", "revert")] = None
     """Whether the bundle is marked as broken when this job fails permanently. Defaults to false for an array, and
     for an entry whose `count` is greater than 1."""
-    max_restarts_per_hour: Annotated[Int, Field(ge=0, le=1_000_000)] | None = None
+    max_restarts_per_hour: Annotated[Annotated[Int, Field(ge=0, le=1_000_000)] | None, Use("live", "revert")] = None
     """The number of restarts allowed per hour. After one more failure, the job is not restarted again. Node losses
     count, but migrations, drains and reclaimed instances do not. Defaults to the pool's limit."""
 
@@ -533,55 +536,61 @@ class LogSettings(Frozen):
     """The amount of the job's output that each node retains. The oldest output is discarded first."""
 
 
-class Work(Frozen):
+class Work(Declared):
     """The fields shared by job entries, templates and jobs."""
 
-    command: Command | None = None
+    command: Annotated[Command | None, Use("restart", "revert", to_agent=True)] = None
     """The program and its arguments, run without a shell. It must stay in the foreground. With `image`, it replaces the
     image's command. A job needs `command` or `image`, from its entry or its template."""
-    image: Annotated[Text, Field(min_length=1)] | None = None
+    image: Annotated[Annotated[Text, Field(min_length=1)] | None, Use("restart", "revert", to_agent=True)] = None
     """A container image, such as `nginx:1.27`. If set, the job runs in a container."""
-    container: Container | None = None
+    container: Annotated[Container | None, Use("restart", "revert", to_agent=True)] = None
     """Container options. Requires `image`."""
-    working_dir: WorkingDir = "."
+    working_dir: Annotated[WorkingDir, Use("restart", "revert", to_agent=True)] = "."
     """The working directory, relative to the job's directory on the node. An absolute path requires `image`."""
-    env: Environment = Field(default_factory=dict)
+    env: Annotated[Environment, Use("restart", "revert", to_agent=True)] = Field(default_factory=dict)
     """Environment variables. Names that start with `RM_` or `NORSK_` are reserved, and only a container's may contain
     `.` or `-`. On a node with GPUs, rmctl overrides `NVIDIA_VISIBLE_DEVICES`, and also `CUDA_VISIBLE_DEVICES` if the
     job has no GPU."""
-    secret_env: Annotated[dict[Text, SecretVariable], AfterValidator(_environment)] = Field(default_factory=dict)
+    secret_env: Annotated[
+        dict[Text, SecretVariable], AfterValidator(_environment), Use("restart", "revert", to_agent=True)
+    ] = Field(default_factory=dict)
     """Environment variables whose values are read from secrets when the job starts. `command`, `env` and the probes
     can reference them as `${env.NAME}`."""
-    parameters: dict[Text, Parameter] = Field(default_factory=dict)
+    parameters: Annotated[dict[Text, Parameter], Use("restart", "revert", to_agent=True)] = Field(default_factory=dict)
     """Values for `${param.NAME}` references. Each is also passed to the job as the environment variable
     `RM_PARAM_NAME`, in upper case."""
-    backup_parameter_overrides: dict[Text, Parameter] = Field(default_factory=dict)
+    backup_parameter_overrides: Annotated[dict[Text, Parameter], Use("mayRestart", "revert")] = Field(
+        default_factory=dict
+    )
     """Values that override `parameters` in the backup replica."""
-    start_mode: Literal["auto", "manual"] = "auto"
+    start_mode: Annotated[Literal["auto", "manual"], Use("live", "revert", to_agent=True)] = "auto"
     """`auto` starts the job immediately; `manual` leaves it dormant until `rmctl start`."""
-    restart_on: Literal["failure", "always"] = "failure"
+    restart_on: Annotated[Literal["failure", "always"], Use("live", "revert", to_agent=True)] = "failure"
     """With `failure`, exit code 0 completes the job. With `always`, every exit counts as a failure."""
-    readiness: Probe | None = None
+    readiness: Annotated[Probe | None, Use("nextStart", "revert", to_agent=True)] = None
     """The probe that determines when the job is ready. A job that is not ready within `graceSeconds` fails; later probe
     failures mark it as not ready without restarting it. Without a probe, a job is ready after one second."""
-    liveness: Probe | None = None
+    liveness: Annotated[Probe | None, Use("nextStart", "revert", to_agent=True)] = None
     """A probe whose failure restarts the job. Checks begin once the job is ready; until the first success, failures
     within `graceSeconds` are ignored."""
-    stop_grace_seconds: Annotated[Number, Field(ge=0, le=86400)] = 30
+    stop_grace_seconds: Annotated[Number, Field(ge=0, le=86400), Use("nextStart", "revert", to_agent=True)] = 30
     """The time between SIGTERM and SIGKILL when the job is stopped."""
-    run_as: Annotated[Text | None, NOT_SUPPORTED] = None
+    run_as: Annotated[Text | None, NOT_SUPPORTED, Use("nextStart", "revert", to_agent=True)] = None
     """Rejected in new manifests; a stored job that sets it does not start. Jobs run as the agent's user, and containers
     as `container.user`."""
-    migration_strategy: Literal["stopThenStart", "overlap", "handover"] = "stopThenStart"
+    migration_strategy: Annotated[
+        Literal["stopThenStart", "overlap", "handover"], Use("live", "revert", to_agent=True)
+    ] = "stopThenStart"
     """How the job moves to another node. `stopThenStart` stops the old instance first; `overlap` stops it once the new
     one is ready; `handover` also lets the old instance tell the new one where to resume."""
-    on_disconnect: Literal["replace", "stop", "hold"] = "replace"
+    on_disconnect: Annotated[Literal["replace", "stop", "hold"], Use("nextStart", "revert", to_agent=True)] = "replace"
     """What happens when the node is lost. `replace` starts the job elsewhere, although the old instance may still be
     running; `stop` has the agent stop the old instance first; `hold` waits until the node returns or an operator
     declares it lost."""
-    log: LogSettings = LogSettings()
+    log: Annotated[LogSettings, Use("nextStart", "revert", to_agent=True)] = LogSettings()
     """Retention of the job's output."""
-    reload_signal: ReloadSignal | None = None
+    reload_signal: Annotated[ReloadSignal | None, Use("mayRestart", "revert", to_agent=True)] = None
     """If set, a change to the text of `files` rewrites them and sends this signal instead of restarting the job."""
 
     @model_validator(mode="after")
@@ -627,12 +636,12 @@ class Work(Frozen):
 class GivenWork(Work):
     """The job fields as written in a manifest, including the contents of files."""
 
-    files: Files
+    files: Annotated[Files, Use("mayRestart", "revert", to_agent=True)]
     """Files to write before the job starts, keyed by a path relative to the job's directory, or by an absolute path in
     its container. A string value is short for `{text: ...}`."""
-    time_limit_seconds: TimeLimit | None = None
+    time_limit_seconds: Annotated[TimeLimit | None, Use("live", "revert", to_agent=True)] = None
     """How long each attempt may run, from the start of its process. The job is then stopped, fails with `TimeLimit`
-    and is not restarted. Implies `runToCompletion`. A change applies from the next attempt."""
+    and is not restarted. Implies `runToCompletion`."""
 
     @property
     def texts(self) -> Iterator[str]:
@@ -645,77 +654,84 @@ class GivenWork(Work):
             yield from source.texts_with_references(path)
 
 
-class JobEntry(GivenWork):
-    """One job of a bundle, or several identical jobs with `count`."""
+class EntryFields(Declared):
+    """The fields that a job shares with its entry, and that a template cannot set."""
 
-    job_name: JobName
-    """The job's name, unique within the bundle: the last part of BUNDLE/ROLE/JOB."""
-    template: Text | None = None
-    """The template that supplies the fields this entry omits. Defaults to the template with the same name as the job,
-    if one exists."""
-    count: Annotated[Int, BeforeValidator(_count), Field(ge=1, le=MAX_SLOTS)] = 1
-    """The number of members per replica, named `web`, `web-2`, `web-3` and so on; at most 64. With `tasks`, it
-    is the number of tasks that may run concurrently instead, and defaults to as many as fit."""
-    tasks: GivenTasks = None
-    """Makes the job an array, which runs its command once per task. A number is short for `{total: N}`."""
-    node: JobName | None = None
-    """Pins the job, and the jobs co-located with it, to this node. The job waits while the node is unavailable."""
-    co_locate_with: Names = ()
-    """Jobs in the same replica that must run on the same node as this one. The group is scheduled as a unit."""
-    separate_from: Names = ()
-    """Jobs in the same replica that must not share a node with this one. An entry with `count` may list itself to
-    spread its jobs across nodes."""
-    exclusive: Bool = False
+    exclusive: Annotated[Bool, Use("nextStart", "revert", copied=False)] = False
     """Reserve a whole node for this job and the jobs co-located with it."""
-    single_use: Bool = False
+    single_use: Annotated[Bool, Use("nextStart", "revert", copied=False)] = False
     """Terminate the instance that was launched for this job once the job has left it. Requires `exclusive`."""
-    launch_tier: Text | None = None
+    launch_tier: Annotated[Text | None, Use("nextStart", "revert")] = None
     """Launch one new instance in this tier for the job, and neither use an existing node nor launch a second one.
     Requires `singleUse`. Set by `rmctl doctor --launch`."""
-    run_to_completion: Bool = False
+    run_to_completion: Annotated[Bool, Use("live", "revert", copied=False)] = False
     """Whether the job does finite work. Drains, updates and restarts let a running instance finish, as they do for a
     cron job. Cannot be combined with `restartOn: always`."""
-    warning: StopWarning | None = None
+    warning: Annotated[StopWarning | None, Use("nextStart", "revert", to_agent=True)] = None
     """A signal that lets the job save a checkpoint before its time limit, or before it is preempted."""
-    requeue: Bool = False
+    requeue: Annotated[Bool, Use("live", "revert")] = False
     """Run the job again after an eviction or the loss of its node, but not after an error, unless `onRuntimeFailure`
     is set."""
-    preemptible: Bool = False
+    preemptible: Annotated[Bool, Use("live", "revert")] = False
     """Let queued jobs of higher priority evict the job. Implies `requeue`, and lowers the default priority to -100. The
     job is exempt from its project's limits."""
-    submit_dir: Text | None = None
+    submit_dir: Annotated[Text | None, Use("nextStart", "revert", to_agent=True)] = None
     """The absolute path of the directory that a personal project's job starts in. Set by `rmctl run`."""
-    movable: Bool | None = None
+    movable: Annotated[Bool | None, Use("live", "revert")] = None
     """Whether the pool's `disruption.improve` may move the job. Defaults to true if `migrationStrategy` is `overlap` or
     `handover`, unless the job holds an `address`. Other drains and interruptions ignore it."""
-    interactive: Bool = False
+    interactive: Annotated[Bool, Use("nextStart", "revert", to_agent=True)] = False
     """Run `command` only once `rmctl run -i` or `-t` has attached to it, and end the job with that connection. Implies
     `runToCompletion`."""
-    writable_directory: Bool = False
+    writable_directory: Annotated[Bool, Use("nextStart", "revert", to_agent=True)] = False
     """Let every user in the container write to the job's directory. Set by `rmctl run --fetch`."""
-    gang: Bool = False
-    """Place, start and restart the entry's `count` jobs as a whole, and tell each one its rank. Implies
-    `runToCompletion`."""
-    after: After = Field(default_factory=dict)
+    after: Annotated[After, Use("nextStart", "revert")] = Field(default_factory=dict)
     """The entries that the job waits for, as JOB in the same replica or as BUNDLE/JOB. Each maps to `ready`,
     `completed`, or `ended` (completed or failed). Only the first start of each version waits."""
-    after_uids: dict[Text, Text] = Field(default_factory=dict)
+    after_uids: Annotated[dict[Text, Text], Use("nextStart", "revert")] = Field(default_factory=dict)
     """The UIDs of bundles that `after` names, by bundle name. Another bundle with such a name does not satisfy the
     dependency. Set by `rmctl run --after`."""
-    start_date_time: Text | None = None
-    """The earliest time at which the job starts, in RFC 3339 format. Defaults to the bundle's `startDateTime`."""
-    end_date_time: Text | None = None
-    """When the job is stopped and counts as completed, in RFC 3339 format. Defaults to the bundle's `endDateTime`."""
-    schedule: Annotated[Schedule | None, BeforeValidator(_schedule)] = None
+    schedule: Annotated[Schedule | None, BeforeValidator(_schedule), Use("live", "revert")] = None
     """Makes the job a cron job, which runs at these times in the primary replica only."""
-    routes: Annotated[tuple[RouteEntry, ...], Field(max_length=MAX_HOSTS)] = ()
-    """The host names and ports that the edge forwards to the entry's ready jobs in the active replica."""
-    address: JobName | None = None
-    """The name of an address that follows the entry's ready job in the active replica. `${address}` is its IP."""
-    on_demotion: Literal["keep", "restart"] = "keep"
+    on_demotion: Annotated[Literal["keep", "restart"], Use("live", "revert")] = "keep"
     """What happens to a running job when its replica becomes the standby. `restart` closes its connections, so that
     clients reconnect without waiting for their own timeout. Requires `failover`."""
-    requirements: PartialRequirements = PartialRequirements()
+
+
+class JobEntry(EntryFields, GivenWork):
+    """One job of a bundle, or several identical jobs with `count`."""
+
+    job_name: Annotated[JobName, Use("restart", "revert", copied=False)]
+    """The job's name, unique within the bundle: the last part of BUNDLE/ROLE/JOB."""
+    template: Annotated[Text | None, Use("mayRestart", "revert", to_agent=True, copied=False)] = None
+    """The template that supplies the fields this entry omits. Defaults to the template with the same name as the job,
+    if one exists."""
+    count: Annotated[
+        Int, BeforeValidator(_count), Field(ge=1, le=MAX_SLOTS), Use("live", "keepInRollout", copied=False)
+    ] = 1
+    """The number of members per replica, named `web`, `web-2`, `web-3` and so on; at most 64. With `tasks`, it
+    is the number of tasks that may run concurrently instead, and defaults to as many as fit."""
+    tasks: Annotated[GivenTasks, Use("live", "revert")] = None
+    """Makes the job an array, which runs its command once per task. A number is short for `{total: N}`."""
+    node: Annotated[JobName | None, Use("restart", "revert")] = None
+    """Pins the job, and the jobs co-located with it, to this node. The job waits while the node is unavailable."""
+    co_locate_with: Annotated[Names, Use("nextStart", "revert", copied=False)] = ()
+    """Jobs in the same replica that must run on the same node as this one. The group is scheduled as a unit."""
+    separate_from: Annotated[Names, Use("nextStart", "revert", copied=False)] = ()
+    """Jobs in the same replica that must not share a node with this one. An entry with `count` may list itself to
+    spread its jobs across nodes."""
+    gang: Annotated[Bool, Use("mayRestart", "revert", copied=False)] = False
+    """Place, start and restart the entry's `count` jobs as a whole, and tell each one its rank. Implies
+    `runToCompletion`."""
+    start_date_time: Annotated[Text | None, Use("nextStart", "revert", copied=False)] = None
+    """The earliest time at which the job starts, in RFC 3339 format. Defaults to the bundle's `startDateTime`."""
+    end_date_time: Annotated[Text | None, Use("live", "keep", copied=False)] = None
+    """When the job is stopped and counts as completed, in RFC 3339 format. Defaults to the bundle's `endDateTime`."""
+    routes: Annotated[tuple[RouteEntry, ...], Field(max_length=MAX_HOSTS), Use("live", "revert", copied=False)] = ()
+    """The host names and ports that the edge forwards to the entry's ready jobs in the active replica."""
+    address: Annotated[JobName | None, Use("restart", "revert", to_agent=True)] = None
+    """The name of an address that follows the entry's ready job in the active replica. `${address}` is its IP."""
+    requirements: Annotated[PartialRequirements, Use("mayRestart", "revert", to_agent=True)] = PartialRequirements()
     """The resources that the job needs, and its failure policy. If set, it replaces the template's `requirements`,
     except that `requiredCapacity` and `onRuntimeFailure` are still inherited."""
 

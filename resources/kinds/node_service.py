@@ -10,8 +10,9 @@ from pydantic import AfterValidator, Field, model_validator
 
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.errors import InvalidField
+from rmctl.resources.field_uses import Declared, Use
 from rmctl.resources.kinds.alert import valid_selector
-from rmctl.resources.kinds.job_entry import REFUSED_FIELDS, PartialRequirements, Work
+from rmctl.resources.kinds.job_entry import REFUSED_FIELDS, JobEntry, PartialRequirements, Work
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
 from rmctl.resources.model import Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.records.image_pin import ImagePin
@@ -29,6 +30,7 @@ SINGLE_JOB_PER_NODE = "not supported: a node service runs a single job on each n
 class ServiceJob(Work):
     """A job entry without a name, a schedule, or placement rules relative to other jobs."""
 
+    mirrors = (JobEntry,)
     template: Text | None = None
     """The template in the `default` project that supplies the fields this job omits. Defaults to the template with the
     same name as the service, if one exists."""
@@ -58,7 +60,7 @@ class Update(UpdatePolicy):
     """The rollout halts if the updated jobs do not become ready within this time. If unset, there is no timeout."""
 
 
-class NodeServiceSpec(Spec):
+class NodeServiceSpec(Declared, Spec):
     """A job that runs on every selected node, including nodes that join later."""
 
     refused_fields: ClassVar[Mapping[str, str]] = {
@@ -74,25 +76,25 @@ class NodeServiceSpec(Spec):
         "node": 'use spec.nodes to select nodes by label, as in nodes: "disk=ssd"',
         **dict.fromkeys(("colocatewith", "separatefrom", "exclusive", "singleuse"), SINGLE_JOB_PER_NODE),
     }
-    pools: Literal["all"] | None = None
+    pools: Annotated[Literal["all"] | None, Use("live", "revert")] = None
     """`all` selects the nodes of every pool. Cannot be combined with `pool`."""
-    pool: Annotated[Text, Field(min_length=1)] | None = Field(
+    pool: Annotated[Annotated[Text, Field(min_length=1)] | None, Use("live", "revert")] = Field(
         default_factory=lambda data: pool_of("node-service", data) or None
     )
     """The pool whose nodes run the job. Defaults to `default` unless `pools` is set."""
-    tiers: tuple[Text, ...] = ()
+    tiers: Annotated[tuple[Text, ...], Use("live", "keepInRollout")] = ()
     """Restricts the service to these tiers. Empty means all tiers."""
-    nodes: Annotated[Text, AfterValidator(valid_selector)] = ""
+    nodes: Annotated[Text, AfterValidator(valid_selector), Use("live", "keepInRollout")] = ""
     """A label selector that restricts the service to matching nodes, such as `disk=ssd`. Empty means all nodes."""
-    lifecycle: Literal["eager"] = "eager"
+    lifecycle: Annotated[Literal["eager"], Use("live", "revert")] = "eager"
     """When the job starts. `eager`, the only value, starts it as soon as a node is selected."""
-    update: Update = Update()
+    update: Annotated[Update, Use("live", "revert")] = Update()
     """How a change is rolled out to the nodes."""
-    restarted_at: Timestamp | None = None
+    restarted_at: Annotated[Timestamp | None, Use("request", "keep")] = None
     """Set by `rmctl restart`. A later time triggers a rolling restart of the jobs."""
-    job: ServiceJob
+    job: Annotated[ServiceJob, Use("mayRestart", "revert")]
     """The job that each selected node runs."""
-    proxy: Text | None = None
+    proxy: Annotated[Text | None, Use("nextStart", "revert")] = None
     """Set by the edge on its own services: `http`, or a port such as `9000/udp`."""
 
     @model_validator(mode="before")

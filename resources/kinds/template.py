@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 from pydantic import model_validator
 
 from rmctl.resources.errors import InvalidField
-from rmctl.resources.kinds.job_entry import NO_SCHEDULE, REFUSED_FIELDS, GivenWork, PartialRequirements
+from rmctl.resources.field_uses import Use
+from rmctl.resources.kinds.job_entry import NO_SCHEDULE, REFUSED_FIELDS, GivenWork, JobEntry, PartialRequirements
 from rmctl.resources.kinds.job_files import MAX_TEMPLATE_BYTES, size_problem, total_size
 from rmctl.resources.model import Text
 from rmctl.resources.records.images import short_reference
@@ -18,8 +19,9 @@ from rmctl.resources.resource import Resource, Spec, Status
 class TemplateSpec(GivenWork, Spec):
     """Defaults for job entries that refer to this template or share its name."""
 
+    mirrors = (JobEntry,)
     refused_fields: ClassVar[Mapping[str, str]] = {**REFUSED_FIELDS, "schedule": NO_SCHEDULE}
-    images: tuple[Text, ...] = ()
+    images: Annotated[tuple[Text, ...], Use("nextStart", "revert")] = ()
     """Additional container images that these jobs use. Hot spares pull them in advance, and the scheduler prefers nodes
     that have them."""
     requirements: PartialRequirements = PartialRequirements()

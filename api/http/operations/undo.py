@@ -38,7 +38,14 @@ from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.undo_guarding import undone_fields
 from rmctl.controllers.workloads.expansion import template_names
 from rmctl.controllers.workloads.rollout_cause import WAITING_ITS_TURN
-from rmctl.controllers.workloads.spec_fields import ONE_SHOT_FIELDS, changed_fields, reverted
+from rmctl.controllers.workloads.spec_fields import (
+    ALWAYS_KEPT_FIELDS,
+    ONE_SHOT_FIELDS,
+    Field,
+    changed_fields,
+    reverted,
+    with_current_values,
+)
 from rmctl.controllers.workloads.undone_restart import with_restart_time
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
@@ -88,13 +95,27 @@ class UndoStep:
     """The only fields to revert, or None for the whole spec."""
     restart: Restart | None = None
     """The unfinished restart to undo."""
+    keeps_fields: bool = True
+    """False to revert even the fields that an undo otherwise always keeps."""
 
     @property
     def document(self) -> Document:
         """The spec to write."""
-        if self.live is None or self.fields is None:
+        if self.live is None or not self.keeps_fields:
             return self.target.document
+        if self.fields is None:
+            return _with_kept_fields(self.target.document, self.live)
         return reverted(self.live.document, self.target.document, self.fields)
+
+    def keeping_less(self) -> UndoStep | None:
+        """Return the step to try if this one is invalid, since a field that it keeps may need one that it reverts."""
+        if self.fields is not None:
+            return replace(self, fields=None)
+        return None if self.document == self.target.document else replace(self, keeps_fields=False)
+
+
+def _with_kept_fields(earlier: Document, live: AnyResource) -> Document:
+    return with_current_values(earlier, live.document, ALWAYS_KEPT_FIELDS) if isinstance(live, Bundle) else earlier
 
 
 class UndoRoutes(RouteGroup):
@@ -158,9 +179,15 @@ def result_of(step: UndoStep, written: writes.WriteResult) -> Document:
 
 def _generations(step: UndoStep, written: writes.WriteResult) -> Document:
     document: Document = {"repeats": step.target.number, "generation": written.resource.generation}
-    if step.fields is not None and (kept := changed_fields(step.target.document, written.resource.document)):
+    if step.document != step.target.document and (kept := _kept_fields(step, written.resource.document)):
         document["keptFields"] = sorted(map(str, kept))
     return document | ({"undoesRestart": True} if step.restart is not None else {})
+
+
+def _kept_fields(step: UndoStep, written: Document) -> list[Field]:
+    """If the whole spec was reverted, a secret's new revision may differ from the target too, but was not kept."""
+    fields = changed_fields(step.target.document, written)
+    return [field for field in fields if step.fields is not None or field.name in ALWAYS_KEPT_FIELDS]
 
 
 def guard_document(tx: Tx, guard_id: str, caller: Caller) -> Document:
@@ -301,14 +328,20 @@ def _newest_ready(live: AnyResource, history: Sequence[Generation]) -> Generatio
     if not earlier:
         raise conflict(live.ref, "has no earlier generation")
     current_fields = undone_fields(live.document)
-    different = (other for other in earlier if not same(undone_fields(other.document), current_fields))
+    different = [
+        other for other in earlier if not same(undone_fields(_with_kept_fields(other.document, live)), current_fields)
+    ]
     candidates = [other for other in different if other.undone_at is None]
     ready = (other for other in candidates if other.ready_at is not None)
     waiting = (other for other in candidates if other.reason in WAITING_ITS_TURN)
     if (target := next(ready, None) or next(waiting, None)) is not None:
         return target
+    if not different and not same(undone_fields(earlier[0].document), current_fields):
+        kept = ", ".join(sorted(map(str, changed_fields(earlier[0].document, live.document))))
+        problem = f"differs from generation {earlier[0].number} only in {kept}, which an undo keeps"
+        raise conflict(live.ref, problem, hint=command("edit", live.ref))
     hint = f"{command('history', live.ref)}, then {command('undo', live.ref, '--to GENERATION')}"
-    previous = next((other for other in earlier if not same(undone_fields(other.document), current_fields)), None)
+    previous = next(iter(different), None)
     if previous is not None and previous.undone_at is None:
         undo = command("undo", live.ref, "--to", str(previous.number))
         hint = f"to revert to the previous spec anyway: {undo}; to list the others: {command('history', live.ref)}"
@@ -336,11 +369,9 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
         try:
             written = _replace(tx, live, replace(step, target=target), options, lookups)
         except Problem as problem:
-            if step.fields is None or problem.reason != "Invalid":
+            if problem.reason != "Invalid" or (fallback := step.keeping_less()) is None:
                 raise
-            return _revert(
-                tx, replace(step, fields=None), options, caller, lookups
-            )  # a kept field needs a reverted one
+            return _revert(tx, fallback, options, caller, lookups)
         written = written.with_warnings(reclaim_volumes(tx, written.resource, lookups))
     resource = written.resource
     if written.outcome != "unchanged":
@@ -368,10 +399,12 @@ def _replace(
     tx: Tx, live: AnyResource, step: UndoStep, options: WriteOptions, lookups: References
 ) -> writes.WriteResult:
     target = step.target
-    spec = undone_fields(target.document) | {key: live.document[key] for key in ONE_SHOT_FIELDS if key in live.document}
+    spec = undone_fields(target.document) | {key: live.document[key] for key in live.document if key in ONE_SHOT_FIELDS}
     if step.restart is not None:
         spec = with_restart_time(spec, step.restart.restores)
-    compared = ONE_SHOT_FIELDS if step.fields is None else (*ONE_SHOT_FIELDS, *spec, *live.document)
+    compared = {*ONE_SHOT_FIELDS, *(ALWAYS_KEPT_FIELDS if isinstance(live, Bundle) else ())}
+    if step.fields is not None:
+        compared |= {*spec, *live.document}
     kept = {key for key in compared if spec.get(key) == live.document.get(key)}
     annotations = dict(live.annotations)
     applied = [

@@ -244,7 +244,7 @@ def change(tx: Tx, ref: Ref, patch: Patch, options: WriteOptions, lookups: Refer
 
 def roll_back(tx: Tx, live: AnyResource, desired: Document, options: WriteOptions, lookups: References) -> WriteResult:
     """Roll a resource back to an earlier state. The caller must update field ownership. Raises Problem."""
-    written, warnings = _store(tx, live.ref, live, desired, options, lookups)
+    written, warnings = _store(tx, live.ref, live, desired, options, lookups, may_have_ended=True)
     return _result(tx, live, written, [*warnings, *_warn_of_pause(tx, written)], options, lookups)
 
 
@@ -254,7 +254,9 @@ def restore(
     """Recreate a deleted resource. The caller must restore field ownership. Raises Problem."""
     labels = {key: value for key, value in desired["labels"].items() if not key.startswith(SYSTEM)}
     given = {key: value for key, value in desired["labels"].items() if key == ID_LABEL}
-    written, warnings = _store(tx, ref, None, {**desired, "labels": labels}, options, lookups, generation, given=given)
+    written, warnings = _store(
+        tx, ref, None, {**desired, "labels": labels}, options, lookups, generation, given=given, may_have_ended=True
+    )
     return WriteResult(written, "created", (*warnings, *_warn_of_pause(tx, written)))
 
 
@@ -325,11 +327,12 @@ def _store(
     *,
     moved: bool | None = None,
     given: Mapping[str, str] = MappingProxyType({}),
+    may_have_ended: bool = False,
 ) -> tuple[AnyResource, list[str]]:
     """Validate and store a resource, and return it with any warnings. Raises a single problem with all errors.
 
     `generation` and the system labels in `given` apply only to a new resource. `moved` indicates whether the spec
-    changed; if None, it is computed.
+    changed; if None, it is computed. `may_have_ended` accepts an `endDateTime` in the past, as in a restored spec.
     """
     if options.caller is not None:
         personal.check_write(options.caller, ref, live, desired)
@@ -349,7 +352,7 @@ def _store(
             if ref.kind in BUILT_IN
             else check(lookups)
         )
-    if generation == 1:  # a restored bundle may have ended
+    if not may_have_ended:
         errors += deadlines.past_end_errors(checked.parsed, live, tx.now)
     if errors or checked.errors:
         raise invalid([*errors, *checked.errors], ref)
