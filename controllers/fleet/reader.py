@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
 
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.node_loss import Silence
@@ -38,10 +37,8 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.machine import LaunchBackoff, TierCost
 from rmctl.resources.records.move_slot import MoveSlot
-from rmctl.resources.records.origin import Revision
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.records.task_rows import Slot, TaskCounts, TaskRow, TaskState
-from rmctl.resources.resource import Resource
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, tasks
 from rmctl.store.auth import certificates
@@ -68,10 +65,6 @@ class FleetReader(Reader):
         """Return the job's migrations, oldest first."""
         migrations = self.by_label(Migration, JOB_UID_LABEL, job.uid, job.project)
         return sorted(migrations, key=lambda migration: (migration.created_at, migration.name))
-
-    def revisions(self, resource: Resource[Any, Any], since: int) -> Sequence[Revision]:
-        """Return a resource's specs from generation `since` to the current one."""
-        return generations.since(self._tx, resource, since)
 
     def pinned_images(self, uid: str, preferred: int | None) -> Sequence[ImagePin]:
         """Return the image digests recorded for a resource's generations: generation `preferred`, then newest first."""

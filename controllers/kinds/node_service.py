@@ -181,7 +181,10 @@ def _deleting(service: NodeService, view: NodeServiceView) -> Decision:
 
 
 def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob, now: float) -> Decision:
-    """Create, update and delete jobs for the next batch. Each job's version is read from its label."""
+    """Create, update and delete jobs for the next batch. Each job's version is read from its label.
+
+    While the rollout is halted or paused, a new node gets the version that it has not replaced everywhere yet.
+    """
     version = version_of(expected)
     nodes = _nodes_by_job(service, view)
     rewound = rewound_jobs(view.change.trail, ((job, expected.spec) for job in view.jobs.values()))
@@ -208,11 +211,16 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
         }
     )
     status = _with_conditions(service, status, view, held=len(batch.held), wait=describe_wait(batch, policy, service))
-    written = (*(name for name in nodes if name not in view.jobs), *batch.release)
+    missing = [name for name in nodes if name not in view.jobs]
+    proven = _find_proven_job(view, progress) if cause is not None and (halt or progress.is_paused) else None
+    copies = []
+    if proven is not None and proven.labels.get(VERSION_LABEL) != version:
+        copies, missing = [_copy_to(service, nodes[name], proven) for name in missing], []
+    written = (*missing, *batch.release)
     current = (view.jobs[member.name] for member in members if member.state not in ("missing", "outdated"))
     written += tuple(job.name for job in current for pin in images if job.spec.image_digest != pin.digest)
     applied = (_job_on(service, nodes[name], jobs.get(name), expected, version, images) for name in written)
-    children: tuple[Apply | Delete, ...] = (*applied, *_leaving(view, nodes))
+    children: tuple[Apply | Delete, ...] = (*applied, *copies, *_leaving(view, nodes))
     return Decision(
         status,
         children=children,

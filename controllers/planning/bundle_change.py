@@ -8,9 +8,10 @@ from functools import cached_property
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.bundle.jobs import desired_document, existing_jobs
+from rmctl.controllers.kinds.bundle.last_good import GoodVersion, read_good_version
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView
-from rmctl.controllers.workloads.expansion import ExpectedJob, expand, needs_new_instance, template_names
+from rmctl.controllers.workloads.expansion import ExpectedJob, KeptJob, expand, needs_new_instance, template_names
 from rmctl.controllers.workloads.one_offs import jobs_in_force
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.bundle import Bundle
@@ -28,20 +29,37 @@ class BundleChange:
     requested: tuple[ExpectedJob, ...]
     jobs: Mapping[str, Job]
     now: float
+    good_version: GoodVersion | None = None
 
     @cached_property
     def expected(self) -> tuple[ExpectedJob, ...]:
-        """The jobs that the bundle will have."""
+        """The jobs that the bundle will have once its rollout is complete."""
         return jobs_in_force(self.bundle, self.requested, self.jobs.values())
 
     @cached_property
     def rollout(self) -> RolloutPlan:
         """The first step of the rollout."""
         documents = {
-            name: desired_document(self.bundle, desired.document, self.jobs.get(name), broken=False)
-            for name, desired in self._by_name.items()
+            job.key.wire: desired_document(self.bundle, job.document, self.jobs.get(job.key.wire), broken=False)
+            for job in self.expected
         }
-        return plan_rollout(self.bundle, self.expected, documents, BundleView(tuple(self.jobs.values())), self.now)
+        view = BundleView(tuple(self.jobs.values()), good_version=self.good_version)
+        return plan_rollout(self.bundle, self.expected, documents, view, self.now)
+
+    @cached_property
+    def is_held_back(self) -> bool:
+        """Whether the rollout is halted or paused, and remains so after the change."""
+        before = self.bundle.status.rollout
+        return (before.halt is not None or before.is_paused) and self.rollout.is_stopped
+
+    @cached_property
+    def outcome(self) -> tuple[ExpectedJob, ...]:
+        """The jobs that the bundle will have unless an operator continues its rollout."""
+        if not self.is_held_back:
+            return self.expected
+        held, added = self.rollout.held, self.rollout.added
+        kept = {name: KeptJob.of(job) for name, job in self.jobs.items() if name in held}
+        return tuple(added.get(job.key.wire) or kept.get(job.key.wire) or job for job in self.expected)
 
     @cached_property
     def updated(self) -> tuple[tuple[Job, JobSpec], ...]:
@@ -77,7 +95,7 @@ class BundleChange:
 
     @cached_property
     def _by_name(self) -> Mapping[str, ExpectedJob]:
-        return {desired.key.wire: desired for desired in self.expected}
+        return {desired.key.wire: desired for desired in self.outcome}
 
 
 def read_change(reader: FleetReader, bundle: Bundle) -> BundleChange:
@@ -88,4 +106,4 @@ def read_change(reader: FleetReader, bundle: Bundle) -> BundleChange:
         requested = expand(bundle.name, bundle.spec, templates, account_of(bundle))
     except Invalid:  # an unchanged spec is not validated again
         requested = existing_jobs(bundle, jobs.values())
-    return BundleChange(bundle, requested, jobs, reader.now)
+    return BundleChange(bundle, requested, jobs, reader.now, read_good_version(bundle, jobs.values(), reader))

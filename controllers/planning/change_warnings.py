@@ -57,6 +57,7 @@ def change_warnings(
     """
     return (
         *_ignored_edit(change),
+        *_stopped_rollout(change),
         *_surplus_jobs(change),
         *(
             JobWarning.of(job, text)
@@ -82,6 +83,33 @@ def _ignored_edit(change: BundleChange) -> Iterator[JobWarning]:
     ignored = f"has already started, so these changes do not apply to it: {abridged(changes, MAX_NAMED)}"
     remedy = f"To run the command again with them, use {quoted('restart', change.bundle.ref)}"
     yield JobWarning(first.key.display_name, f"{ignored}. {remedy}")
+
+
+def _stopped_rollout(change: BundleChange) -> Iterator[JobWarning]:
+    """Say which jobs a halted or paused rollout keeps the change from, and which version the added jobs get."""
+    if not change.is_held_back:
+        return
+    plan = change.rollout
+    halt = plan.rollout.halt or change.bundle.status.rollout.halt
+    state = "paused" if halt is None else "halted"
+    failed = None if halt is None else change.jobs.get(halt.job)
+    missing = [job for job in change.expected if job.key.wire not in change.jobs and job.key.wire not in plan.added]
+    yield from _warn_of_all(
+        [name for name in plan.held if name not in plan.added], f"will not be updated while the rollout is {state}"
+    )
+    yield from _warn_of_all(plan.added, f"will get the last good version, because the rollout is {state}")
+    yield from _warn_of_all(
+        [job.key.wire for job in missing if failed is not None and job.spec.entry == failed.spec.entry],
+        f"will get the version that failed, because no last good version is available; "
+        f"see {quoted('why', change.bundle.ref)}",
+    )
+
+
+def _warn_of_all(names: Collection[str], text: str) -> Iterator[JobWarning]:
+    if len(names) > 1:
+        text = f"and {counted(len(names) - 1, 'more job')} {text}"
+    if names:
+        yield JobWarning(job_display_name(min(names)), text)
 
 
 def _surplus_jobs(change: BundleChange) -> Iterator[JobWarning]:

@@ -309,7 +309,7 @@ def _subjects(reader: FleetReader, owner: Bundle | NodeService) -> Iterator[_Sub
     """Yield the jobs that should run. An existing job keeps the state set by `rmctl start` or `rmctl stop`."""
     if isinstance(owner, Bundle):
         change = read_change(reader, owner)
-        jobs = [SiblingSpec(Ref("job", job.key.wire, owner.project), job.spec) for job in change.expected]
+        jobs = [SiblingSpec(Ref("job", job.key.wire, owner.project), job.spec) for job in change.outcome]
     else:
         view = NodeServiceController().observe(owner, reader)
         jobs = [

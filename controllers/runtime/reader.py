@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
-from rmctl.resources.records.origin import Origin
+from rmctl.resources.records.origin import Origin, Revision
 from rmctl.resources.registry import BY_CLASS
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, resources
@@ -47,6 +47,10 @@ class Reader:
     def origin(self, resource: Resource[Any, Any]) -> Origin:
         """Return how the resource's current generation was written."""
         return generations.origin(self._tx, resource)
+
+    def revisions(self, resource: Resource[Any, Any], since: int) -> Sequence[Revision]:
+        """Return a resource's specs from generation `since` to the current one."""
+        return generations.since(self._tx, resource, since)
 
     def effects(self, uid: str) -> Sequence[EffectRecord]:
         return effects.list_of(self._tx, uid)

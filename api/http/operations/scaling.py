@@ -22,7 +22,6 @@ from rmctl.api.http.resources.volumes import describe_volumes
 from rmctl.api.http.roles import action_paths
 from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.resources.canonical_json import Document, canonical
-from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.names import Ref
 from rmctl.resources.records.messages import shortened
@@ -82,9 +81,6 @@ def scale(tx: Tx, ref: Ref, wanted: ScaleRequest, options: WriteOptions, lookups
     if written.interrupted.volumes and not (wanted.delete_volumes or options.dry_run):
         message = f"scaling {ref} down would delete volumes: {describe_volumes(written.interrupted.volumes)}"
         raise bad_request(message, hint="nothing was changed; pass --delete-volumes to delete them")
-    if wanted.replicas > before and bundle.status.rollout.halt is not None:
-        problem = "its rollout has halted, and the new jobs get the version that failed"
-        return written.with_warnings([f"{problem}; {quoted('why', ref)} says how to roll it back"])
     return written
 
 

@@ -18,6 +18,7 @@ from rmctl.api.http.resources.volumes import (
 from rmctl.api.http.services import CrowdedFinder
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
+from rmctl.controllers.kinds.bundle.last_good import read_good_version
 from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.controllers.planning.change_warnings import JobWarning, change_warnings, stop_warnings
 from rmctl.controllers.runtime.reader import Reader
@@ -91,8 +92,9 @@ def interrupted_by_bundle(tx: Tx, bundle: Bundle, lookups: Lookups, find_crowded
     except Invalid:
         return UNINTERRUPTED
     existing = {job.name: job for job in list_jobs(tx, bundle.uid) if not job.deleting}
-    change = BundleChange(bundle, requested, existing, tx.now)
-    new_jobs = change.expected
+    reader = Reader(tx, 0.0)
+    change = BundleChange(bundle, requested, existing, tx.now, read_good_version(bundle, existing.values(), reader))
+    new_jobs = change.outcome
     jobs = {JobKey(job.spec.bundle, job.spec.role, job.spec.job_name): job for job in existing.values()}
     running = {key: job for key, job in jobs.items() if job.status.phase in RUNNING_PHASES}
     completed = {key: job.spec for key, job in jobs.items() if job.status.phase == "completed"}
@@ -115,7 +117,7 @@ def interrupted_by_bundle(tx: Tx, bundle: Bundle, lookups: Lookups, find_crowded
     volumes = scoped(tx, bundle.project, removed_bundle_volumes(bundle, jobs.values(), bundle.spec))
     restarted = affected((*interrupted.restarts, *dependents))
     reruns = affected(interruptions(completed, new_jobs, runs).restarts)
-    waiting = list_dependents(Reader(tx, 0.0), bundle.project, bundle.name) if change.repeated_entries else ()
+    waiting = list_dependents(reader, bundle.project, bundle.name) if change.repeated_entries else ()
     warnings = change_warnings(change, waiting, find_crowded(tx, change))
     warnings += _protection_warnings(change.removed)
     return Interrupted(restarted, affected(interrupted.ends), affected(deleted), volumes, reruns, warnings)

@@ -12,6 +12,7 @@ from rmctl.controllers.kinds.bundle.addresses import with_addresses
 from rmctl.controllers.kinds.bundle.failover import FailoverPlan, plan_failover
 from rmctl.controllers.kinds.bundle.jobs import (
     ExpansionCache,
+    added_document,
     changes,
     desired_document,
     existing_jobs,
@@ -56,7 +57,7 @@ AWAITED_RECHECK_SECONDS = 300.0
 
 
 class _Update(NamedTuple):
-    """The next step towards the bundle's spec. `documents` has the specs of the jobs that the plan does not hold."""
+    """The next step towards the bundle's spec. `documents` has the specs of the jobs that do not keep their own."""
 
     plan: RolloutPlan
     documents: Mapping[str, Document]
@@ -99,9 +100,10 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     else:
         update = _roll_out(bundle, view, expected, failover, now, broken=broken is not None)
     plan = update.plan
+    expected = tuple(plan.added.get(job.key.wire, job) for job in expected)
     current_document = partial(held_document, bundle, broken=broken is not None)
     retained = (*expected, *map(KeptJob.of, plan.surplus.jobs))
-    unchanged = plan.held | {job.name for job in plan.surplus.jobs}
+    unchanged = plan.held.difference(plan.added) | {job.name for job in plan.surplus.jobs}
     documents = {**update.documents, **{name: current_document(jobs[name]) for name in unchanged}}
     addressing = with_addresses(retained, documents, unchanged, jobs, view.peers, current_document)
     data = plan_data(bundle, expected, view, now)
@@ -158,6 +160,7 @@ def _roll_out(
     images, documents = pin_bundle(bundle, expected, with_rewound_jobs(documents, rewound), jobs | rewound, view.change)
     standby = other_role(failover.role) if failover.is_automatic else "backup"
     plan = _with_cause(bundle, view, plan_rollout(bundle, expected, documents, view, now, standby))
+    documents |= {name: added_document(bundle, job, broken=broken) for name, job in plan.added.items()}
     return _Update(plan, documents, images)
 
 

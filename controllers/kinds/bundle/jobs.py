@@ -63,6 +63,11 @@ def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
     return _with_bundle_fields(bundle, document, job.spec.restarted_at, broken=broken)
 
 
+def added_document(bundle: Bundle, job: ExpectedJob, *, broken: bool) -> Document:
+    """Return the spec of a job that is created with the last good version. A later restart is part of the rollout."""
+    return _with_bundle_fields(bundle, job.document, job.spec.restarted_at, broken=broken)
+
+
 def _with_bundle_fields(bundle: Bundle, document: Document, restarted: float | None, *, broken: bool) -> Document:
     ignores_breakage = "schedule" in document or "ended" in document.get("after", {}).values()
     return {

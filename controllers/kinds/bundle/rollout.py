@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
 from rmctl.controllers.kinds.bundle.addresses import hold_reason
+from rmctl.controllers.kinds.bundle.last_good import expand_good_version
 from rmctl.controllers.kinds.bundle.surplus import RECHECK_SECONDS, Surplus, keep_surplus
 from rmctl.controllers.kinds.bundle.view import BundleView, Peers
 from rmctl.controllers.messages import counted
@@ -21,6 +22,7 @@ from rmctl.controllers.workloads.rollout_inputs import (
     policy_of,
     spec_version,
 )
+from rmctl.controllers.workloads.traffic_fields import is_service
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.commands import quoted
@@ -28,6 +30,7 @@ from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.bundle import Bundle, Rollout
 from rmctl.resources.kinds.failover import Role, other_role
 from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.rollout import Halt
 from rmctl.resources.values import changed
 
 
@@ -49,6 +52,10 @@ class RolloutPlan:
     waiting: str = ""
     """Describes a job that keeps its old spec because a peer has no address yet."""
     surplus: Surplus = field(default_factory=Surplus)
+    is_stopped: bool = False
+    """Whether the rollout is halted or paused, so that the held jobs are waiting for an operator."""
+    added: Mapping[str, ExpectedJob] = field(default_factory=dict)
+    """The held jobs that do not exist yet, and are created with the last good version."""
 
     @property
     def rolling(self) -> bool:
@@ -64,7 +71,8 @@ def plan_rollout(
     standby: Role = "backup",
 ) -> RolloutPlan:
     """A rollout begins with the replica `standby`, and keeps to that order even after a switch."""
-    version, before = _version(expected), bundle.status.rollout
+    version = _version(expected)
+    before = _with_added_backup(bundle.status.rollout, expected, version)
     first = before.first if before.is_active and before.target == version.target else standby
     jobs, neighbours = {job.name: job for job in view.jobs}, view.peers
     desired = {
@@ -83,7 +91,19 @@ def plan_rollout(
     ended = {name for name, spec in desired.items() if spec.is_over(now)}  # they take any spec, and cannot fail it
     if ended and before.halt is not None and before.halt.job in ended:
         before = before.model_copy(update={"halt": None})
-    batch = next_batch([member for member in members if member.name not in ended], version, policy, before, now)
+
+    def batch_of(candidates: Iterable[Member]) -> Batch:
+        return next_batch([member for member in candidates if member.name not in ended], version, policy, before, now)
+
+    # Any new generation retries a stuck job, which lifts its halt for a moment. Its version is no better for that.
+    halt, good = before.halt if before.target == version.target else None, {}
+    if view.good_version is not None:
+        so_far = batch_of(member for member in members if member.state != "missing").progress
+        halt = so_far.halt or halt
+        if halt is not None or so_far.is_paused:
+            good = _good_versions(members, desired, halt, expand_good_version(bundle, view.good_version))
+            members = [changed(member, state="outdated") if member.name in good else member for member in members]
+    batch = batch_of(members)
     updated = sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members)
     rollout = Rollout.of(
         batch.progress,
@@ -95,11 +115,48 @@ def plan_rollout(
     backup_problem = _unschedulable_backup(members, jobs) if batch.held and not policy.all_at_once else ""
     surplus = keep_surplus(bundle, expected, jobs, rollout, view.obstacles)
     next_check = earliest((batch.next_check, now + RECHECK_SECONDS)) if surplus.jobs else batch.next_check
-    plan = RolloutPlan(rollout, batch.held, next_check, backup_problem=backup_problem, surplus=surplus)
+    plan = RolloutPlan(
+        rollout,
+        batch.held,
+        next_check,
+        backup_problem=backup_problem,
+        surplus=surplus,
+        is_stopped=bool(halt or rollout.halt or rollout.is_paused),
+        added={name: job for name, job in good.items() if name in batch.held},
+    )
     if rollout.halt is None:
         return changed(plan, progress=describe_wait(batch, policy, bundle))
     unchanged = f"; {len(batch.held)} of {counted(len(members), 'job')} unchanged" if batch.held else ""
     return changed(plan, failed=rollout.halt.message + unchanged)
+
+
+def _with_added_backup(before: Rollout, expected: Sequence[ExpectedJob], version: Version) -> Rollout:
+    """A backup replica changes the version digests, but adding one is no fix, and must not end a halt or a pause."""
+    if before.target == version.target or (before.halt is None and not before.is_paused):
+        return before
+    primary = _version([job for job in expected if job.spec.role == "primary"])
+    groups = {
+        entry: group.model_copy(update={"version": version.groups[entry]})
+        for entry, group in before.groups.items()
+        if group.version == primary.groups.get(entry)
+    }
+    target = version.target if before.target == primary.target else before.target
+    return before.model_copy(update={"target": target, "groups": before.groups | groups})
+
+
+def _good_versions(
+    members: Sequence[Member], desired: Mapping[str, JobSpec], halt: Halt | None, good: Mapping[str, ExpectedJob]
+) -> dict[str, ExpectedJob]:
+    """Return the last good version of each missing service, unless its entry's other jobs are all updated and ready."""
+    failed = None if halt is None else halt.job
+    unfinished = {m.group for m in members if m.state not in ("missing", "ready") or m.name == failed}
+    missing = (m.name for m in members if m.state == "missing" and m.group in unfinished)
+    return {
+        name: good[name]
+        for name in missing
+        if name in good and is_service(good[name].spec) and is_service(desired[name])
+        if spec_version(good[name].spec) != spec_version(desired[name])
+    }
 
 
 def _desired_spec(expected_job: ExpectedJob, document: Document) -> JobSpec:

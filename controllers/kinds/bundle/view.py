@@ -9,6 +9,7 @@ from typing import NamedTuple
 from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import observe_change
+from rmctl.controllers.kinds.bundle.last_good import GoodVersion, read_good_version
 from rmctl.controllers.kinds.bundle.surplus import Obstacles, find_obstacles
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, list_dependents
 from rmctl.controllers.workloads.expansion import run_fingerprint, template_names
@@ -100,6 +101,8 @@ class BundleView:
     """The replica that those references resolve to."""
     hearing: Hearing = field(default_factory=Hearing)
     epoch: int = 0
+    good_version: GoodVersion | None = None
+    """Read only if a job has to be created during a rollout."""
 
 
 def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
@@ -116,6 +119,8 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
     is_awaited, obstacles = _is_awaited(bundle, reader), find_obstacles(bundle, jobs, reader)
     volumes = {volume.name: volume for volume in _read_volumes(bundle, jobs, reader)}
     view = BundleView(jobs, templates, domains, neighbours, used, change, is_awaited, data_nodes, obstacles, volumes)
+    if (good_version := read_good_version(bundle, jobs, reader)) is not None:
+        view = changed(view, good_version=good_version)
     if (
         (routes := reader.owned(Route, bundle.uid))
         or any(job.spec.address for job in jobs)

@@ -229,12 +229,12 @@ def test_first_failure_halts_the_rollout_until_the_spec_changes():
     assert (stage.commands()["a"], stage.condition_tuple("Stalled")) == ("ship", None)
 
 
-def test_node_that_joins_after_a_failed_rollout_gets_the_current_version():
+def test_node_that_joins_after_a_failed_rollout_gets_the_last_good_version():
     stage = Stage.of("a", "b").change("bad")
     stage.run()
     stage.fails("a").run()
     stage.join("c").run()
-    assert stage.commands() == {"a": "bad", "b": "ship", "c": "bad"}
+    assert stage.commands() == {"a": "bad", "b": "ship", "c": "ship"}
 
 
 def test_a_first_version_that_fails_everywhere_is_stalled_until_it_runs():

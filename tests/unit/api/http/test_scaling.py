@@ -2,7 +2,6 @@
 
 import pytest
 
-from rmctl.resources.kinds.rollout import Halt
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from tests.support.builders import a_bundle, a_job_entry, a_job_spec
@@ -66,13 +65,3 @@ def test_scaling_down_deletes_volumes_only_on_request(served):
     assert counts(served) == [2, None]
     scale(served, {"job": "web", "count": 1, "deleteVolumes": True}).raise_for_status()
     assert counts(served) == [1, None]
-
-
-def test_scaling_up_during_a_halt_warns_of_the_failed_version(served):
-    def halt(tx):
-        bundle = resources.get(tx, SHOP)
-        rollout = bundle.status.rollout.model_copy(update={"halt": Halt(reason="Failed", job="web", message="exit 1")})
-        resources.replace_status(tx, bundle, bundle.status.model_copy(update={"rollout": rollout}))
-
-    served.store.write(halt)
-    assert "the new jobs get the version that failed" in scale(served, {"job": "web", "count": 3}).headers["warning"]

@@ -1,0 +1,214 @@
+"""Jobs that are added during a halted or paused rollout get the last good version, and previews say so."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.api.http.resources.references import EXPERIMENTS
+from rmctl.controllers.admission.node_service import NODE_SERVICES
+from rmctl.resources.records.effect import INVALID_SPEC, Rejected
+from rmctl.store.db import meta
+from tests.support import previews
+from tests.support.api_user import ApiUser
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.cloud_stage import clouds_in
+from tests.support.elastic_fleet import elastic_fleet, ref_of
+
+BUNDLE, WEB, SERVICE = "bundle/ca", "job/ca/primary/web", "node-service/logs"
+SMALL = {"requiredCapacity": 0.1}
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory):
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
+
+
+@pytest.fixture
+def fleet(tmp_path, clouds):
+    with elastic_fleet(tmp_path, clouds) as fleet:
+        fleet.apply("pool/local", a_pool())
+        fleet.join("a")
+        yield fleet
+
+
+@pytest.fixture
+def user(fleet):
+    return ApiUser(fleet)
+
+
+def entry(version, count=3, name="web", **fields):
+    requirements = {**SMALL, **fields.pop("requirements", {})}
+    return a_job_entry(name, count=count, files={"conf": version}, requirements=requirements, **fields)
+
+
+def site(*entries, **fields):
+    return a_bundle(*entries, **{"update": {"canary": 1}, **fields})
+
+
+def fail(user, name, spec, job=WEB):
+    """Apply a change that crashes this job."""
+    user.fleet.becomes_ready = False
+    user.apply(name, spec)
+    user.fleet.exit(job, 1)
+    user.fleet.becomes_ready = True
+
+
+def halt(user):
+    user.apply(BUNDLE, site(entry("good")))
+    fail(user, BUNDLE, site(entry("new")))
+
+
+def pause(user):
+    user.apply(BUNDLE, site(entry("good")))
+    user.apply(BUNDLE, site(entry("new")))
+    assert user.fleet.get(BUNDLE).status.rollout.is_paused
+
+
+def started_with(fleet):
+    """The configuration file of each job's latest start, in the order of the jobs' names."""
+    starts = (start for agent in fleet.agents.values() for start in agent.starts)
+    latest = {start.job: start.files[0].text for start in starts}
+    return [latest[job] for job in sorted(latest)]
+
+
+@pytest.mark.parametrize(("stop", "state"), [(halt, "halted"), (pause, "paused")])
+def test_added_members_get_the_last_good_version_until_the_rollout_continues(fleet, user, stop, state):
+    stop(user)
+    before = fleet.get(BUNDLE).status.rollout
+    planned = fleet.plan(ca=site(entry("new", 5)))
+    result = user.scale(BUNDLE, "web", 5)
+    after = fleet.get(BUNDLE).status.rollout
+    assert started_with(fleet) == ["new", "good", "good", "good", "good"]
+    assert (after.halt, after.is_paused) == (before.halt, before.is_paused)
+    assert [job.outcome for job in planned[1:]] == ["runs", "runs", "placed", "placed"]
+    assert (result.interrupted.restarts, result.warnings) == (
+        (),
+        (
+            f"ca/primary/web-2 and 1 more job will not be updated while the rollout is {state}",
+            f"ca/primary/web-4 and 1 more job will get the last good version, because the rollout is {state}",
+        ),
+    )
+    fleet.advance(6, step=3)
+    user.promote(BUNDLE)
+    assert (started_with(fleet), fleet.condition(BUNDLE)[0]) == (["new"] * 5, "AllRunning")
+
+
+def test_an_undo_leaves_the_added_members_running(fleet, user):
+    halt(user)
+    user.scale(BUNDLE, "web", 4)
+    added = fleet.get(f"{WEB}-4").status.instance_id
+    assert "restarts" not in user.undo(BUNDLE)
+    assert (started_with(fleet), fleet.get(f"{WEB}-4").status.instance_id) == (["good"] * 4, added)
+
+
+def test_a_member_gets_its_own_port_although_no_job_has_the_good_version_any_more(fleet, user):
+    ports = {"requirements": {"requiredHostPorts": ["8101+/tcp"]}, "command": ["serve", "${port}"]}
+    user.apply(BUNDLE, site(entry("good", 1, **ports)))
+    fail(user, BUNDLE, site(entry("new", 1, **ports)))
+    user.scale(BUNDLE, "web", 2)
+    assert (started_with(fleet), fleet.get(f"{WEB}-2").spec.command) == (["new", "good"], ("serve", "8102"))
+
+
+@pytest.mark.parametrize("replaced", [False, True], ids=["edited", "replaced"])
+def test_the_last_good_version_includes_its_template(fleet, user, replaced):
+    def using(template):
+        return site({"jobName": "web", "count": 2, "template": template})
+
+    for name, version in (("base", "good"), ("next", "new")):
+        user.apply(f"template/{name}", {"command": ["serve"], "files": {"conf": version}})
+    user.apply(BUNDLE, using("base"))
+    if replaced:
+        fail(user, BUNDLE, using("next"))
+    else:
+        fail(user, "template/base", fleet.get("template/next").document)
+    user.scale(BUNDLE, "web", 3)
+    assert started_with(fleet) == ["new", "good", "good"]
+
+
+def test_a_member_gets_the_last_good_image_after_a_failed_restart(fleet, user):
+    spec = site(entry("good", 2, image="app:latest"))
+    user.apply(BUNDLE, spec)
+    for job in fleet.list("job"):
+        fleet.agents["a"].report(job.status.instance_id, image_digest="sha256:good")
+    fleet.advance(1)
+    fail(user, BUNDLE, spec | {"restartedAt": "1970-01-01T00:16:42Z"})
+    user.scale(BUNDLE, "web", 3)
+    assert fleet.get(f"{WEB}-3").spec.image_digest == "sha256:good"
+
+
+def test_a_halt_for_a_rejected_spec_counts_although_scaling_retries_it(fleet, user):
+    user.apply(BUNDLE, site(entry("good")))
+    fleet.refusal = lambda _, start: Rejected("bad file", INVALID_SPEC) if start.files[0].text == "new" else None
+    user.apply(BUNDLE, site(entry("new")))
+    assert fleet.get(BUNDLE).status.rollout.halt.reason == "Stuck"
+    assert user.scale(BUNDLE, "web", 4).interrupted.restarts == ()
+    assert started_with(fleet) == ["new", "good", "good", "good"]
+
+
+def test_an_added_backup_replica_gets_the_last_good_version(fleet, user):
+    halt(user)
+    result = user.apply(BUNDLE, site(entry("new"), resiliencePolicy={}))
+    assert (started_with(fleet), result.interrupted.restarts) == (["good"] * 3 + ["new", "good", "good"], ())
+    assert fleet.condition(BUNDLE)[0] == "RolloutFailed"
+
+
+def test_a_fix_that_comes_with_a_higher_count_goes_to_the_added_members(fleet, user):
+    halt(user)
+    result = user.apply(BUNDLE, site(entry("fixed", 4), update={}))
+    assert {"ca/primary/web-2", "ca/primary/web-3"} <= {job.job for job in result.interrupted.restarts}
+    assert [start.files[0].text for start in fleet.agents["a"].starts if start.job.endswith("web-4")] == ["fixed"]
+
+
+def test_a_finished_entry_and_a_new_entry_get_the_current_version(fleet, user):
+    user.apply(BUNDLE, site(entry("good", 1, "api"), entry("good", 2)))
+    user.apply(BUNDLE, site(entry("new", 1, "api"), entry("new", 2)))
+    fleet.exit(WEB, 1)
+    user.apply(BUNDLE, site(entry("new", 2, "api"), entry("new", 1, "db"), entry("new", 3)))
+    assert started_with(fleet) == ["new", "new", "new", "new", "good", "good"]
+
+
+def test_a_change_that_a_halt_holds_back_is_not_announced_as_a_restart(fleet, user):
+    user.apply(BUNDLE, site(entry("good", 1, "api"), entry("good")))
+    fail(user, BUNDLE, site(entry("good", 1, "api"), entry("new")))
+    result = user.apply(BUNDLE, site(entry("next", 1, "api"), entry("new")))
+    assert (started_with(fleet)[0], result.interrupted.restarts, result.warnings) == (
+        "good",
+        (),
+        ("ca/primary/api and 2 more jobs will not be updated while the rollout is halted",),
+    )
+
+
+def test_members_get_the_failed_version_with_a_warning_once_the_history_lacks_the_good_one(fleet, user):
+    halt(user)
+    for priority in range(1, 10):
+        user.apply(BUNDLE, site(entry("new"), priority=priority))
+    assert user.scale(BUNDLE, "web", 4).warnings[-1] == (
+        "ca/primary/web-4 will get the version that failed, because no last good version is available; "
+        "see `rmctl why bundle/ca`"
+    )
+
+
+@pytest.mark.parametrize("crashes", [True, False], ids=["halted", "paused"])
+def test_a_node_that_joins_gets_the_version_that_the_rollout_has_not_replaced(fleet, user, crashes):
+    def service(version):
+        return {"pool": "local", "update": {"canary": 1}, "job": {"command": ["ship", version]}}
+
+    def versions():
+        return [job.spec.command[1] for job in fleet.list("job")]
+
+    fleet.write(lambda tx: meta.put(tx, EXPERIMENTS, [NODE_SERVICES]))
+    fleet.join("b")
+    for version in ("good", "new"):
+        user.apply(SERVICE, service(version))
+        fleet.advance(1)  # a node service collects its jobs' changes for a moment
+    if crashes:
+        fleet.exit("job/logs/primary/a", 1)
+    fleet.join("c")
+    fleet.advance(6, step=3)
+    with previews.sandbox_of(fleet.store, fleet.manager.fleet) as sandbox:
+        outcomes = [job.outcome for job in previews.run_previews(sandbox, ref_of(SERVICE))]
+    assert (versions(), outcomes) == (["new", "good", "good"], ["runs"] * 3)
+    user.promote(SERVICE)
+    fleet.advance(4)
+    assert versions() == ["new"] * 3
