@@ -97,10 +97,14 @@ def _stopped_rollout(change: BundleChange) -> Iterator[JobWarning]:
     yield from _warn_of_all(
         [name for name in plan.held if name not in plan.added], f"will not be updated while the rollout is {state}"
     )
+    yield from _warn_of_all(
+        [job.name for job in plan.surplus.jobs if job.spec.entry in plan.rollout.groups],
+        f"will not be stopped while the rollout is {state}",
+    )
     yield from _warn_of_all(plan.added, f"will get the last good version, because the rollout is {state}")
     yield from _warn_of_all(
         [job.key.wire for job in missing if failed is not None and job.spec.entry == failed.spec.entry],
-        f"will get the version that failed, because no last good version is available; "
+        "will get the version that failed, because no last good version is available; "
         f"see {quoted('why', change.bundle.ref)}",
     )
 

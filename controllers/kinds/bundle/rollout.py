@@ -96,7 +96,8 @@ def plan_rollout(
         return next_batch([member for member in candidates if member.name not in ended], version, policy, before, now)
 
     # Any new generation retries a stuck job, which lifts its halt for a moment. Its version is no better for that.
-    halt, good = before.halt if before.target == version.target else None, {}
+    halt = before.halt if before.target == version.target else None
+    good: Mapping[str, ExpectedJob] = {}
     if view.good_version is not None:
         so_far = batch_of(member for member in members if member.state != "missing").progress
         halt = so_far.halt or halt

@@ -110,7 +110,7 @@ def test_a_member_gets_its_own_port_although_no_job_has_the_good_version_any_mor
     assert (started_with(fleet), fleet.get(f"{WEB}-2").spec.command) == (["new", "good"], ("serve", "8102"))
 
 
-@pytest.mark.parametrize("replaced", [False, True], ids=["edited", "replaced"])
+@pytest.mark.parametrize("replaced", [False, pytest.param(True, marks=pytest.mark.night)], ids=["edited", "replaced"])
 def test_the_last_good_version_includes_its_template(fleet, user, replaced):
     def using(template):
         return site({"jobName": "web", "count": 2, "template": template})
@@ -179,6 +179,16 @@ def test_a_change_that_a_halt_holds_back_is_not_announced_as_a_restart(fleet, us
     )
 
 
+def test_scaling_down_says_that_a_halt_keeps_the_removed_job(fleet, user):
+    halt(user)
+    warnings = user.scale(BUNDLE, "web", 2).warnings
+    assert (warnings[-1], fleet.get(f"{WEB}-3").status.phase) == (
+        "ca/primary/web-3 will not be stopped while the rollout is halted",
+        "running",
+    )
+
+
+@pytest.mark.night
 def test_members_get_the_failed_version_with_a_warning_once_the_history_lacks_the_good_one(fleet, user):
     halt(user)
     for priority in range(1, 10):
@@ -189,7 +199,7 @@ def test_members_get_the_failed_version_with_a_warning_once_the_history_lacks_th
     )
 
 
-@pytest.mark.parametrize("crashes", [True, False], ids=["halted", "paused"])
+@pytest.mark.parametrize("crashes", [True, pytest.param(False, marks=pytest.mark.night)], ids=["halted", "paused"])
 def test_a_node_that_joins_gets_the_version_that_the_rollout_has_not_replaced(fleet, user, crashes):
     def service(version):
         return {"pool": "local", "update": {"canary": 1}, "job": {"command": ["ship", version]}}
