@@ -24,6 +24,7 @@ from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement.plugins.interface import Plugin
 from rmctl.resources.backups import BackupPolicy
 from rmctl.resources.documents.toml import NotToml, toml_value
+from rmctl.resources.field_uses import Use
 from rmctl.resources.kinds.job_entry import JobName, SecretKey
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.model import Bool, Frozen, Int, Number, Text
@@ -154,7 +155,7 @@ class Experimental(Frozen):
 class ListedService(NodeServiceSpec):
     """A node service defined in the settings: its spec plus a name."""
 
-    name: JobName
+    name: Annotated[JobName, Use("restart", "revert")]
 
 
 def _check_installed(engine: Literal["store", "dbos"]) -> Literal["store", "dbos"]:
