@@ -5,6 +5,8 @@ from __future__ import annotations
 import ipaddress
 from typing import NamedTuple
 
+from rmctl.resources.quoting import quoted
+
 SECURE = ("https://", "tls://")
 PLAIN = ("http://",)
 
@@ -35,7 +37,8 @@ def listener(text: str) -> Listener:
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     is_malformed = not bare or not port.isascii() or not port.isdigit() or int(port) > 65535
     if is_malformed or any(c in bare for c in "/@[]% ") or (":" in bare and bare == host):
-        raise InvalidListenAddress(f'"{text}" is not a valid address: expected HOST:PORT, with a port from 1 to 65535')
+        expected = "expected HOST:PORT, with a port from 1 to 65535"
+        raise InvalidListenAddress(f"{quoted(text)} is not a valid address: {expected}")
     if text.startswith(PLAIN) and not is_loopback(bare):
         raise InvalidListenAddress(f'"{text}": plain HTTP is only allowed on loopback; use https://')
     return Listener(bare, int(port), tls or not is_loopback(bare))

@@ -18,10 +18,10 @@ def report(error: CliError, args: Sequence[str]) -> None:
     if wants_json(args):
         emit_json(error.document())
     lines = list(error.lines())
-    for line in lines[:MAX_LINES]:
+    if len(lines) > MAX_LINES + 1:  # after that many errors, the server adds a line that says that it has stopped
+        lines[MAX_LINES:] = [f"and {len(lines) - MAX_LINES} more"]
+    for line in lines:
         print_info(f"rmctl: error: {line}")
-    if len(lines) > MAX_LINES:
-        print_info(f"rmctl: error: and {len(lines) - MAX_LINES} more")
     if error.hint:
         print_info(f"hint: {error.hint}")
 

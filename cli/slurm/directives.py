@@ -93,6 +93,8 @@ def read_directives(script: str, file: str) -> list[Option]:
                     SBATCH.warn(located(file, number, odd_space))
         elif re.match(rf"{MAGIC}\s*-", text, re.IGNORECASE) or line.startswith(OTHER_SCHEDULERS):
             cause = f"a directive must start with {MAGIC}, in the first column"
+            if ODD_SPACE.match(line):
+                cause = f"the line starts with {name_space(line[0])}"
         if cause:
             SBATCH.warn(located(file, number, f"{text}: ignored, because {cause}"))
     if problems:

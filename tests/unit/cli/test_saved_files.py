@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from rmctl.api.listeners import InvalidListenAddress, listener
 from rmctl.cli.client.contexts import read_token
 from rmctl.cli.commands.config import read_contexts
 from rmctl.cli.errors import CliError
@@ -80,3 +81,14 @@ def test_a_directive_that_a_no_break_space_breaks_names_it(line):
 def test_a_no_break_space_may_be_quoted_or_in_a_comment(capsys, line):
     assert len(read_directives(f"#!/bin/sh\n#SBATCH {line}\n", "job.sh")) == 1
     assert capsys.readouterr().err == ""
+
+
+def test_a_no_break_space_before_a_directive_is_named(capsys):
+    assert read_directives("#!/bin/sh\n\u00a0#SBATCH --time=10\n", "job.sh") == []
+    problem = "#SBATCH --time=10: ignored, because the line starts with a no-break space (U+00A0)"
+    assert capsys.readouterr().err == f"sbatch: warning: job.sh:2: {problem}\n"
+
+
+def test_a_no_break_space_in_a_listen_address_is_visible():
+    with pytest.raises(InvalidListenAddress, match=r'"127.0.0.1:7000\\xa0" is not a valid address'):
+        listener("127.0.0.1:7000\u00a0")

@@ -14,6 +14,7 @@ from pydantic import BaseModel
 
 from rmctl.api.http import messages, roles, threads
 from rmctl.api.http.resources.references import EXPERIMENTS
+from rmctl.cli.main import main
 from rmctl.resources import validation
 from rmctl.store.db import meta
 from tests.support.builders import a_bundle, a_job_entry
@@ -275,3 +276,12 @@ def test_a_large_body_times_out_while_it_waits_to_be_parsed(served, monkeypatch)
         finally:
             release.set()
     assert (response.status_code, served.client.get(f"{API}/bundles/queued").status_code) == (504, 404)
+
+
+@pytest.mark.parametrize("flags", [(), ("--dry-run=client",)])
+def test_the_client_says_that_errors_were_left_out(served, tmp_path, capsys, flags):
+    (tmp_path / "b.json").write_text(json.dumps(a_bundle_with(**{f"VAR_{at}": "v" for at in range(50)})))
+    server = f"unix:{served.app.state.services.server.data}/rmctl.sock"
+    assert main(["--server", server, "apply", "-f", str(tmp_path / "b.json"), *flags]) == 2
+    lines = capsys.readouterr().err.splitlines()
+    assert (len(lines), lines[-1].rpartition(": ")[2]) == (21, TOO_MANY)
