@@ -115,7 +115,7 @@ def _update_warnings(change: BundleChange, job: Job, desired: JobSpec, *, is_cro
     match may_disrupt(job, siblings, request, Budget.of(change.bundle)):
         case Wait(reason="RunningToCompletion"):
             yield "is a run-to-completion job: it will finish with its old spec, and then run again with the new one"
-        case Wait(reason="LastReady" | "Protected") as wait:
+        case Wait(reason="LastReady" | "Protected" | "NodeSilent") as wait:
             yield f"will wait: {explain(wait, 'update')}"
         case _:
             pass

@@ -19,7 +19,6 @@ from rmctl.controllers.kinds.drain.volumes import read_volume_moves
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
 from rmctl.controllers.scheduling.placement_requests import owner_of
 from rmctl.controllers.workloads import disruption
-from rmctl.controllers.workloads.disruption import Urgency
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
@@ -132,7 +131,7 @@ def _terms(name: str, spec: DrainSpec, reader: FleetReader) -> DrainContext:
     pool = None if node is None else reader.by_name(Pool, node.spec.pool)
     return DrainContext(
         spec.model_copy(update={"node": name}),
-        Urgency.FORCED if spec.force else Urgency.NORMAL,
+        spec.force,
         spec.timeout_ms / 1000,
         node,
         pool,

@@ -1,32 +1,41 @@
 """The disruption policy, which decides whether a job may be stopped, reloaded or moved now.
 
-The job controller checks it before disrupting an instance, as do `plan`, `why` and `drain --dry-run`.
+A job asks it before disrupting an instance, as do volumes, the planner, `plan`, `why` and `drain --dry-run`.
 
 A job's *peers* are the other jobs from the same entry (across `count` and both replicas) or the same node service. A
 ready job acquires a *permit* when it is disrupted, and holds it until it is ready again or has failed. The permit is
-written only by the job's own reconcile, in the transaction that read the peers. Write transactions are serialized, so
-the next job to check always sees it.
+written in the transaction that read the peers. Write transactions are serialized, so the next job to check always sees
+it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from enum import IntEnum
-from typing import Literal
 
+from rmctl.controllers.workloads.disruption_causes import (
+    ALL_RULES,
+    CAUSES,
+    CIRCUMSTANCES,
+    ROLLED_OUT,
+    Cause,
+    Circumstance,
+    Rule,
+)
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.health import assess
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
-from rmctl.resources.kinds.job import DisruptionCause, Job
+from rmctl.resources.kinds.job import DisruptionCause, Job, Permit
 from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.job_protection import Protection, protection_of
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import job_display_name
+from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
 
 PERMIT_TIMEOUT_SECONDS = 600.0
 """The default for owners that do not set `update.readyTimeoutSeconds`."""
@@ -34,26 +43,31 @@ FINAL_SHARE_OF_DRAIN = 1 / 3
 """The final fraction of a forced drain's timeout, during which the drain no longer waits for permits."""
 
 
-class Urgency(IntEnum):
-    """How urgent a disruption is. Each level waives one more rule than the level before it."""
-
-    NORMAL = 0
-    FORCED = 1
-    """May disrupt the last ready job, and a protected one. Used by `--force`."""
-    IMMEDIATE = 2
-    """Also skips waiting for permits. Used by `restart JOB`, and by a forced drain that is running out of time."""
-    OVERRIDE = 3
-    """Also terminates run-to-completion jobs. Used by `stop --now`, deletion and eviction."""
-
-
 @dataclass(frozen=True)
 class Request:
-    cause: DisruptionCause
-    urgency: Urgency = Urgency.NORMAL
+    """A cause of disruption, with its circumstances. `disruption_causes` declares what each of them waives."""
+
+    cause: Cause
     overlap: bool = False
     """True if the replacement becomes ready before the old instance stops."""
-    exempt: bool = False
-    """True if the request skips the wait for permits, as `IMMEDIATE` does, without overriding a protection."""
+    forced: bool = False
+    near_deadline: bool = False
+    committed: bool = False
+
+    @property
+    def stored_as(self) -> DisruptionCause:
+        return CAUSES[self.cause].stored_as
+
+    @property
+    def is_unconditional(self) -> bool:
+        return self.committed or CAUSES[self.cause].waives == ALL_RULES
+
+    def during(self, drain: Drain | None, now: float) -> Request:
+        """Add the circumstances of the node's drain, since any restart moves the job off the node."""
+        if drain is None or not is_forced(drain):
+            return self
+        escalates_at = drain_escalates_at(drain)
+        return changed(self, forced=True, near_deadline=escalates_at is not None and now >= escalates_at)
 
 
 @dataclass(frozen=True)
@@ -91,9 +105,9 @@ class Proceed:
 
 @dataclass(frozen=True)
 class Wait:
-    reason: Literal["RunningToCompletion", "Protected", "Busy", "LastReady", "Active"]
+    reason: Rule
     job: Job
-    """The blocking job, which is still running, protected, holding a permit, not ready, or about to take over."""
+    """The blocking job, which is still running, protected, unheard, holding a permit, not ready, or taking over."""
 
     @property
     def is_brief(self) -> bool:
@@ -101,18 +115,56 @@ class Wait:
         return self.reason in ("Busy", "Active")
 
 
-def may_disrupt(job: Job, siblings: Sequence[Job], request: Request, budget: Budget) -> Proceed | Wait:
+def may_disrupt(
+    job: Job, siblings: Sequence[Job], request: Request, budget: Budget, together: Sequence[Job] = ()
+) -> Proceed | Wait:
     """Decide whether the job may be disrupted. `siblings` are the other jobs in its bundle or node service.
 
-    Co-located jobs move together: all of them must be allowed, and they do not wait for each other's permits.
+    The siblings in `together` stop with the job, as its co-located jobs do in a move. All of them must be allowed, and
+    they do not wait for each other's permits.
     """
-    if request.urgency < Urgency.OVERRIDE and (member := running_gang_member(job, siblings)) is not None:
+    waived = waived_rules(job, request, budget)
+    if "RunningToCompletion" not in waived and (member := running_gang_member(job, siblings)) is not None:
         return Wait("RunningToCompletion", member)
-    group = co_located(job, siblings) if request.cause == "move" else []
-    moving = {job.uid, *(member.uid for member in group)}
-    others = [sibling for sibling in siblings if sibling.uid not in moving]
+    group = co_located(job, siblings) if request.stored_as == "move" else together
+    stopping = {job.uid, *(member.uid for member in group)}
+    others = [sibling for sibling in siblings if sibling.uid not in stopping]
     verdicts = [_evaluate(member, others, request, budget) for member in (job, *group) if not _is_ahead(member, job)]
-    return next((verdict for verdict in verdicts if isinstance(verdict, Wait)), verdicts[0])
+    return first_wait(verdicts) or verdicts[0]
+
+
+def first_wait(verdicts: Iterable[Proceed | Wait]) -> Wait | None:
+    """Return the wait that speaks for a group. `Active` comes last, because it makes the bundle switch."""
+    waits = [verdict for verdict in verdicts if isinstance(verdict, Wait)]
+    return min(waits, key=lambda wait: (wait.is_brief, wait.reason == "Active"), default=None)
+
+
+def waived_rules(job: Job, request: Request, budget: Budget) -> frozenset[Rule]:
+    applies: dict[Circumstance, bool] = {
+        "nodeService": job.spec.node_service,
+        "overlap": request.overlap,
+        "allAtOnce": budget.all_at_once and request.cause in ROLLED_OUT,
+        "forced": request.forced,
+        "nearDeadline": request.near_deadline,
+        "committed": request.committed,
+    }
+    return CAUSES[request.cause].waives.union(*(terms.waives for name, terms in CIRCUMSTANCES.items() if applies[name]))
+
+
+def find_own_wait(job: Job, request: Request) -> Wait | None:
+    """Return the rule that the job itself invokes against a request, whatever the state of its siblings."""
+    verdict = _evaluate(job, (), request, Budget())
+    return verdict if isinstance(verdict, Wait) else None
+
+
+def permit_for(instance: str, request: Request, verdict: Proceed, budget: Budget, now: float) -> Permit:
+    deadline = now + budget.timeout_seconds
+    return Permit(cause=request.stored_as, since=now, deadline=deadline, instance=instance, exempt=verdict.exempt)
+
+
+def last_ready_warning(job: Job, cause: DisruptionCause) -> Event:
+    message = f"{job_display_name(job.name)} is {ACTIVITY[cause]}, and no other job in its entry is ready"
+    return Event("LastReadyDisrupted", message, "Warning")
 
 
 def may_preempt(job: Job, priority: int) -> bool:
@@ -142,47 +194,60 @@ def _is_ahead(member: Job, job: Job) -> bool:
 
 
 def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget) -> Proceed | Wait:
-    if request.urgency < Urgency.OVERRIDE and is_running_to_completion(job):
+    waived = waived_rules(job, request, budget)
+    if "RunningToCompletion" not in waived and is_running_to_completion(job):
         return Wait("RunningToCompletion", job)
+    if "Protected" not in waived and _is_protected(job):
+        return Wait("Protected", job)
+    if "NodeSilent" not in waived and is_unheard(job):
+        return Wait("NodeSilent", job)
     if not is_serving(job):
         return Proceed(needs_permit=False)
-    if job.status.protection is not None and request.urgency < Urgency.FORCED and request.cause != "addresses":
-        return Wait("Protected", job)
-    peers = peers_of(job, others, with_stopped=request.cause == "move")
+    peers = peers_of(job, others, with_stopped=request.stored_as == "move")
     is_last = bool(peers) and not request.overlap and not any(map(is_available, peers))
-    if request.exempt or request.urgency >= Urgency.IMMEDIATE or (budget.all_at_once and request.cause != "move"):
-        return Proceed(exempt=True, leaves_none_ready=is_last)
-    other_replica, same_group = _permit_holders(job, others)
-    if other_replica or len(same_group) >= budget.max_unavailable:
-        return Wait("Busy", (other_replica or same_group)[0])
-    if is_last and request.urgency < Urgency.FORCED and not job.spec.node_service:
-        if same_group:
-            return Wait("Busy", same_group[0])
-        if request.cause != "addresses":  # the peers may be down because they have the old address too
-            return Wait("LastReady", peers[0])
-    if (successor := _find_successor(job, others, peers, request)) is not None:
-        return Wait("Active", successor)
-    return Proceed(leaves_none_ready=is_last)
+    if "Busy" not in waived:
+        other_replica, same_group = _permit_holders(job, others)
+        if other_replica or len(same_group) >= budget.max_unavailable:
+            return Wait("Busy", (other_replica or same_group)[0])
+        if is_last and same_group and not (request.forced or job.spec.node_service):
+            return Wait("Busy", same_group[0])  # unlike `LastReady`, this wait ends by itself
+    if is_last and "LastReady" not in waived:
+        return Wait("LastReady", peers[0])
+    if "Active" not in waived and (successor := find_successor(job, others)) is not None:
+        return _find_wait_for_switch(job, others) or Wait("Active", successor)
+    return Proceed(exempt="Busy" in waived, leaves_none_ready=is_last)
 
 
-def _find_successor(job: Job, others: Sequence[Job], peers: Sequence[Job], request: Request) -> Job | None:
-    """Return the job's counterpart if stopping the job would disable the active replica, and the standby is fit.
+def _is_protected(job: Job) -> bool:
+    """A job that is known not to be ready may be disrupted despite its protection, so that it can be fixed."""
+    return job.status.protection is not None and (is_serving(job) or is_unheard(job))
 
-    A restart for new addresses causes no switch, or two bundles that refer to each other would never stop switching.
-    """
-    replica, role = job.spec.replica, job.spec.role
-    if replica is None or not replica.vital or job.spec.is_standby or job.spec.failover_seconds is None:
+
+def find_successor(job: Job, others: Sequence[Job]) -> Job | None:
+    """Return the job's counterpart if stopping the job would disable the active replica, and the standby is fit."""
+    if not is_vital(job) or job.spec.is_standby or job.spec.failover_seconds is None:
         return None
-    if request.overlap or request.urgency >= Urgency.FORCED or request.cause in ("reload", "addresses"):
-        return None
-    vital = [other for other in others if other.spec.is_standby and other.spec.replica and other.spec.replica.vital]
+    vital = [other for other in others if other.spec.is_standby and is_vital(other)]
     available = {
         other.spec.entry: other for other in vital if is_available(other) and other.spec.active and not other.deleting
     }
-    is_needed = not any(peer.spec.role == role and is_available(peer) for peer in peers)
-    return (
-        available.get(job.spec.entry) if is_needed and all(other.spec.entry in available for other in vital) else None
-    )
+    peers = peers_of(job, others, with_stopped=False)
+    is_covered = any(peer.spec.role == job.spec.role and is_available(peer) for peer in peers)
+    if is_covered or any(other.spec.entry not in available for other in vital):
+        return None
+    return available.get(job.spec.entry)
+
+
+def is_vital(job: Job) -> bool:
+    """Return True if the job's replica needs the job's entry in order to serve."""
+    return job.spec.replica is not None and job.spec.replica.vital
+
+
+def _find_wait_for_switch(job: Job, others: Sequence[Job]) -> Wait | None:
+    """A switch takes the traffic away from the whole replica, and restarts its jobs with `onDemotion: restart`."""
+    replica = (other for other in others if other.spec.role == job.spec.role and not other.deleting)
+    affected = (other for other in replica if _is_protected(other) or other.spec.on_demotion == "restart")
+    return first_wait(_evaluate(other, (), Request("plannedSwitch"), Budget()) for other in affected)
 
 
 def is_available(job: Job) -> bool:
@@ -199,7 +264,7 @@ def _permit_holders(job: Job, others: Sequence[Job]) -> tuple[list[Job], list[Jo
 
 
 def move_request(
-    job: Job, siblings: Sequence[Job], urgency: Urgency, chosen: Callable[[Job], Strategy | None] = lambda _: None
+    job: Job, siblings: Sequence[Job], *, forced: bool, chosen: Callable[[Job], Strategy | None] = lambda _: None
 ) -> Request:
     """Build the disruption request for a move. It counts as overlapping only if every co-located job's move overlaps.
 
@@ -210,7 +275,8 @@ def move_request(
         move = member.status.move
         return (chosen(member) or member.spec.migration_strategy) if move is None or move.is_finished else move.strategy
 
-    return Request("move", urgency, overlap="stopThenStart" not in map(strategy, (job, *co_located(job, siblings))))
+    overlap = "stopThenStart" not in map(strategy, (job, *co_located(job, siblings)))
+    return Request("move", overlap=overlap, forced=forced)
 
 
 def is_serving(job: Job) -> bool:
@@ -219,6 +285,14 @@ def is_serving(job: Job) -> bool:
         return False
     ready = conditions.find(job.status.conditions, "Ready")
     return job.status.kept or (ready is not None and ready.status == "True")
+
+
+def is_unheard(job: Job) -> bool:
+    """Return True if the job's instance may be ready, but its node is not responding."""
+    if job.status.phase not in ("starting", "running"):
+        return False
+    ready = conditions.find(job.status.conditions, "Ready")
+    return ready is not None and ready.reason == "NodeSilent" and ready.status == "Unknown"
 
 
 def is_held_by_protection(jobs: Iterable[Job]) -> bool:
@@ -267,12 +341,9 @@ def co_located(job: Job, siblings: Sequence[Job]) -> list[Job]:
     return [other for other in siblings if other.spec.role == job.spec.role and other.spec.job_name in names]
 
 
-def urgency_of_drain(drain: Drain, now: float) -> Urgency:
-    """Return the drain's current urgency. An interruption counts as a forced drain."""
-    if not drain.is_active or not (drain.spec.force or drain.status.force):
-        return Urgency.NORMAL
-    immediate_at = drain_escalates_at(drain)
-    return Urgency.IMMEDIATE if immediate_at is not None and now >= immediate_at else Urgency.FORCED
+def is_forced(drain: Drain) -> bool:
+    """An interruption counts as a forced drain."""
+    return drain.is_active and (drain.spec.force or drain.status.force)
 
 
 def drain_escalates_at(drain: Drain) -> float | None:
@@ -306,6 +377,8 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
             holder = wait.job.ref if protection.by == str(wait.job.ref) else wait.job.belongs_to
             clear = quoted("protect", holder, "--clear")
             return f"{name} is protected until {rfc3339(protection.until)}; run {clear} to proceed now"
+        case "NodeSilent":
+            return f"{wait.job.status.node}, which runs {name}, is not responding and must return or be declared lost"
         case "Busy":
             activity = cause if permit is None else permit.cause
             end = "exit" if activity in ("stop", "deletion") else "be ready again"

@@ -595,6 +595,7 @@ DeferralReason = Literal[
     "Active",
     "RunningToCompletion",
     "Protected",
+    "NodeSilent",
     "NoFit",
     "NoImage",
     "NoProgram",
@@ -654,6 +655,7 @@ class Deferral(Frozen):
     reason: DeferralReason
     """Why it is postponed. `Busy`: another job holds the permit. `LastReady`: no other job of its entry is ready.
     `Active`: its bundle is switching to the standby first. `Protected`: see `protection`.
+    `NodeSilent`: its node is not responding.
     `RunningToCompletion`: the current run has not finished. `NoFit`, `NoImage`, `NoProgram`, `NoSecret`: the new
     instance would be unable to start. `Pulling`, `Reloading`, `Replacing`, `Moving`: work is in progress.
     `FilesRefused`, `ReplacementFailed`: the change has failed. `WaitingForJob`, `DependencyFailed`: its `after` is not

@@ -6,12 +6,16 @@ from collections.abc import Iterable
 
 from rmctl.api.http.presenters.report import Link, Section
 from rmctl.controllers.workloads.disruption import Budget, Request, Wait, may_disrupt
+from rmctl.controllers.workloads.disruption_causes import Cause
 from rmctl.resources.commands import Name, command, set_secret
 from rmctl.resources.durations import format_duration
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import DisruptionCause, Job
 from rmctl.store import resources
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
+
+ASKING: dict[DisruptionCause, Cause] = {"move": "move", "reload": "reload", "addresses": "addresses"}
+"""The cause behind a deferral. Any other one waits for the same job as an update would."""
 
 
 def held_by(jobs: Iterable[Job], now: float) -> Section:
@@ -43,7 +47,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     match deferred.reason:
         case "Busy" | "LastReady" | "Active":
             budget = Budget.of(None if job.owner is None else resources.by_uid(tx, job.owner))
-            verdict = may_disrupt(job, _siblings(tx, job), Request(deferred.cause), budget)
+            verdict = may_disrupt(job, _siblings(tx, job), Request(ASKING.get(deferred.cause, "update")), budget)
             return (command("why", verdict.job.ref),) if isinstance(verdict, Wait) else ()
         case "RunningToCompletion":
             return (command("logs", Name(job.ref), "-f"), f"{command('stop', Name(job.ref), '--now')}   # ends the run")

@@ -16,7 +16,6 @@ from rmctl.controllers.kinds.drain.targets import MoveTarget, find_targets
 from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine, observe
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks, Watches
-from rmctl.controllers.workloads.disruption import Urgency
 from rmctl.controllers.workloads.move_phases import is_irreversible
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain, DrainCounts, DrainedJob, DrainPhase, DrainStatus
@@ -116,11 +115,10 @@ class _ReconcileContext:
 
     @property
     def terms(self) -> DrainContext:
-        urgency = Urgency.FORCED if self.status.force else Urgency.NORMAL  # IMMEDIATE only waives `Busy`
         timeout_seconds = self.status.timeout_ms / 1000
         return DrainContext(
             self.drain.spec,
-            urgency,
+            self.status.force,
             timeout_seconds,
             self.view.node,
             self.view.pool,

@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.volumes import VolumeMove
 from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.workloads import disruption
-from rmctl.controllers.workloads.disruption import Proceed, Request, Urgency, Wait
+from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
 from rmctl.controllers.workloads.move_phases import has_had_turn
 from rmctl.resources.commands import Name, quoted, set_secret
 from rmctl.resources.cron import next_time
@@ -47,7 +47,7 @@ class DrainContext:
     """The parameters of one node's drain, at a point in time."""
 
     spec: DrainSpec
-    urgency: Urgency
+    forced: bool
     timeout_seconds: float
     node: Node | None
     pool: Pool | None
@@ -59,10 +59,6 @@ class DrainContext:
     def volume_move_of(self, job: Ref) -> VolumeMove | None:
         """Return the move that takes this job along."""
         return next((move for move in self.volume_moves if job in move.jobs), None)
-
-    @property
-    def forced(self) -> bool:
-        return self.urgency >= Urgency.FORCED
 
     @property
     def next_window(self) -> float | None:
@@ -99,13 +95,12 @@ def find_obstacles(jobs: Sequence[ObservedJob], terms: DrainContext) -> dict[Ref
 
 def check_disruption(observed: ObservedJob, job: Job, terms: DrainContext) -> Proceed | Wait:
     """Return the disruption check's result for moving or stopping the job."""
-    if not job.spec.active:
-        return disruption.may_disrupt(
-            job, observed.siblings, Request("move", terms.urgency, exempt=True), observed.budget
-        )
     move = observed.active_migration
-    urgency = max(terms.urgency, Urgency.FORCED if move is not None and move.spec.force else Urgency.NORMAL)
-    request = disruption.move_request(job, observed.siblings, urgency, terms.strategy_for)
+    if job.spec.active:
+        forced = terms.forced or (move is not None and move.spec.force)
+        request = disruption.move_request(job, observed.siblings, forced=forced, chosen=terms.strategy_for)
+    else:
+        request = Request("stoppedJob", forced=terms.forced)
     return disruption.may_disrupt(job, observed.siblings, request, observed.budget)
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.kinds.job import permits, stopping
+from rmctl.controllers.kinds.job import gate, permits, stopping
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, StartSent, StartUnknown
-from rmctl.controllers.workloads.disruption import Request, Wait
-from rmctl.controllers.workloads.peers import after_backup, restarting_peers
+from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.peers import restarting_peers
 from rmctl.resources.kinds.job_references import Place, changed_peers, format_peers, reference_of
 from rmctl.resources.records.event import Event
 
@@ -32,16 +32,8 @@ def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
         return builder.with_status(peers=current).adding(events=(event,))
     if permits.is_ready(builder) and (waiting := stopping.defer_for_older_instance(builder, "addresses")) is not None:
         return waiting
-    verdict = after_backup(builder.job, builder.view.sibling_jobs, permits.check(builder, Request("addresses")))
-    if isinstance(verdict, Wait):
-        return permits.wait(builder, "addresses", verdict)
-    restarted = restart_in_place(permits.take(builder, "addresses", verdict)).with_status(peers=current)
-    return restarted.adding(events=(Event("PeerMoved", f"restarted because {_describe_changes(changed)}"),))
-
-
-def restart_in_place(builder: DecisionBuilder) -> DecisionBuilder:
-    """Replace the instance. If no other node fits, the next one may start on this node even though it is cordoned."""
-    return builder.with_status(attempt=builder.status.next_attempt, next_node=builder.status.node, resuming=True)
+    event = Event("PeerMoved", f"restarted because {_describe_changes(changed)}")
+    return gate.end_instance(builder, Request("addresses"), event=event, peers=current, **gate.in_place(builder))
 
 
 def _describe_changes(changed: Sequence[Sequence[Place]]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rmctl.controllers.kinds.job import gate
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import NotStarted, Running
 from rmctl.controllers.kinds.job.restart_policy import mark_failed, without_verdict
@@ -15,6 +16,7 @@ from rmctl.controllers.workloads.dependencies import (
     list_dependents,
     progress_of,
 )
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import DisruptionCause, Job, Verdict
@@ -49,7 +51,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         names = (other.name for other in dependencies if other.state != "missing" or other.name in seen)
         return builder.with_status(dependencies_seen=tuple(names))
     if builder.wanted_allocation is not None:
-        builder = builder.with_status(attempt=builder.status.next_attempt)
+        builder = gate.end_instance(builder, Request("notRunning"))
     failed = mark_failed(builder.job, builder.status, Verdict(reason="DependencyFailed", message=_failure(blocking)))
     return changed(builder, status=failed.status).adding(events=failed.events)
 

@@ -5,10 +5,11 @@ This runs before the job looks at its instance's exit, so a request that was acc
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import effects, permits
+from rmctl.controllers.kinds.job import effects, gate
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import Running
+from rmctl.controllers.kinds.job.instances import InstanceId, Running
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, mark_failed, unreported_end, without_verdict
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.gang_fields import gang_of, rerun_time
 from rmctl.resources.instants import is_new
@@ -34,7 +35,7 @@ def follow_requests(builder: DecisionBuilder) -> DecisionBuilder:
 def _requeue(builder: DecisionBuilder, attempt: int) -> DecisionBuilder:
     """Move on to the attempt after `attempt`, whether that one is running, has completed or has failed."""
     if builder.status.attempt <= attempt:
-        builder = end_attempt(builder, "requeued", "requeued").with_status(attempt=attempt + 1)
+        builder = end_attempt(builder, "requeued", "requeued", gate.attempt_of(builder, attempt + 1))
     status = builder.status
     requeued = updated(
         without_verdict(status),
@@ -75,9 +76,11 @@ def _is_restarted(member: Job, cancellation: Cancellation) -> bool:
     return member.spec.active and is_new(rerun_time(member.spec), handled.restarted_at)
 
 
-def end_attempt(builder: DecisionBuilder, cause: ExitCause, reason: str) -> DecisionBuilder:
+def end_attempt(
+    builder: DecisionBuilder, cause: ExitCause, reason: str, successor: InstanceId | None = None
+) -> DecisionBuilder:
     """Abandon the desired instance, which the later steps then stop."""
+    last_exit = builder.status.last_exit
     if (allocation := builder.wanted_allocation) is not None:
-        end = unreported_end(builder.job, builder.status, allocation.node, cause, reason, builder.now)
-        builder = permits.override(builder, "stop").with_status(last_exit=end.exit)
-    return builder.with_status(attempt=builder.status.next_attempt)
+        last_exit = unreported_end(builder.job, builder.status, allocation.node, cause, reason, builder.now).exit
+    return gate.end_instance(builder, Request("stop"), successor=successor, last_exit=last_exit)

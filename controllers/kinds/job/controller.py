@@ -16,6 +16,7 @@ from rmctl.controllers.kinds.job import (
     end_time,
     eviction,
     exits,
+    gate,
     launches,
     permits,
     placement,
@@ -41,6 +42,7 @@ from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.view import JobView, observe
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks, Watches
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import Migration
@@ -102,8 +104,10 @@ class JobController:
     def decide(self, resource: Job, view: JobView | ArrayView, facts: Facts) -> Decision:
         if isinstance(view, ArrayView):
             return array_controller.decide(resource, view, facts)
+        # Requests come first, because one that was accepted overrides an exit that has been reported since.
         builder = control.follow_requests(DecisionBuilder.of(resource, view, facts))
         builder = control.follow_cancellation(end_time.follow(builder, view.allocations))
+        # A move needs to know where the job's data is, and its phase decides whether another instance may be chosen.
         builder = moves.advance(volumes.track(shared_node.track_data(builder)))
         if _may_replace_instance(builder):
             for step in CHOOSE_INSTANCE:
@@ -122,8 +126,8 @@ def _may_replace_instance(builder: DecisionBuilder) -> bool:
     return not (is_over or moves.is_past_point_of_no_return(builder))
 
 
-def permit_deletion(builder: DecisionBuilder) -> DecisionBuilder:
-    return permits.override(builder, "deletion") if builder.job.deleting else builder
+def end_if_deleted(builder: DecisionBuilder) -> DecisionBuilder:
+    return gate.end_instance(builder, Request("deletion")) if builder.job.deleting else builder
 
 
 def stop_unwanted(builder: DecisionBuilder) -> DecisionBuilder:
@@ -161,43 +165,59 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 CHOOSE_INSTANCE: tuple[Step, ...] = (
+    # First, so that a victim's exit is recorded as a preemption, and it keeps its place in the queue.
     preemption.give_way,
+    # Before every other restart, because the instance that an update starts also picks up addresses and files.
     updates.advance,
+    # After the update, whose new run sets the attempt that the members compare.
     gang.follow,
+    # After the update, because dependencies are checked once per version.
     after.follow,
+    # After the update, so that a run that is due uses the new spec.
     cron.follow_schedule,
     addresses.restart_on_address_change,
+    # After the update and the addresses, whose restarts close the connections too.
     demotion.restart,
+    # After the restarts, because a deferred one holds back the reload, and a new instance needs none.
     reloading.advance,
     eviction.leave_failed_machine,
     launches.allocate_reported_devices,
+    # After every step that defers a change, because an eviction clears the deferral.
     eviction.leave_drained_node,
     colocation.follow,
 )
-"""Steps that may replace or reload the desired instance.
-
-Each step first checks whether the job may be disrupted. Updates run first, because the instance that an update starts
-also picks up any address or file changes.
-"""
+"""Steps that may replace or reload the desired instance. They are skipped while the job or a move is ending it."""
 CONVERGE: tuple[Step, ...] = (
+    # These two end an instance even during a move's last phases, so they cannot be in `CHOOSE_INSTANCE`.
     eviction.leave_ended_reservation,
     volumes.follow,
+    # After the evictions, which can fail a run.
     cron.close_failed_run,
+    # After every step that defers an update, because it keeps only the pulls that a deferral needs.
     updates.cancel_pulls,
+    # After the last change of the desired instance, which is the one that gets the lists.
     ready_lists.follow,
-    permit_deletion,
+    # Before any stop is sent, because only an instance without a stop command takes a permit.
+    end_if_deleted,
+    # Before `stop_unwanted`, which skips the stops that this step holds.
     delisting.hold_stops,
+    # Before `run_wanted`, which may replace an instance on a lost node, or decide to keep it after all.
     stop_unwanted,
     run_wanted,
+    # These three need the allocation and the phase that `run_wanted` has recorded.
     time_limit.follow,
     gang.start_together,
     gang.cancel_obsolete_starts,
+    # The reports amend the conditions that `run_wanted` has set, each on top of the previous one.
     cron.report,
     moves.report,
     updates.report,
     delisting.report,
+    # After the reports, because it compares the job's final readiness with the stored one.
     permits.settle,
+    # After `run_wanted`, which decides whether the job still holds capacity.
     preemption.record_terms,
+    # Last, because it compares the final status with the stored one.
     gang.notify_members,
 )
 """Steps that start the desired instance, stop all others, and then fill in the status."""

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-from rmctl.controllers.kinds.job import messages, permits
+from rmctl.controllers.kinds.job import gate, messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import may_have_started
+from rmctl.controllers.kinds.job.instances import InstanceId, may_have_started
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, restart_limit
 from rmctl.controllers.messages import counted
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
@@ -59,7 +60,8 @@ def follow_schedule(builder: DecisionBuilder) -> DecisionBuilder:
     if schedule is None or not spec.is_cron:
         return _without_schedule(builder, is_running=is_running)
     if builder.status.schedule is None:
-        if builder.outdated and builder.status.deferred and builder.status.deferred.reason == "Protected":
+        deferred = builder.status.deferred
+        if builder.outdated and deferred and deferred.reason in ("Protected", "NodeSilent"):
             return builder  # as a run, the service could no longer be stopped
         builder = _initialize_schedule(builder, is_running=is_running)
     builder = _reset_if_changed(builder, schedule)
@@ -116,7 +118,7 @@ def _without_schedule(builder: DecisionBuilder, *, is_running: bool) -> Decision
     if had_schedule:
         builder = builder.with_status(schedule=None)
     if builder.job.spec.schedule is not None:
-        return _new_attempt(permits.override(builder, "schedule")) if is_running else builder
+        return gate.end_instance(builder, Request("nextRun")) if is_running else builder
     return builder.with_status(phase="pending") if had_schedule and not is_running else builder
 
 
@@ -184,10 +186,8 @@ def _open_due_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: b
             else _close_run(_update_cron_status(builder, run=Run(time=time)), "missed", SERVER_UNAVAILABLE)
         )
     if run is not None and is_running:
-        builder = _update_cron_status(
-            permits.override(builder, "schedule"), run=run.model_copy(update={"replaced": True})
-        )
-        builder = _new_attempt(_close_run(builder, "stopped", BY_NEXT_RUN))
+        builder = _update_cron_status(builder, run=run.model_copy(update={"replaced": True}))
+        builder = gate.end_instance(_close_run(builder, "stopped", BY_NEXT_RUN), Request("nextRun"))
     elif run is not None:
         failed = run.started_at is not None
         builder = _new_attempt(
@@ -204,7 +204,8 @@ def _begin_run(builder: DecisionBuilder, run: Run) -> DecisionBuilder:
     """
     job = builder.job
     if job.generation != builder.status.run_generation:
-        builder = builder.with_status(run_generation=job.generation, attempt=1, issued=0)
+        first = InstanceId(job.uid, job.generation, 1)
+        builder = gate.end_instance(builder, Request("nextRun"), successor=first, issued=0)
     restarts = builder.status.restarts.model_copy(update={"at": (), "last_hour": 0})
     return _update_cron_status(builder, run=run).with_status(
         phase="pending",
@@ -276,8 +277,8 @@ def _obstacle(job: Job) -> str:
 
 
 def _new_attempt(builder: DecisionBuilder) -> DecisionBuilder:
-    """Advance to a new attempt, which causes any current instance to be stopped."""
-    return builder.with_status(attempt=builder.status.next_attempt)
+    """Advance to a new attempt while no run is in progress."""
+    return gate.end_instance(builder, Request("notRunning"))
 
 
 def _cron_status(builder: DecisionBuilder) -> Clock:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import permits
-from rmctl.controllers.kinds.job.addresses import restart_in_place
+from rmctl.controllers.kinds.job import gate
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources.records.event import Event
 
 
@@ -18,8 +18,8 @@ def restart(builder: DecisionBuilder) -> DecisionBuilder:
         return builder.with_status(active_instance=builder.wanted)
     if status.active_instance != builder.wanted or builder.outdated or builder.active_move is not None:
         return builder
-    restarted = restart_in_place(permits.override(builder, "restart"))
-    return restarted.adding(events=(Event("JobUpdated", "is restarting because its replica has become the standby"),))
+    event = Event("JobUpdated", "is restarting because its replica has become the standby")
+    return gate.end_instance(builder, Request("demotion"), event=event, **gate.in_place(builder))
 
 
 def wait_for_address(builder: DecisionBuilder, node: str, cite: Event | None) -> DecisionBuilder | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import exits, permits
+from rmctl.controllers.kinds.job import exits, gate
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, StartSent, StartUnknown, may_have_started
 from rmctl.controllers.workloads.disruption import Request
@@ -20,10 +20,9 @@ def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     reservation = builder.status.reservation
     end = "has ended" if reservation is None or reservation.until == allocation.ends_at else "was preempted"
-    builder = permits.override(builder, "eviction")
-    return exits.end_instance(
-        builder, allocation.node, "preempted", f"its reservation {end}, so it is leaving {allocation.node}"
-    )
+    reason = f"its reservation {end}, so it is leaving {allocation.node}"
+    preempted = exits.unreported(builder, allocation.node, "preempted", reason)
+    return gate.end_instance(builder, Request("eviction"), successor=preempted)
 
 
 def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:
@@ -32,7 +31,8 @@ def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:
     problem = "" if allocation is None else builder.view.node(allocation.node).failed_machine
     if allocation is None or not problem or not isinstance(builder.wanted_state, NotStarted | StartSent | StartUnknown):
         return builder
-    return _leave(builder, Event("JobUpdated", f"is leaving {allocation.node}: {problem}", "Warning"))
+    event = Event("JobUpdated", f"is leaving {allocation.node}: {problem}", "Warning")
+    return gate.end_instance(builder, Request("notRunning"), event=event)
 
 
 def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
@@ -45,18 +45,17 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
     if allocation is None or allocation.service:
         return builder
     if allocation.node in builder.view.evicting:
-        return exits.evict(permits.override(builder, "eviction").with_status(deferred=None), allocation.node)
+        evicted = exits.eviction(builder, allocation.node)
+        return gate.end_instance(builder, Request("eviction"), successor=evicted, deferred=None)
     if not is_draining_node(builder, allocation.node):
         return builder
     if not builder.job.spec.active:
-        builder, granted = permits.acquire(builder, Request("move", exempt=True))
         event = Event("JobUpdated", f"is stopped and is leaving {allocation.node}, which is draining")
-        return _leave(builder, event) if granted else builder
+        return gate.end_instance(builder, Request("stoppedJob"), event=event)
     is_booting = bool(builder.view.node(allocation.node).machine)  # start attempts cannot have reached it
     if isinstance(builder.wanted_state, StartSent) and (is_booting or not may_have_started(builder.wanted_state)):
-        return _leave(
-            builder, Event("JobUpdated", f"has not started and is leaving {allocation.node}, which is draining")
-        )
+        event = Event("JobUpdated", f"has not started and is leaving {allocation.node}, which is draining")
+        return gate.end_instance(builder, Request("notRunning"), event=event)
     return builder
 
 
@@ -78,7 +77,3 @@ def live_allocation(builder: DecisionBuilder) -> Allocation | None:
         if allocation is None or builder.job.deleting or isinstance(builder.states[allocation.instance], ENDED)
         else allocation
     )
-
-
-def _leave(builder: DecisionBuilder, event: Event) -> DecisionBuilder:
-    return builder.with_status(attempt=builder.status.next_attempt).adding(events=(event,))

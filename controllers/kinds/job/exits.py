@@ -32,16 +32,7 @@ def after_end(builder: DecisionBuilder, allocation: Allocation, state: InstanceS
         builder = builder.with_status(ever_ran=True)
     if (end.exit.cause, end.exit.code) == ("exited", 0) and builder.job.spec.keeps_data:
         builder = builder.with_status(data_node=allocation.node)  # a short run may never have been ready
-    return _recover(builder.without_instance(), end)
-
-
-def end_instance(builder: DecisionBuilder, node: str, cause: ExitCause, reason: str) -> DecisionBuilder:
-    """Treat the desired instance as ended, recording the cause in the same commit as its stop command."""
-    return _recover(builder, _unreported(builder, node, cause, reason))
-
-
-def evict(builder: DecisionBuilder, node: str) -> DecisionBuilder:
-    return _recover(builder, _eviction(builder, node))
+    return recover(builder.without_instance(), end)
 
 
 def find_breaking_job(builder: DecisionBuilder) -> Job | None:
@@ -67,7 +58,10 @@ def _is_about_to_fail(builder: DecisionBuilder) -> bool:
     state = builder.states[allocation.instance]
     if isinstance(state, ENDED):
         return after_end(builder, allocation, state).status.verdict is not None
-    return allocation.node in view.evicting and evict(builder, allocation.node).status.verdict is not None
+    return (
+        allocation.node in view.evicting
+        and recover(builder, eviction(builder, allocation.node)).status.verdict is not None
+    )
 
 
 def has_succeeded(builder: DecisionBuilder) -> bool:
@@ -101,26 +95,27 @@ def _observed_end(builder: DecisionBuilder, node: str, state: InstanceState) -> 
         case Exited(row=row):
             end = restart_policy.reported_end(row)
         case NodeLost():
-            end = _unreported(builder, node, "nodeLost", f"lost with {node}")
+            end = unreported(builder, node, "nodeLost", f"lost with {node}")
         case _:
-            end = _unreported(builder, node, "shimLost", f"{node} has no record of the instance that it started")
+            end = unreported(builder, node, "shimLost", f"{node} has no record of the instance that it started")
     if end.exit.cause in NODE_CAUSES and node in builder.view.interrupted:
-        return _unreported(builder, node, "reclaimed", f"lost with {node}, whose machine was reclaimed")
+        return unreported(builder, node, "reclaimed", f"lost with {node}, whose machine was reclaimed")
     if end.exit.cause in NODE_CAUSES and node in builder.view.evicting:
-        return _eviction(builder, node)
+        return eviction(builder, node)
     return end
 
 
-def _eviction(builder: DecisionBuilder, node: str) -> InstanceEnd:
+def eviction(builder: DecisionBuilder, node: str) -> InstanceEnd:
     cause: ExitCause = "reclaimed" if node in builder.view.interrupted else "evicted"
-    return _unreported(builder, node, cause, f"evicted by the drain of {node}")
+    return unreported(builder, node, cause, f"evicted by the drain of {node}")
 
 
-def _unreported(builder: DecisionBuilder, node: str, cause: ExitCause, reason: str) -> InstanceEnd:
+def unreported(builder: DecisionBuilder, node: str, cause: ExitCause, reason: str) -> InstanceEnd:
+    """Build the exit of an instance that the server ends, or whose end it infers."""
     return restart_policy.unreported_end(builder.job, builder.status, node, cause, reason, builder.now)
 
 
-def _recover(builder: DecisionBuilder, end: InstanceEnd) -> DecisionBuilder:
+def recover(builder: DecisionBuilder, end: InstanceEnd) -> DecisionBuilder:
     return _apply_recovery(
         builder, restart_policy.after_end(builder.job, builder.status, end, builder.view.pool, builder.now)
     )

@@ -7,11 +7,13 @@ reports after booting.
 from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import AddNode
+from rmctl.controllers.kinds.job import gate
 from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import NotStarted
 from rmctl.controllers.kinds.job.restart_policy import FAILURE, LOSS, RULES
 from rmctl.controllers.scheduling.provisioner import Assignment
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.placement.context import context_of
 from rmctl.placement.filters import first_rejection
 from rmctl.resources.durations import HOUR
@@ -123,7 +125,7 @@ def allocate_reported_devices(builder: DecisionBuilder) -> DecisionBuilder:
             if reported_node is not None and tier
             else None
         )
-    problem = (
-        () if rejection is None else (Event("JobUpdated", f"is leaving {node.name}: it {rejection.text}", "Warning"),)
-    )
-    return builder.with_status(attempt=builder.status.next_attempt).adding(events=problem)
+    event = None
+    if rejection is not None:
+        event = Event("JobUpdated", f"is leaving {node.name}: it {rejection.text}", "Warning")
+    return gate.end_instance(builder, Request("notRunning"), event=event)

@@ -7,13 +7,14 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, may_have_started
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads import disruption, move_phases
-from rmctl.controllers.workloads.disruption import Proceed, Request, Urgency, Wait
+from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
+from rmctl.controllers.workloads.peers import after_backup
+from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import DisruptionCause, Job, Permit
+from rmctl.resources.kinds.job import Job, Permit
 from rmctl.resources.kinds.job_protection import protection_of
 from rmctl.resources.model import updated
-from rmctl.resources.names import Ref, job_display_name
-from rmctl.resources.records.event import Event
+from rmctl.resources.names import Ref
 from rmctl.resources.values import changed
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -36,53 +37,49 @@ PROTECTION_WATCHES = (
 
 def acquire(builder: DecisionBuilder, request: Request) -> tuple[DecisionBuilder, bool]:
     """Acquire a disruption permit, or record what is blocking it. Return whether the instance may be disrupted."""
+    if request.is_unconditional and _is_already_granted(builder, request):
+        return builder, True
     verdict = check(builder, request)
     if isinstance(verdict, Wait):
-        return wait(builder, request.cause, verdict), False
-    return take(builder, request.cause, verdict), True
+        return wait(builder, request, verdict), False
+    return take(builder, request, verdict), True
 
 
-def override(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilder:
-    """Acquire the permit unconditionally, for a disruption that cannot wait."""
+def _is_already_granted(builder: DecisionBuilder, request: Request) -> bool:
     permit = builder.status.disruption
-    is_held = permit is not None and (permit.cause, permit.instance) == (cause, builder.wanted)
-    if is_held or instances.parse_id(builder.wanted).stop_key in builder.view.effects:
-        return builder
-    return acquire(builder, Request(cause, Urgency.OVERRIDE))[0]
+    is_held = permit is not None and (permit.cause, permit.instance) == (request.stored_as, builder.wanted)
+    return is_held or instances.parse_id(builder.wanted).stop_key in builder.view.effects
 
 
 def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
-    """Return whether the job may be disrupted now or has to wait.
-
-    If its node is draining, the request is at least as urgent as the drain, since any restart moves the job off the
-    node.
-    """
-    drain = builder.view.drains.get(builder.status.node or "")
-    if drain is not None:
-        request = changed(request, urgency=max(request.urgency, disruption.urgency_of_drain(drain, builder.now)))
-    return disruption.may_disrupt(_as_observed(builder), builder.view.sibling_jobs, request, builder.view.budget)
+    """Return whether the job may be disrupted now or has to wait."""
+    view = builder.view
+    request = request.during(view.drains.get(builder.status.node or ""), builder.now)
+    verdict = disruption.may_disrupt(_as_observed(builder), view.sibling_jobs, request, view.budget)
+    return after_backup(builder.job, view.sibling_jobs, verdict) if request.cause == "addresses" else verdict
 
 
-def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> DecisionBuilder:
-    drain = builder.view.drains.get(builder.status.node or "")
+def wait(builder: DecisionBuilder, request: Request, verdict: Wait) -> DecisionBuilder:
+    job, cause, node = builder.job, request.stored_as, builder.status.node or ""
+    drain = builder.view.drains.get(node)
     escalates_at = None if drain is None else disruption.drain_escalates_at(drain)
-    on = {verdict.job.ref, builder.job.belongs_to, Ref("drain", builder.status.node or "")} - {builder.job.ref}
-    named = sorted(ref for ref in on if ref.name)
+    on = {verdict.job.ref, job.belongs_to, Ref("drain", node)}
+    if verdict.reason == "NodeSilent":
+        on.add(Ref("node", verdict.job.status.node or ""))
+    if verdict.reason == "Active":  # a protection of any of them withdraws the request to switch
+        on.update(other.ref for other in builder.view.sibling_jobs if other.spec.role == job.spec.role)
+    named = sorted(ref for ref in on if ref.name and ref != job.ref)
     return builder.deferring(cause, verdict.reason, disruption.explain(verdict, cause), *named, until=escalates_at)
 
 
-def take(builder: DecisionBuilder, cause: DisruptionCause, verdict: Proceed) -> DecisionBuilder:
+def take(builder: DecisionBuilder, request: Request, verdict: Proceed) -> DecisionBuilder:
     if not verdict.needs_permit:
         return builder
-    deadline = builder.now + builder.view.budget.timeout_seconds
-    permit = Permit(cause=cause, since=builder.now, deadline=deadline, instance=builder.wanted, exempt=verdict.exempt)
+    permit = disruption.permit_for(builder.wanted, request, verdict, builder.view.budget, builder.now)
     builder = builder.with_status(disruption=permit)
     if not verdict.leaves_none_ready or builder.job.spec.node_service:
         return builder
-    warning = (
-        f"{job_display_name(builder.job.name)} is {disruption.ACTIVITY[cause]}, and no other job in its entry is ready"
-    )
-    return builder.adding(events=(Event("LastReadyDisrupted", warning, "Warning"),))
+    return builder.adding(events=(disruption.last_ready_warning(builder.job, permit.cause),))
 
 
 def is_ready(builder: DecisionBuilder) -> bool:
@@ -97,7 +94,10 @@ def _as_observed(builder: DecisionBuilder) -> Job:
     """Return the job with its status updated from the node's latest report."""
     ready, started = is_ready(builder), may_have_started(builder.wanted_state)
     phase = "running" if ready else "starting" if started else "pending"
-    status = updated(builder.status, phase=phase, kept=ready, instance_id=builder.wanted)
+    allocation = builder.wanted_allocation
+    status = updated(builder.status, phase=phase, kept=ready, instance_id=builder.wanted, conditions=())
+    if started and allocation is not None and builder.view.node(allocation.node).silent:
+        status = updated(status, node=allocation.node, conditions=(condition("Ready", None, "NodeSilent", ""),))
     return changed(builder.job, status=status)
 
 

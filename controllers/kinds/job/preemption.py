@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import eviction, exits, permits
+from rmctl.controllers.kinds.job import eviction, exits, gate
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.workloads.disruption import may_preempt
+from rmctl.controllers.workloads.disruption import Request, may_preempt
 from rmctl.resources.kinds.job_preemption import PreemptionStatus
 from rmctl.resources.model import updated
 from rmctl.resources.values import changed
@@ -29,9 +29,13 @@ def give_way(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     if (preemptor := find_preemptors(builder).get(allocation.id)) is None:
         return builder
-    builder = permits.override(builder, "eviction")
-    builder = exits.end_instance(builder, allocation.node, "preempted", f"was preempted for {preemptor}")
-    return builder.with_status(waiting_since=terms.queued_at, preemption=updated(terms, preempted_for=preemptor))
+    return gate.end_instance(
+        builder,
+        Request("preemption"),
+        successor=exits.unreported(builder, allocation.node, "preempted", f"was preempted for {preemptor}"),
+        waiting_since=terms.queued_at,
+        preemption=updated(terms, preempted_for=preemptor),
+    )
 
 
 def record_terms(builder: DecisionBuilder) -> DecisionBuilder:

@@ -9,6 +9,7 @@ from rmctl.controllers.kinds.job import (
     cron,
     demotion,
     effects,
+    gate,
     instances,
     launches,
     ranks,
@@ -28,6 +29,7 @@ from rmctl.controllers.kinds.job.stopping import (
     silent_condition,
     wait_for_stop,
 )
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
@@ -111,7 +113,7 @@ def _start(builder: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
 
 
 def _release(builder: DecisionBuilder, allocation: Allocation, cause: str, retry_at: float) -> DecisionBuilder:
-    released = builder.with_status(attempt=builder.status.next_attempt).adding(ledger_changes=(Release(allocation.id),))
+    released = gate.end_instance(builder, Request("notRunning")).adding(ledger_changes=(Release(allocation.id),))
     return released.report(
         _starting(f"is releasing its capacity on {allocation.node}: {cause}"), next_reconcile=retry_at
     )

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import math
 
-from rmctl.controllers.kinds.job import after, cron, exits, messages, permits, queueing, stopping
+from rmctl.controllers.kinds.job import after, cron, exits, gate, messages, permits, queueing, stopping
 from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.effects import CHECK, HANDOVER, PULL, check_program, pull, pull_key_prefix
-from rmctl.controllers.kinds.job.instances import ENDED, Running
+from rmctl.controllers.kinds.job.instances import ENDED, InstanceId, Running
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, with_new_run, without_failures
@@ -20,7 +20,7 @@ from rmctl.controllers.kinds.job.scheduling import seed_of
 from rmctl.controllers.messages import refused_start
 from rmctl.controllers.scheduling.placement_requests import runner_of
 from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
-from rmctl.controllers.workloads.disruption import Request, Urgency, Wait, co_located
+from rmctl.controllers.workloads.disruption import Request, Wait, co_located
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import driver_label
 from rmctl.placement.explain.trace import describe_plan
@@ -65,24 +65,25 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     request, node = _request(builder), None
     verdict = permits.check(builder, request)
     if isinstance(verdict, Wait) and verdict.reason == "RunningToCompletion":
-        return permits.wait(builder, request.cause, verdict)
-    if (deferred := after.defer_update(builder, request.cause)) is not None:
+        return permits.wait(builder, request, verdict)
+    if (deferred := after.defer_update(builder, request.stored_as)) is not None:
         return deferred
     if builder.active_move is not None and builder.active_move.is_replacement:
-        return _await_replacement(builder, request.cause)
+        return _await_replacement(builder, request.stored_as)
     if _has_instance_to_keep(builder):
         if (problem := builder.view.missing_secret) is not None:
             secrets = (Ref("secret", key.secret, job.project) for _, key in spec.secret_keys())
-            return builder.deferring(request.cause, "NoSecret", problem, *secrets)
+            return builder.deferring(request.stored_as, "NoSecret", problem, *secrets)
         if (replacing := _replace_by_move(builder, request)) is not None:
             return replacing
-        if (blocked := stopping.defer_for_older_instance(builder, request.cause)) is not None:
+        if (blocked := stopping.defer_for_older_instance(builder, request.stored_as)) is not None:
             return blocked
-        builder, node = _prepare_node(builder, request.cause)
+        builder, node = _prepare_node(builder, request.stored_as)
         if builder.status.deferred is not None:
             return builder
-    builder, granted = permits.acquire(builder, request)
-    return _begin_run(_warn_of_lost_position(builder), node) if granted else builder
+    if isinstance(verdict, Wait):
+        return permits.wait(builder, request, verdict)
+    return _begin_run(builder, request, node)
 
 
 def _request(builder: DecisionBuilder) -> Request:
@@ -93,9 +94,10 @@ def _request(builder: DecisionBuilder) -> Request:
     spec, owner_restarted_at = builder.job.spec, builder.view.owner_restarted_at
     restarted = spec.restarted_at is not None and spec.restarted_at != builder.status.restarted_at
     if restarted and (spec.restarted_at or 0) > (-math.inf if owner_restarted_at is None else owner_restarted_at):
-        return Request("restart", Urgency.IMMEDIATE) if spec.active else Request("stop", Urgency.OVERRIDE)
-    exempt = spec.schedule is not None  # stop a service that gains a schedule
-    return Request("restart" if restarted else "update", exempt=exempt)
+        return Request("jobRestart" if spec.active else "stop")
+    if spec.schedule is not None:
+        return Request("newSchedule")
+    return Request("ownerRestart" if restarted else "update")
 
 
 def _has_instance_to_keep(builder: DecisionBuilder) -> bool:
@@ -119,18 +121,18 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
     """
     spec, move, strategy = builder.job.spec, builder.status.move, _strategy(builder)
     if move is None or move.is_finished:
-        if spec.co_locate_with or spec.node_service or request.urgency >= Urgency.IMMEDIATE:
+        if spec.co_locate_with or spec.node_service or request.cause == "jobRestart":
             return None
         if strategy == "stopThenStart" and not _needs_launch(builder):
             return None
         failed = builder.status.failed_replacement
         if failed is not None and failed.fingerprint == run_fingerprint(spec):
-            return builder.deferring(request.cause, "ReplacementFailed", failed.reason + _forcing_hint(builder))
+            return builder.deferring(request.stored_as, "ReplacementFailed", failed.reason + _forcing_hint(builder))
         if not permits.is_ready(builder):
             return None
         verdict = permits.check(builder, changed(request, overlap=strategy != "stopThenStart"))
         if isinstance(verdict, Wait) and move_start.may_wait_indefinitely(verdict):
-            return permits.wait(builder, request.cause, verdict)
+            return permits.wait(builder, request, verdict)
     if move is None:
         excluded = {**builder.facts.excluded, **_exclusions(_program_refusals(builder))}
         begun = move_start.begin_replacement(
@@ -139,7 +141,7 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
         if begun is None:
             return None
         builder = moves.advance(begun)
-    return _await_replacement(builder, request.cause)
+    return _await_replacement(builder, request.stored_as)
 
 
 def _strategy(builder: DecisionBuilder) -> Strategy:
@@ -167,11 +169,11 @@ def _await_replacement(builder: DecisionBuilder, cause: DisruptionCause) -> Deci
     return builder.deferring(cause, "Replacing", f"waiting for the new instance to {goal}")
 
 
-def _warn_of_lost_position(builder: DecisionBuilder) -> DecisionBuilder:
+def _lost_position_warning(builder: DecisionBuilder) -> Event | None:
     if _strategy(builder) != "handover" or not _has_instance_to_keep(builder):
-        return builder
+        return None
     warning = "is restarting without a handover, so its output will pause and its position will be lost"
-    return builder.adding(events=(Event("JobUpdated", warning, "Warning"),))
+    return Event("JobUpdated", warning, "Warning")
 
 
 def _needs_launch(builder: DecisionBuilder) -> bool:
@@ -348,16 +350,18 @@ def _allocations_of_followers(builder: DecisionBuilder, node: str, *, lacks_prog
     return [sibling.status.instance_id for sibling in colocated if sibling.status.instance_id is not None]
 
 
-def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
-    """Begin a run of the new spec. `node` is the preferred node because it has the image, or None for any node."""
+def _begin_run(builder: DecisionBuilder, request: Request, node: str | None) -> DecisionBuilder:
+    """Begin a run of the new spec, which the rules allow. `node` is preferred because it has the image."""
     job, allocation, state = builder.job, builder.wanted_allocation, builder.wanted_state
     if job.spec.runs_to_completion and allocation is not None and isinstance(state, ENDED):
         builder = cron.after_end(exits.after_end(builder, allocation, state))  # so the finished run is not repeated
-    status, size = builder.status, job.spec.gang_size
+    size = job.spec.gang_size
+    attempt = 1 if size is None else builder.status.next_attempt  # a gang's members tell its attempts apart by number
+    first = InstanceId(job.uid, job.generation, attempt)
+    builder = gate.end_instance(builder, request, successor=first, event=_lost_position_warning(builder))
+    status = builder.status
     new_run = updated(
         with_new_run(job, status),
-        run_generation=job.generation,
-        attempt=1 if size is None else status.next_attempt,  # a gang's members tell its attempts apart by number
         gang=None if size is None else GangProgress(size=size, queued_at=builder.now),
         issued=0,
         phase="pending",

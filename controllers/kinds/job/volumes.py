@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.volume_requests import EnsureVolume
-from rmctl.controllers.kinds.job import permits
+from rmctl.controllers.kinds.job import gate
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running, start_of
 from rmctl.controllers.runtime.watches import Watches
-from rmctl.controllers.workloads.disruption import co_located
+from rmctl.controllers.workloads.disruption import Request, co_located
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
@@ -86,8 +86,8 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     reason = "" if isinstance(state, (*ENDED, NotStarted)) else _reason_to_stop(builder, allocation.node)
     if not reason:
         return builder
-    builder = permits.override(builder, "restart").adding(events=(Event("JobUpdated", f"is stopping: {reason}"),))
-    return builder.with_status(attempt=builder.status.next_attempt, resuming=bool(builder.view.volumes))
+    event = Event("JobUpdated", f"is stopping: {reason}")
+    return gate.end_instance(builder, Request("volumeData"), event=event, resuming=bool(builder.view.volumes))
 
 
 def _reason_to_stop(builder: DecisionBuilder, node: str) -> str:

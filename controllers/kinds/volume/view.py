@@ -119,13 +119,10 @@ def _disruption_wait(users: Sequence[Job], reader: FleetReader) -> str:
     for job in users:
         siblings = [other for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.uid != job.uid]
         budget = disruption.Budget.of(reader.by_name(Bundle, job.spec.bundle, job.project))
-        urgency = disruption.Urgency.FORCED
-        if job.status.protection is not None:  # only a forced drain overrides it
-            drain = reader.by_name(Drain, job.status.node or "")
-            urgency = (
-                min(urgency, disruption.urgency_of_drain(drain, reader.now)) if drain else disruption.Urgency.NORMAL
-            )
-        verdict = disruption.may_disrupt(job, siblings, disruption.Request("move", urgency), budget)
+        request = disruption.Request("volumeMove").during(reader.by_name(Drain, job.status.node or ""), reader.now)
+        if job.status.protection is None:
+            request = disruption.Request("volumeMove", forced=True)
+        verdict = disruption.may_disrupt(job, siblings, request, budget)
         if isinstance(verdict, disruption.Wait):
             return disruption.explain(verdict, "move")
     return ""

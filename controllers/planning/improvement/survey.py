@@ -17,7 +17,7 @@ from rmctl.controllers.kinds.drain.view import observe_jobs
 from rmctl.controllers.planning.explanation import request_of
 from rmctl.controllers.scheduling.backlog import is_unschedulable
 from rmctl.controllers.scheduling.placement_requests import asks_of, owner_of
-from rmctl.controllers.workloads.disruption import Urgency, is_available
+from rmctl.controllers.workloads.disruption import is_available
 from rmctl.placement import Claim
 from rmctl.placement.criteria import violations
 from rmctl.resources import conditions
@@ -107,7 +107,7 @@ class Survey:
         return not is_spot if tier is None or tier.reliability is None else tier.durable
 
     def drain_terms(self, node: str, pool: Pool | None = None) -> DrainContext:
-        return DrainContext(DrainSpec(node=node), Urgency.NORMAL, 0.0, self.nodes.get(node), pool, self.now)
+        return DrainContext(DrainSpec(node=node), False, 0.0, self.nodes.get(node), pool, self.now)
 
     def check_edge(self, node: str, *, terminates: bool) -> str:
         """Return why a drain of the node would cut off the clients of its proxies, or an empty string."""

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.controllers.workloads.disruption import Budget, Proceed, Request, Urgency, may_disrupt
+from rmctl.controllers.workloads.disruption import Budget, Proceed, Request, may_disrupt
 from tests.support.job_stage import a_peer
 
 WEB = a_peer("ch.primary.web")
@@ -51,9 +51,9 @@ def test_the_last_ready_job_waits(name, status, blocks_update, blocks_move):
     ("request_", "expected"),
     [
         (Request("move", overlap=True), Proceed()),
-        (Request("move", Urgency.FORCED), Proceed(leaves_none_ready=True)),
+        (Request("move", forced=True), Proceed(leaves_none_ready=True)),
         (Request("addresses"), Proceed(leaves_none_ready=True)),
-        (Request("stop", Urgency.OVERRIDE), Proceed(exempt=True, leaves_none_ready=True)),
+        (Request("stop"), Proceed(exempt=True, leaves_none_ready=True)),
     ],
 )
 def test_some_requests_may_disrupt_the_last_ready_job(request_, expected):
@@ -63,7 +63,7 @@ def test_some_requests_may_disrupt_the_last_ready_job(request_, expected):
 def test_a_group_has_max_unavailable_permits():
     peers = [a_peer("ch.primary.web-2", permit="move"), a_peer("ch.primary.web-3")]
     assert verdict(siblings=peers) == ("Busy", "ch.primary.web-2")
-    assert verdict(siblings=peers, request=Request("move", Urgency.FORCED)) == ("Busy", "ch.primary.web-2")
+    assert verdict(siblings=peers, request=Request("move", forced=True)) == ("Busy", "ch.primary.web-2")
     assert verdict(siblings=peers, budget=Budget(max_unavailable=2)) == Proceed()
     assert verdict(siblings=peers[:1], budget=Budget(max_unavailable=2)) == ("Busy", "ch.primary.web-2")
 
@@ -79,11 +79,11 @@ def test_all_at_once_applies_to_changes_but_not_to_moves():
     assert verdict(siblings=peers, request=MOVE, budget=budget) == ("Busy", "ch.primary.web-2")
 
 
-@pytest.mark.parametrize("urgency", list(Urgency))
-def test_only_an_override_ends_a_run_to_completion_job(urgency):
+@pytest.mark.parametrize("request_", [MOVE, Request("move", forced=True), Request("move", near_deadline=True)])
+def test_no_move_ends_a_run_to_completion_job_unless_it_is_committed(request_):
     job = a_peer("ch.primary.web", ready=False, spec={"runToCompletion": True})
-    expected = Proceed(needs_permit=False) if urgency is Urgency.OVERRIDE else ("RunningToCompletion", job.name)
-    assert verdict(job, request=Request("move", urgency)) == expected
+    assert verdict(job, request=request_) == ("RunningToCompletion", job.name)
+    assert verdict(job, request=replace(request_, committed=True)) == Proceed(needs_permit=False)
 
 
 def test_co_located_jobs_move_together():

@@ -251,7 +251,7 @@ def test_new_run_waits_for_an_unfenced_old_instance() -> None:
         "Unknown",
         "NodeSilent",
         (
-            "is stopping on node-a, which is lost; it was started before onDisconnect was set to stop, "
+            "is running on node-a, which is lost; it was started before onDisconnect was set to stop, "
             "so its node will "
             "not stop it; waiting for it to return, or for `rmctl node lost node-a`"
         ),

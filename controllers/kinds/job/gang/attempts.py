@@ -7,7 +7,7 @@ once every member has joined it (see placement.py), and the processes start once
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import effects, exits, instances, launches, messages, permits
+from rmctl.controllers.kinds.job import effects, exits, gate, instances, launches, messages
 from rmctl.controllers.kinds.job.conversions import with_placement
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Exited, Missing, NodeLost, Running, StartRefused
@@ -19,6 +19,7 @@ from rmctl.controllers.kinds.job.ranks import (
     stage_of,
 )
 from rmctl.controllers.kinds.job.restart_policy import mark_failed, recent_restarts, restart_limit, without_verdict
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import NodeView
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobStatus, TakenFrom, Verdict
@@ -93,10 +94,11 @@ def _recover_from_refusal(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _restart(builder: DecisionBuilder, attempt: int) -> DecisionBuilder:
     """Move on to another attempt, which stops the current instance without counting a restart."""
+    event = None
     if builder.wanted_allocation is not None:
         event = Event("JobUpdated", f"is leaving attempt {builder.status.attempt} together with its gang")
-        builder = permits.override(builder, "restart").adding(events=(event,))
-    return changed(builder, status=updated(without_verdict(builder.status), attempt=attempt, phase="pending"))
+    builder = gate.end_instance(builder, Request("gang"), successor=gate.attempt_of(builder, attempt), event=event)
+    return changed(builder, status=updated(without_verdict(builder.status), phase="pending"))
 
 
 def _follow_failure(builder: DecisionBuilder, others: list[Job]) -> DecisionBuilder:

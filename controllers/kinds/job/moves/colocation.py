@@ -13,12 +13,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from rmctl.controllers.kinds.job import permits, shared_node
+from rmctl.controllers.kinds.job import gate, shared_node
 from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.view import Sibling
-from rmctl.controllers.workloads.disruption import Request, Urgency
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.placement import PoolPolicy, plan
 from rmctl.resources.kinds.job import Move, MovePhase
 from rmctl.resources.names import Ref, job_display_name
@@ -75,10 +75,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         is_due = peer.serves or _shares_replica_with(builder, peer)
         if node in peer.lacking and is_due and peer.node is not None and peer.node not in own:
             reason = f"is moving to {peer.node} to join {job_display_name(peer.ref.name)}, which cannot run on {node}"
-            builder, granted = permits.acquire(builder, Request("restart", Urgency.IMMEDIATE))
-            if granted:
-                builder = builder.with_status(attempt=builder.status.next_attempt)
-                return builder.adding(events=(Event("JobUpdated", reason),))
+            return gate.end_instance(builder, Request("colocation"), event=Event("JobUpdated", reason))
     return builder
 
 

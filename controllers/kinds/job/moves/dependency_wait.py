@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import instances, shared_node
+from rmctl.controllers.kinds.job import gate, instances, shared_node
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.replica_restart import find_awaited
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.messages import NOT_READY
@@ -40,7 +41,7 @@ def pace_move(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _discard_target(builder: DecisionBuilder) -> DecisionBuilder:
-    return move_record.end(builder, "done", NOT_READY).with_status(attempt=builder.status.next_attempt)
+    return gate.end_instance(move_record.end(builder, "done", NOT_READY), Request("notRunning"))
 
 
 def _is_arriving(job: Job, node: str) -> bool:

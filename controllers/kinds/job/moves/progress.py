@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.controllers.fleet.changes import FreeSlot
-from rmctl.controllers.kinds.job import effects, instances, messages, permits, replica_restart, shared_node
+from rmctl.controllers.kinds.job import effects, gate, instances, messages, permits, replica_restart, shared_node
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
@@ -199,9 +199,9 @@ def _pass_gates(builder: DecisionBuilder, phase: MovePhase) -> tuple[DecisionBui
         return move_start.take_turn(builder)
     if not is_disruptive or builder.status.disruption is not None:
         return builder, True
-    request = move_start.request_of(builder)  # the old instance was not ready at its turn, but may be now
     if move.phase == "cutover":  # its output is already paused
-        return permits.override(builder, request.cause), True
+        return builder, True
+    request = move_start.request_of(builder)  # the old instance was not ready at its turn, but may be now
     return move_start.take_permit(builder, request, permits.check(builder, request))
 
 
@@ -415,6 +415,11 @@ def _effects(builder: DecisionBuilder, move: Move, commands: frozenset[move_phas
 def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
     """Make the target the desired instance."""
     assert move.target is not None
+    builder = gate.end_instance(
+        builder,
+        move_record.committed_request(builder),
+        successor=gate.attempt_of(builder, instances.parse_id(move.target).attempt),
+    )
     restarts = builder.status.restarts
     if move.is_replacement:
         started = updated(with_new_run(builder.job, builder.status), run_fingerprint=move.fingerprint)
@@ -422,7 +427,6 @@ def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
     else:
         builder = builder.with_status(restarts=restarts.model_copy(update={"moved": restarts.moved + 1}))
     return builder.with_status(
-        attempt=instances.parse_id(move.target).attempt,
         instance_id=move.target,
         instance_key=_target_key(builder, move),
         node=move.target_node,

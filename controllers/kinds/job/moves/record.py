@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import exits, shared_node
+from rmctl.controllers.kinds.job import exits, gate, shared_node
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.move_phases import has_had_turn
 from rmctl.resources.kinds.job import Move, MovePhase, MoveStep
@@ -104,7 +105,13 @@ def end(builder: DecisionBuilder, phase: MovePhase, reason: str) -> DecisionBuil
     if phase != "lost":
         return builder.adding(events=(Event("JobUpdated", outcome, "Normal" if phase == "done" else "Warning"),))
     node = builder.status.node or current_move(builder).source_node
-    return exits.end_instance(builder, node, "moveLost", outcome).with_status(instance_id=None, instance_key=None)
+    lost = exits.unreported(builder, node, "moveLost", outcome)
+    return gate.end_instance(builder, committed_request(builder), successor=lost, instance_id=None, instance_key=None)
+
+
+def committed_request(builder: DecisionBuilder) -> Request:
+    """Return the request of a move that can no longer wait."""
+    return Request("update" if current_move(builder).is_replacement else "move", committed=True)
 
 
 def _outcome(builder: DecisionBuilder, phase: MovePhase, reason: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
-from rmctl.controllers.kinds.job import exits, instances, launches, permits, queueing, scheduling
+from rmctl.controllers.kinds.job import exits, gate, instances, launches, permits, queueing, scheduling
 from rmctl.controllers.kinds.job.conversions import (
     allocation_for,
     gpu_index,
@@ -17,7 +17,7 @@ from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.scheduling.schedule import NoFit
-from rmctl.controllers.workloads.disruption import Proceed, Request, Urgency, Wait, explain, move_request
+from rmctl.controllers.workloads.disruption import Proceed, Request, Wait, explain, move_request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import Move
@@ -115,17 +115,20 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
         if migration is None or not migration.spec.force or DRAIN_LABEL in migration.labels:
             return move_record.end(builder, "aborted", reason)
         builder = move_record.end(builder, "aborted", "a run-to-completion job cannot move, so it was evicted instead")
-        evicted = permits.override(builder, "eviction")
-        evicted = exits.end_instance(evicted, move.source_node, "evicted", f"evicted by {migration.ref}")
-        return evicted.with_status(
-            excluded_node=move.source_node, excluded_cause="evicted", excluded_reason=MOVING_AWAY
+        return gate.end_instance(
+            builder,
+            Request("eviction"),
+            successor=exits.unreported(builder, move.source_node, "evicted", f"evicted by {migration.ref}"),
+            excluded_node=move.source_node,
+            excluded_cause="evicted",
+            excluded_reason=MOVING_AWAY,
         )
     is_starting = any(not sibling.serves for sibling in builder.view.siblings if sibling.ref == verdict.job.ref)
     if verdict.reason == "LastReady" and not is_starting and builder.now >= move_record.placing_deadline(builder):
         return move_record.end(builder, "aborted", reason)
     builder = builder if move.phase == "pending" else move_record.start_over(builder)
     until = move_record.placing_deadline(builder) if verdict.reason == "LastReady" else None
-    waiting = permits.wait(builder, "move", verdict).waiting(verdict.reason, until=until)
+    waiting = permits.wait(builder, Request("move"), verdict).waiting(verdict.reason, until=until)
     return move_record.with_fields(waiting, reason=f"is waiting: {reason}")
 
 
@@ -220,11 +223,11 @@ def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
     if allocation is not None:
         problem = _launch_problem(builder, allocation.node)
         if problem or launches.has_reported_devices(builder, allocation):
-            return move_record.start_over(builder).adding(
-                ledger_changes=(Release(allocation.id),) if isinstance(state, NotStarted) else (),
-                events=(Event("JobUpdated", f"cannot move to {allocation.node}: {problem}", "Warning"),)
-                * bool(problem),
-            )
+            builder = move_record.start_over(builder)
+            if problem:
+                warning = Event("JobUpdated", f"cannot move to {allocation.node}: {problem}", "Warning")
+                builder = builder.adding(events=(warning,))
+            return builder.adding(ledger_changes=(Release(allocation.id),) if isinstance(state, NotStarted) else ())
     if not move.is_replacement and colocation.have_left(builder, move):
         return builder
     verdict = permits.check(builder, request_of(builder))
@@ -267,9 +270,9 @@ def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
 def take_permit(builder: DecisionBuilder, request: Request, verdict: Proceed | Wait) -> tuple[DecisionBuilder, bool]:
     """Take the permit or record the wait for it. Return the builder and whether the move may proceed."""
     if isinstance(verdict, Wait):
-        waiting = permits.wait(builder, request.cause, verdict)
-        return move_record.with_fields(waiting, reason=f"is waiting: {explain(verdict, request.cause)}"), False
-    return move_record.with_fields(permits.take(builder, request.cause, verdict), reason=""), True
+        waiting = permits.wait(builder, request, verdict)
+        return move_record.with_fields(waiting, reason=f"is waiting: {explain(verdict, request.stored_as)}"), False
+    return move_record.with_fields(permits.take(builder, request, verdict), reason=""), True
 
 
 def request_of(builder: DecisionBuilder) -> Request:
@@ -281,10 +284,10 @@ def request_of(builder: DecisionBuilder) -> Request:
     if move.is_replacement:
         return Request("update", overlap=move.strategy != "stopThenStart")
     if colocation.have_left(builder, move):
-        return Request("move", Urgency.OVERRIDE)
+        return move_record.committed_request(builder)
     forced = move.source_node in builder.view.urgent or (migration is not None and migration.spec.force)
     job = changed(builder.job, status=builder.status)
-    return move_request(job, builder.view.sibling_jobs, Urgency.FORCED if forced else Urgency.NORMAL)
+    return move_request(job, builder.view.sibling_jobs, forced=forced)
 
 
 def _slot(builder: DecisionBuilder) -> MoveSlot:

@@ -1,0 +1,53 @@
+"""The only way to end a job's instance.
+
+The run generation and the attempt in the job's status name its desired instance, and `stopping` stops every other one.
+So ending an instance means changing them, which `tests/architecture/test_gate.py` allows only here, and in the restart
+policy for an instance that has ended by itself.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rmctl.controllers.kinds.job import exits, permits
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.instances import InstanceId
+from rmctl.controllers.kinds.job.restart_policy import InstanceEnd
+from rmctl.controllers.workloads.disruption import Request
+from rmctl.resources.records.event import Event
+
+
+def end_instance(
+    builder: DecisionBuilder,
+    request: Request,
+    *,
+    successor: InstanceId | InstanceEnd | None = None,
+    event: Event | None = None,
+    **status: Any,
+) -> DecisionBuilder:
+    """End the desired instance if the disruption rules allow it, and otherwise record what the job is waiting for.
+
+    `successor` is the next desired instance, or an exit from which the restart policy derives it. The default is the
+    next attempt, which counts no restart. `event` and the `status` fields apply only if the instance is ended.
+    """
+    builder, granted = permits.acquire(builder, request)
+    if not granted or request.cause == "deletion":  # a job that is being deleted desires no instance
+        return builder
+    match successor:
+        case InstanceEnd():
+            builder = exits.recover(builder, successor)
+        case InstanceId(generation=generation, attempt=attempt):
+            builder = builder.with_status(run_generation=generation, attempt=attempt)
+        case None:
+            builder = builder.with_status(attempt=builder.status.next_attempt)
+    return builder.with_status(**status).adding(events=() if event is None else (event,))
+
+
+def attempt_of(builder: DecisionBuilder, number: int) -> InstanceId:
+    """Return the instance with this attempt number in the current run."""
+    return InstanceId(builder.job.uid, builder.status.run_generation, number)
+
+
+def in_place(builder: DecisionBuilder) -> dict[str, Any]:
+    """Return the status fields that let the next instance start on this node if no other fits, despite a cordon."""
+    return {"next_node": builder.status.node, "resuming": True}

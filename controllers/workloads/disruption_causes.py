@@ -1,0 +1,105 @@
+"""Every cause for which an instance is disrupted, and the rules that it waives.
+
+`docs/disruption_table.py` generates the manual's table from these declarations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal, NamedTuple, get_args
+
+from rmctl.resources.kinds.job import DisruptionCause
+
+Rule = Literal["RunningToCompletion", "Protected", "NodeSilent", "Busy", "LastReady", "Active"]
+"""In the order in which they are checked."""
+Cause = Literal[
+    "update",
+    "ownerRestart",
+    "move",
+    "scheduledBackup",
+    "reload",
+    "backup",
+    "volumeMove",
+    "plannedSwitch",
+    "stoppedJob",
+    "newSchedule",
+    "addresses",
+    "jobRestart",
+    "colocation",
+    "preemption",
+    "stop",
+    "deletion",
+    "eviction",
+    "nextRun",
+    "gang",
+    "demotion",
+    "volumeData",
+    "notRunning",
+]
+Circumstance = Literal["nodeService", "overlap", "allAtOnce", "forced", "nearDeadline", "committed"]
+
+NO_RULES: frozenset[Rule] = frozenset()
+ALL_RULES: frozenset[Rule] = frozenset(get_args(Rule))
+PEER_RULES: frozenset[Rule] = frozenset({"Busy", "LastReady", "Active"})
+
+
+class CauseTerms(NamedTuple):
+    stored_as: DisruptionCause
+    """The value in `status.disruption.cause` and `status.deferred.cause`."""
+    waives: frozenset[Rule]
+    description: str
+
+
+class CircumstanceTerms(NamedTuple):
+    waives: frozenset[Rule]
+    """In addition to the rules that the cause waives."""
+    description: str
+
+
+CAUSES: Mapping[Cause, CauseTerms] = {
+    "update": CauseTerms("update", NO_RULES, "an update"),
+    "ownerRestart": CauseTerms("restart", NO_RULES, "`rmctl restart BUNDLE`"),
+    "move": CauseTerms("move", NO_RULES, "a drain, a migration, an action of the planner"),
+    "scheduledBackup": CauseTerms("restart", NO_RULES, "a scheduled backup that stops the job"),
+    "reload": CauseTerms("reload", frozenset({"Active"}), "a reload"),
+    "backup": CauseTerms("restart", frozenset({"LastReady"}), "`rmctl volume backup`, if it stops the job"),
+    "volumeMove": CauseTerms("restart", frozenset({"LastReady"}), "a volume move"),
+    "plannedSwitch": CauseTerms("restart", PEER_RULES, "a planned switch, for the other jobs of the active replica"),
+    "stoppedJob": CauseTerms("move", PEER_RULES, "a drain, after `rmctl stop`"),
+    "newSchedule": CauseTerms("update", PEER_RULES, "an update of a cron job, or one that adds a `schedule`"),
+    # The peers may be down because they have the old address too. A switch would change addresses again, so two
+    # bundles that refer to each other would never stop switching.
+    "addresses": CauseTerms("addresses", frozenset({"Protected", "LastReady", "Active"}), "a change of addresses"),
+    "jobRestart": CauseTerms("restart", PEER_RULES | {"Protected"}, "`rmctl restart JOB`"),
+    "colocation": CauseTerms(
+        "restart", PEER_RULES | {"Protected"}, "joining a co-located job that had to leave the node"
+    ),
+    "preemption": CauseTerms("eviction", PEER_RULES | {"RunningToCompletion"}, "preemption of a preemptible job"),
+    "stop": CauseTerms("stop", ALL_RULES, "`rmctl stop --now`, a cancellation, a requeue, `endDateTime`"),
+    "deletion": CauseTerms("deletion", ALL_RULES, "a deletion, a lower `count`"),
+    "eviction": CauseTerms(
+        "eviction",
+        ALL_RULES,
+        "`rmctl evict`, a forced drain that has timed out, a forced migration of a run, the end of a reservation",
+    ),
+    "nextRun": CauseTerms("schedule", ALL_RULES, "a cron job's next run, with `overlap: replace`"),
+    "gang": CauseTerms("restart", ALL_RULES, "a restart of the job's gang"),
+    # The switch has passed the gate or could not wait, and clients cannot reconnect until the job has closed.
+    "demotion": CauseTerms("restart", ALL_RULES, "`onDemotion: restart`, once the bundle has switched"),
+    "volumeData": CauseTerms("restart", ALL_RULES, "a volume's restore, import, reset or adoption, an unclaimed copy"),
+    "notRunning": CauseTerms("restart", ALL_RULES, "giving up an instance that has not started, or has exited"),
+}
+
+CIRCUMSTANCES: Mapping[Circumstance, CircumstanceTerms] = {
+    "nodeService": CircumstanceTerms(frozenset({"LastReady"}), "the job belongs to a node service"),
+    "overlap": CircumstanceTerms(frozenset({"LastReady", "Active"}), "the strategy is `overlap` or `handover`"),
+    "allAtOnce": CircumstanceTerms(PEER_RULES, "`allAtOnce`, for an update, restart, reload or change of addresses"),
+    "forced": CircumstanceTerms(frozenset({"Protected", "LastReady", "Active"}), "`--force`, an interruption"),
+    "nearDeadline": CircumstanceTerms(
+        PEER_RULES | {"Protected"}, "a forced drain or an interruption is in the last third of its timeout"
+    ),
+    "committed": CircumstanceTerms(ALL_RULES, "a move has had its turn, or a co-located job has already left"),
+}
+
+ROLLED_OUT: frozenset[Cause] = frozenset({"update", "ownerRestart", "reload", "addresses"})
+"""The causes to which `update.strategy` applies."""

@@ -1,0 +1,70 @@
+"""No instance is ended except through `gate.end_instance`, whose table is complete and is the manual's."""
+
+from __future__ import annotations
+
+import ast
+import runpy
+from typing import get_args
+
+from rmctl.controllers.workloads.disruption_causes import ALL_RULES, CAUSES, CIRCUMSTANCES, Cause, Circumstance
+from tests.architecture.tree import ROOT, modules, parsed, relative_path
+
+JOB = "controllers/kinds/job"
+IDENTITY = {"attempt", "run_generation"}
+"""The status fields that name the desired instance."""
+COPYING_CALLS = {"with_status", "updated", "changed", "replace", "model_copy", "end_instance"}
+GUARDED_CALLS = {
+    "recover": {f"{JOB}/gate.py", f"{JOB}/exits.py"},
+    "restart_policy.after_end": {f"{JOB}/exits.py"},
+    "restart_policy.after_refusal": {f"{JOB}/exits.py", f"{JOB}/array/endings.py"},
+    "effects.stop": {f"{JOB}/stopping.py"},
+    "acquire": {f"{JOB}/gate.py", f"{JOB}/reloading.py"},
+}
+"""Functions that advance the attempt, send a stop or take a permit, each with the modules that may call it."""
+
+
+def calls(*directories):
+    for path in modules(*directories):
+        for node in ast.walk(parsed(path)):
+            if isinstance(node, ast.Call):
+                yield relative_path(path), ast.unparse(node.func), node
+
+
+def written_fields(call):
+    keys = (key for node in ast.walk(call) if isinstance(node, ast.Dict) for key in node.keys)
+    return {keyword.arg for keyword in call.keywords} | {key.value for key in keys if isinstance(key, ast.Constant)}
+
+
+def test_only_the_gate_and_the_restart_policy_choose_another_instance():
+    writers = {
+        path
+        for path, name, call in calls("controllers/kinds", "controllers/fleet", "controllers/workloads")
+        if name.rpartition(".")[2] in COPYING_CALLS and IDENTITY & written_fields(call)
+        if not (call.args and ast.unparse(call.args[0]).endswith(".gang"))  # the gang's record of the attempt
+    }
+    arrays = {path for path in writers if path.startswith(f"{JOB}/array/")}  # they number slots with these fields
+    assert writers - arrays == {f"{JOB}/gate.py", f"{JOB}/restart_policy.py"}
+
+
+def test_nothing_reaches_around_the_gate():
+    callers = {guarded: set() for guarded in GUARDED_CALLS}
+    for path, name, _ in calls(JOB):
+        for guarded in GUARDED_CALLS:
+            if f".{name}".endswith(f".{guarded}"):
+                callers[guarded].add(path)
+    assert callers == GUARDED_CALLS
+
+
+def test_every_cause_and_circumstance_is_declared():
+    assert (tuple(CAUSES), tuple(CIRCUMSTANCES)) == (get_args(Cause), get_args(Circumstance))
+
+
+def test_only_what_waives_every_rule_stops_a_job_on_a_silent_node():
+    rows = {**CAUSES, **CIRCUMSTANCES}
+    assert [name for name, terms in rows.items() if "NodeSilent" in terms.waives and terms.waives != ALL_RULES] == []
+
+
+def test_the_manual_has_the_current_table():
+    generator = runpy.run_path(str(ROOT / "docs" / "disruption_table.py"))
+    page = generator["PAGE"].read_text(encoding="utf-8")
+    assert generator["page"](page) == page, "python docs/disruption_table.py"
