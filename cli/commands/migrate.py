@@ -19,7 +19,7 @@ from rmctl.cli.client.targets import Target, jobs, nodes, volume_target
 from rmctl.cli.client.watching import Deadline, Topic, watch
 from rmctl.cli.errors import INTERRUPTED, ApiStatusError, Stalled, UnschedulableError, UsageError
 from rmctl.cli.output.formats import emit
-from rmctl.cli.output.terminal import out, print_info, safe
+from rmctl.cli.output.terminal import out, print_info, safe, warn
 from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import (
     Document,
@@ -79,7 +79,7 @@ def migrate(
     if volume := _volume_to_move(session, targets[0]):
         if strategy not in (None, "stopThenStart"):
             raise UsageError(f"--strategy {strategy}: a job with volumes is always stopped before it is started again")
-        started = volumes.request(session, volume, "move", node=nodes([to])[0].name if to else None)
+        started = _move_volume(session, volume, nodes([to])[0].name if to else None, reason if force else None)
         if wait:
             volumes.finish(session, volume, started)
         else:
@@ -114,6 +114,18 @@ def _volume_to_move(session: Session, target: Target) -> Target | None:
     listed = volumes.list_all(session) if neighbors or document.get("status", {}).get("volumes") else ()
     used = (volume for volume in listed if not group.isdisjoint(volume["status"].get("users", ())))
     return next((Target(VOLUME, volume["metadata"]["name"]) for volume in used), None)
+
+
+def _move_volume(session: Session, volume: Target, node: str | None, forced_for: str | None) -> Document:
+    """Request the move. `forced_for` is the reason of `--force`."""
+    if forced_for is not None:
+        try:
+            return volumes.request(session, volume, "move", node=node, force=True, reason=forced_for)
+        except ApiStatusError as error:
+            if all(cause.field != "force" for cause in error.causes):
+                raise
+            warn("the server is too old to force a volume move, so the move waits for any protection")
+    return volumes.request(session, volume, "move", node=node)
 
 
 def _create(session: Session, spec: dict[str, Any]) -> Target:

@@ -12,7 +12,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.decision import Apply, Change, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.scheduling.provisioner import Provisioner
-from rmctl.controllers.workloads.disruption import is_available
+from rmctl.controllers.workloads.disruption import Request, find_own_wait, is_available
 from rmctl.placement import NodeView, Provision
 from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.drain import DRAIN_TIMEOUT_MS, Drain
@@ -135,12 +135,13 @@ def _find_change(pool: Pool, action: Action, view: ImprovementView) -> str:
         return "the pool has changed"
     for name, node in view.nodes.items():
         is_new = action.launch is not None and name == action.launch.node
-        if node.no_schedule if node is not None else not is_new:
+        is_unusable = not is_new if node is None else bool(node.no_schedule)
+        if is_unusable:
             return f"{name} is no longer schedulable"
     for move in action.moves:
         job = view.jobs.get(move)
         is_same = job and is_available(job) and (job.generation, job.status.node) == (move.generation, action.node)
-        if job is None or not is_same or job.deleting or job.status.move or job.status.protection:
+        if job is None or not is_same or job.deleting or job.status.move or find_own_wait(job, Request("move")):
             return f"a job on {action.node} has changed"
     source = view.nodes[action.node]
     if action.terminates and source is not None and len(source.owners) > len(action.moves):

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Brake
-from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.effect import CANCELLED, EffectRecord
 
 RECENT_SECONDS = 600.0
 """How long a node counts towards a mass failure after it is declared lost."""
@@ -74,6 +74,17 @@ def fenced(start: EffectRecord | None) -> bool:
     An instance keeps the `onDisconnect` setting that it was started with. Without a start record, this is False.
     """
     return start is not None and start.request["spec"].get("onDisconnect") == "stop"
+
+
+def may_be_alive(start: EffectRecord | None, *, lost: bool, abandoned: bool) -> bool:
+    """Return True if an instance may still be running on a node that is not reporting it."""
+    return not abandoned and not (lost and fenced(start))
+
+
+def is_unconfirmed(start: EffectRecord, heard_at: float) -> bool:
+    """Return True if a start may have been executed since its node was last heard, at the Unix time `heard_at`."""
+    may_have_arrived = start.attempts > 0 and (start.state != "rejected" or start.code == CANCELLED)
+    return may_have_arrived and heard_at < (start.completed_at or start.started_at or start.created_at)
 
 
 def may_replace_lost_instance(rule: str, start: EffectRecord | None) -> bool:

@@ -75,6 +75,7 @@ def begin(
     copy_id: str | None = None,
     engine_volume: str | None = None,
     automatic: bool = False,
+    force: bool = False,
 ) -> Operation:
     """Request an operation. If `node` is None, the reconciler chooses one. Raises VolumeRefused or NotFound."""
     if action == "import" or engine_volume is not None:
@@ -97,6 +98,7 @@ def begin(
         node=node,
         snapshot=snapshot if action in ("restore", "verify") else "",
         automatic=automatic,
+        force=force,
     )
     if action == "move":
         return _begin_move(tx, volume, operation)

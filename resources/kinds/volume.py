@@ -146,6 +146,10 @@ class Operation(Frozen):
     """Whether a schedule, `restoreAfterSeconds` or a drain started the operation."""
     stops_users: bool = False
     """For a backup, whether the users are stopped while it is taken."""
+    force: bool = False
+    """For a move, whether it also stops protected jobs, and the active replica without a switch."""
+    awaits_switch_of: str | None = None
+    """The bundle that has to switch to its standby before the users are stopped."""
     done_bytes: int = 0
     """The progress of the current transfer."""
     stopped_at: Instant | None = None

@@ -296,7 +296,8 @@ def test_a_protected_job_stays_until_its_protection_ends(fleet: ElasticFleet, no
     until = {PROTECTED_UNTIL: rfc3339(int(fleet.clock.time) + HOUR)}
     fleet.write(lambda tx: resources.replace(tx, resources.get(tx, ref_of("bundle/b")), annotations=until))
     play(fleet, pause=HOUR)
-    assert findings(fleet) == [f"{node}: job/b/primary/web is protected until {until[PROTECTED_UNTIL]}"]
+    wait = f"b/primary/web is protected until {until[PROTECTED_UNTIL]}; run `rmctl protect bundle/b --clear`"
+    assert findings(fleet) == [f"{node}: job/b/primary/web is waiting: {wait} to proceed now"]
     play(fleet)
     assert history(fleet) == [("return", "done")]
 

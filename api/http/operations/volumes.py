@@ -44,6 +44,14 @@ class OperationRequest(Frozen):
     snapshot: SnapshotId = "latest"
     copy_id: Text | None = None
     engine_volume: Annotated[Text, Field(pattern=f"^{ENGINE_NAME.pattern}$")] | None = None
+    force: Bool = False
+    reason: Text = ""
+
+    @model_validator(mode="after")
+    def _forces_a_move(self) -> OperationRequest:
+        if self.force and (self.action != "move" or not self.reason.strip()):
+            raise InvalidField("force", "requires the action move and a reason")
+        return self
 
     @model_validator(mode="after")
     def _adopts_from_a_node(self) -> OperationRequest:
@@ -92,14 +100,15 @@ def _operate(tx: Tx, ref: Ref, caller: Caller, wanted: OperationRequest) -> Docu
         operation = volume_requests.abort(tx, ref)
     else:
         operation = volume_requests.begin(
-            tx, ref, wanted.action, **wanted.model_dump(exclude={"action", "uid", "dry_run"})
+            tx, ref, wanted.action, **wanted.model_dump(exclude={"action", "uid", "dry_run", "reason"})
         )
     volume = _get(tx, ref)
     copy = volume.status.find_copy(operation.copy_id)
     is_foreign = wanted.engine_volume or (copy is not None and copy.state == "unclaimed")
     if wanted.action == "adopt" and is_foreign and (caller.role != "admin" or caller.is_limited):
         raise Denied("adopting data that this server does not know requires an admin without project limits")
-    audit.record(tx, ref, volume.uid, f"requested {wanted.action}", by=caller.name, operation=operation.id)
+    message = f"requested a forced move: {wanted.reason}" if wanted.force else f"requested {wanted.action}"
+    audit.record(tx, ref, volume.uid, message, by=caller.name, operation=operation.id)
     return operation.model_dump(mode="json", by_alias=True, exclude_none=True)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -38,6 +39,8 @@ from rmctl.store.db.transaction import Tx
 
 RANKS_FINALIZER = "rmctl/ranks"
 CHECK_SECONDS = 60.0
+CLOSE_TIMEOUT_SECONDS = 10.0
+"""How long after a switch the address waits for the update or the move that stops a demoted job."""
 State = Builder[AddressStatus]
 
 
@@ -51,8 +54,8 @@ class AddressView:
     reports: Mapping[str, Rank]
     connected: frozenset[str]
     effects: Sequence[EffectRecord]
-    is_closing: bool = False
-    """Whether a demoted job is about to close its connections, for which it still needs the address."""
+    closing_until: float | None = None
+    """Set while a demoted job is about to close its connections, for which it still needs the address."""
 
     def listed(self) -> dict[str, tuple[str, ...]]:
         """Return the ready instance on each node that should hold the address. A drained edge node should not."""
@@ -64,12 +67,25 @@ class AddressView:
         }
 
 
-def _is_closing(job: Job, reader: FleetReader) -> bool:
-    """After a failure, the address does not wait, because the job's node may be gone."""
-    if not (job.spec.is_demoted and (job.status.pending_stops or job.status.observed_generation != job.generation)):
-        return False
-    bundle = reader.by_name(Bundle, job.spec.bundle, job.project)
-    return bool(bundle and bundle.status.active and bundle.status.active.reason in ("Planned", "Requested"))
+def _closing_until(job: Job, reader: FleetReader) -> float:
+    """Return the Unix time until which a demoted job keeps the address, unless it is told to stop before.
+
+    After a failure, the address does not wait, because the job's node may be gone.
+    """
+    bundle = reader.by_name(Bundle, job.spec.bundle, job.project) if job.spec.is_demoted else None
+    active = None if bundle is None else bundle.status.active
+    if active is None or active.reason not in ("Planned", "Requested"):
+        return 0.0
+    if job.status.pending_stops or job.status.observed_generation != job.generation:
+        return math.inf  # the job's own reconcile ends these
+    return active.since + CLOSE_TIMEOUT_SECONDS if _is_about_to_stop(job) else 0.0
+
+
+def _is_about_to_stop(job: Job) -> bool:
+    """Return True if the instance that was active is still running, only because its update or move is preparing."""
+    status = job.status
+    is_preparing = status.deferred is None or status.deferred.reason in ("Pulling", "Busy", "Replacing", "Moving")
+    return is_serving(job) and status.instance_id == status.active_instance and is_preparing
 
 
 def _is_drained(node: Node) -> bool:
@@ -88,7 +104,7 @@ def _standing(job: Job) -> object:
     spec, status = job.spec, job.status
     if not (spec.address or spec.proxy):
         return None
-    closing = spec.is_demoted and (bool(status.pending_stops), status.observed_generation)
+    closing = spec.is_demoted and (bool(status.pending_stops), status.observed_generation, _is_about_to_stop(job))
     return is_serving(job), status.instance_id, status.node, spec.replica, spec.address, job.deleting, closing
 
 
@@ -116,8 +132,12 @@ class AddressController:
         facts = list(filter(None, (reader.facts(node.name) for node in nodes)))
         reports = {each.node: rank for each in facts for rank in each.ranks if rank.ip == spec.ip}
         connected = frozenset(each.node for each in facts if each.connected)
-        by_name, is_closing = {node.name: node for node in nodes}, any(_is_closing(job, reader) for job in jobs)
-        return AddressView(user, jobs, by_name, reports, connected, reader.effects(resource.uid), is_closing)
+        by_name, until = (
+            {node.name: node for node in nodes},
+            max((_closing_until(job, reader) for job in jobs), default=0.0),
+        )
+        closing_until = until if until > reader.now else None
+        return AddressView(user, jobs, by_name, reports, connected, reader.effects(resource.uid), closing_until)
 
     def decide(self, resource: Address, view: AddressView, facts: Facts) -> Decision:
         view = replace(view, user=None, jobs=()) if resource.deleting else view
@@ -127,6 +147,7 @@ class AddressController:
         )
         state = state.adding(changes=(ForgetEffects(tuple(record for record in view.effects if record.final)),))
         spec = resource.spec
+        state = state.requeue_at(None if view.closing_until == math.inf else view.closing_until)
         state = _associate(state, spec.aws, view) if spec.aws else _rank(state, spec.ip or "", listed, view)
         status, others = state.status, tuple(name for name in resource.finalizers if name != RANKS_FINALIZER)
         if resource.deleting:
@@ -153,7 +174,7 @@ def _rank(state: State, ip: str, listed: Mapping[str, tuple[str, ...]], view: Ad
     holders = tuple(node for node, report in sorted(view.reports.items()) if report.held and node in heard)
     confirmed = {node: report.rank for node, report in view.reports.items() if node in holders and node in listed}
     desired = next_ranks(ip, listed, ranks | confirmed, holders) if view.user else dict.fromkeys(ranks, Rank(ip))
-    for node, rank in () if view.is_closing else sorted(desired.items()):
+    for node, rank in sorted(desired.items()) if view.closing_until is None else ():
         reported = replace(view.reports.get(node, rank), held=False, stopped=False)
         if node in view.connected and node not in sent and reported != rank:
             request = {"ip": ip, "rank": rank.rank, "instances": list(rank.instances)}
@@ -166,6 +187,8 @@ def _associate(state: State, ip: ElasticIp, view: AddressView) -> State:
     for record in view.effects:
         if record.state == "applied":
             state = state.with_status(holders=(record.target,), checked_at=state.now)
+    if view.closing_until is not None:
+        return state
     status = state.status
     target = next((node for node in (*status.holders, *status.listed) if node in status.listed), None)
     if pending := next((record for record in view.effects if not record.final), None):
@@ -211,7 +234,8 @@ def _state(address: Address, status: AddressStatus, view: AddressView) -> tuple[
     stopped = [node for node, report in sorted(view.reports.items()) if report.stopped and node in view.connected]
     remedy = f"keepalived is not running on {', '.join(stopped)}: run `systemctl start {unit_name(ip or '')}` there"
     if is_held and not (error and address.spec.aws):
-        return "Held", f"is held by {holders[0]} for {view.user}" + f"; {remedy}" * bool(stopped)
+        held = f"is held by {holders[0]} for {view.user}"
+        return "Held", f"{held}; {remedy}" if stopped else held
     reason = "Contested" if len(holders) > 1 else "Moving"
     if stopped or len(holders) > 1:
         return reason, f"cannot move, because {remedy}" if stopped else _describe_contest(holders)

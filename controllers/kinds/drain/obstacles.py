@@ -14,16 +14,16 @@ from rmctl.controllers.kinds.drain.volumes import VolumeMove
 from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.workloads import disruption
 from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
+from rmctl.controllers.workloads.maintenance_windows import next_opening
 from rmctl.controllers.workloads.move_phases import has_had_turn
 from rmctl.resources.commands import Name, quoted, set_secret
-from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainSpec, ObstacleReason
 from rmctl.resources.kinds.job import DeferralReason, Job
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.pool import Pool, Window
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, job_display_name
 
 IN_PROGRESS: frozenset[DeferralReason] = frozenset({"Busy", "Active", "Pulling", "Reloading", "Replacing", "Moving"})
@@ -63,7 +63,7 @@ class DrainContext:
     @property
     def next_window(self) -> float | None:
         """The time at which the pool's next disruption window opens, or None if the drain does not have to wait."""
-        return None if self.forced or self.pool is None else _next_opening(self.pool.spec.disruption.windows, self.now)
+        return None if self.forced or self.pool is None else next_opening(self.pool.spec.disruption.windows, self.now)
 
     def strategy_for(self, job: Job) -> Strategy | None:
         """Return the strategy that replaces the job's own. A job on a private network always stops before it moves."""
@@ -205,15 +205,3 @@ def _window(terms: DrainContext) -> Obstacle | None:
         return None
     waiting = f"is waiting until {rfc3339(opening)}, when pool {terms.pool.name} allows moves"
     return Obstacle("OutsideWindow", f"{waiting}; use --force to move it now")
-
-
-def _next_opening(windows: Sequence[Window], now: float) -> float | None:
-    """Return when the next window opens, or None if a window is open now or none are configured."""
-    if not windows or any(_is_open(window, now) for window in windows):
-        return None
-    return min(next_time(window.cron, window.time_zone, now) for window in windows)
-
-
-def _is_open(window: Window, now: float) -> bool:
-    """Return True if the maintenance window is open now."""
-    return next_time(window.cron, window.time_zone, now - window.duration_seconds) <= now

@@ -26,6 +26,7 @@ from rmctl.controllers.kinds.job import (
     running,
     shared_node,
     stopping,
+    switching,
     time_limit,
     updates,
     volumes,
@@ -185,6 +186,8 @@ CHOOSE_INSTANCE: tuple[Step, ...] = (
     # After every step that defers a change, because an eviction clears the deferral.
     eviction.leave_drained_node,
     colocation.follow,
+    # Last, because its deferral replaces any other, and a job that is being replaced has nothing to hand over.
+    switching.request_switch,
 )
 """Steps that may replace or reload the desired instance. They are skipped while the job or a move is ending it."""
 CONVERGE: tuple[Step, ...] = (

@@ -16,7 +16,8 @@ def restart(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     if not spec.is_standby:
         return builder.with_status(active_instance=builder.wanted)
-    if status.active_instance != builder.wanted or builder.outdated or builder.active_move is not None:
+    is_moving = builder.active_move is not None and builder.active_move.target is not None
+    if status.active_instance != builder.wanted or builder.outdated or is_moving:
         return builder
     event = Event("JobUpdated", "is restarting because its replica has become the standby")
     return gate.end_instance(builder, Request("demotion"), event=event, **gate.in_place(builder))

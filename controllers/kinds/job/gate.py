@@ -1,8 +1,8 @@
 """The only way to end a job's instance.
 
 The run generation and the attempt in the job's status name its desired instance, and `stopping` stops every other one.
-So ending an instance means changing them, which `tests/architecture/test_one_gate.py` allows only here, and in the restart
-policy for an instance that has ended by itself.
+So ending an instance means changing them, which `tests/architecture/test_one_gate.py` allows only here, and in the
+restart policy for an instance that has ended by itself.
 """
 
 from __future__ import annotations

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rmctl.controllers.fleet.node_loss import fenced, may_replace_lost_instance
+from rmctl.controllers.fleet import node_loss
+from rmctl.controllers.fleet.node_loss import may_replace_lost_instance
 from rmctl.controllers.kinds.job.view import START, JobView, NodeState
 from rmctl.resources.kinds.job import JobSpec, JobStatus
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.records.effect import CANCELLED, EffectRecord
+from rmctl.resources.records.effect import EffectRecord
 
 REPORT_TIMEOUT_SECONDS = 60.0
 """How long to wait for an agent to report an instance that it has started, before treating the instance as missing."""
@@ -173,7 +174,7 @@ def report_due(start: EffectRecord) -> float:
 
 def may_be_alive(node: NodeState, start: EffectRecord | None) -> bool:
     """Return True if an instance may still be alive on a node that is not reporting it."""
-    return not node.abandoned and not (node.lost and fenced(start))
+    return node_loss.may_be_alive(start, lost=node.lost, abandoned=node.abandoned)
 
 
 def unconfirmed_starts(view: JobView) -> list[EffectRecord]:
@@ -181,16 +182,12 @@ def unconfirmed_starts(view: JobView) -> list[EffectRecord]:
     return [
         start
         for start in view.effects.values()
-        if start.kind == START and start.attempts and (start.state != "rejected" or start.code == CANCELLED)
-        if view.instance(start.request["instance"]) is None and _silent_since_start(view.node(start.target), start)
-        if not _cannot_have_arrived(view.node(start.target), start)
+        if start.kind == START and view.instance(start.request["instance"]) is None
+        if not (node := view.node(start.target)).connected and node_loss.is_unconfirmed(start, node.heard_at)
+        if not _cannot_have_arrived(node, start)
     ]
 
 
 def _cannot_have_arrived(node: NodeState, start: EffectRecord) -> bool:
     """Return True if the start command never reached the node: its agent never connected, and no retry will follow."""
     return bool(node.machine) and start.final
-
-
-def _silent_since_start(node: NodeState, start: EffectRecord) -> bool:
-    return not node.connected and node.heard_at < (start.completed_at or start.started_at or start.created_at)

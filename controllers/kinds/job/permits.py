@@ -10,8 +10,9 @@ from rmctl.controllers.workloads import disruption, move_phases
 from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
 from rmctl.controllers.workloads.peers import after_backup
 from rmctl.resources.conditions import condition
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job, Permit
+from rmctl.resources.kinds.job import DisruptionCause, Job, Permit
 from rmctl.resources.kinds.job_protection import protection_of
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
@@ -41,7 +42,7 @@ def acquire(builder: DecisionBuilder, request: Request) -> tuple[DecisionBuilder
         return builder, True
     verdict = check(builder, request)
     if isinstance(verdict, Wait):
-        return wait(builder, request, verdict), False
+        return wait(builder, request.stored_as, verdict), False
     return take(builder, request, verdict), True
 
 
@@ -55,12 +56,12 @@ def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
     """Return whether the job may be disrupted now or has to wait."""
     view = builder.view
     request = request.during(view.drains.get(builder.status.node or ""), builder.now)
-    verdict = disruption.may_disrupt(_as_observed(builder), view.sibling_jobs, request, view.budget)
+    verdict = disruption.may_disrupt(as_observed(builder), view.sibling_jobs, request, view.budget)
     return after_backup(builder.job, view.sibling_jobs, verdict) if request.cause == "addresses" else verdict
 
 
-def wait(builder: DecisionBuilder, request: Request, verdict: Wait) -> DecisionBuilder:
-    job, cause, node = builder.job, request.stored_as, builder.status.node or ""
+def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> DecisionBuilder:
+    job, node = builder.job, builder.status.node or ""
     drain = builder.view.drains.get(node)
     escalates_at = None if drain is None else disruption.drain_escalates_at(drain)
     on = {verdict.job.ref, job.belongs_to, Ref("drain", node)}
@@ -90,7 +91,7 @@ def is_ready(builder: DecisionBuilder) -> bool:
     return state.row.state == "ready" and state.row.ready
 
 
-def _as_observed(builder: DecisionBuilder) -> Job:
+def as_observed(builder: DecisionBuilder) -> Job:
     """Return the job with its status updated from the node's latest report."""
     ready, started = is_ready(builder), may_have_started(builder.wanted_state)
     phase = "running" if ready else "starting" if started else "pending"
@@ -103,6 +104,7 @@ def _as_observed(builder: DecisionBuilder) -> Job:
 
 def settle(builder: DecisionBuilder) -> DecisionBuilder:
     """Release a permit that is no longer needed, and enqueue the siblings that are waiting for this job."""
+    builder = _renew_after_hold(builder)
     permit = builder.status.disruption
     if permit is not None and _is_needed(builder, permit):
         builder = builder.requeue_at(permit.deadline if permit.deadline > builder.now else None)
@@ -114,7 +116,24 @@ def settle(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.adding(enqueue=_queue_heads(waiting))
 
 
+def _renew_after_hold(builder: DecisionBuilder) -> DecisionBuilder:
+    """Start the permit's timeout when a volume lets the job start again, however long a backup or a move has taken."""
+    permit = builder.status.disruption
+    if permit is None or not builder.view.volumes:
+        return builder
+    statuses = (volume.status for volume in builder.view.volumes.values() if volume is not None)
+    operations = (each for status in statuses for each in (status.operation, *status.finished) if each)
+    ends = (each.switched_at or each.ended_at or 0.0 for each in operations if each.stopped_at is not None)
+    released_at = max(ends, default=0.0)
+    if released_at <= permit.since:
+        return builder
+    deadline = released_at + permit.deadline - permit.since
+    return builder.with_status(disruption=updated(permit, since=released_at, deadline=whole_milliseconds(deadline)))
+
+
 def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
+    if builder.view.is_held_for_operation and permit.cause == "restart" and not builder.job.deleting:
+        return True
     status, move = builder.status, builder.status.move
     moving = move is not None and not move.is_finished and move_phases.has_had_turn(move.phase)
     if moving and builder.wanted == permit.instance:

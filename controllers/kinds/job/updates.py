@@ -7,20 +7,23 @@ missing program or secret, or an unschedulable request therefore causes no downt
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
+from collections.abc import Collection
 
-from rmctl.controllers.kinds.job import after, cron, exits, gate, messages, permits, queueing, stopping
+from rmctl.controllers.kinds.job import after, cron, exits, gate, messages, permits, queueing, sibling_claims, stopping
 from rmctl.controllers.kinds.job.conversions import placement_request
-from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.effects import CHECK, HANDOVER, PULL, check_program, pull, pull_key_prefix
 from rmctl.controllers.kinds.job.instances import ENDED, InstanceId, Running
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, with_new_run, without_failures
 from rmctl.controllers.kinds.job.scheduling import seed_of
+from rmctl.controllers.kinds.job.sibling_claims import Holdup
 from rmctl.controllers.messages import refused_start
 from rmctl.controllers.scheduling.placement_requests import runner_of
 from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
-from rmctl.controllers.workloads.disruption import Request, Wait, co_located
+from rmctl.controllers.workloads.disruption import Request, Wait
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import driver_label
 from rmctl.placement.explain.trace import describe_plan
@@ -65,7 +68,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     request, node = _request(builder), None
     verdict = permits.check(builder, request)
     if isinstance(verdict, Wait) and verdict.reason == "RunningToCompletion":
-        return permits.wait(builder, request, verdict)
+        return permits.wait(builder, request.stored_as, verdict)
     if (deferred := after.defer_update(builder, request.stored_as)) is not None:
         return deferred
     if builder.active_move is not None and builder.active_move.is_replacement:
@@ -78,11 +81,11 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
             return replacing
         if (blocked := stopping.defer_for_older_instance(builder, request.stored_as)) is not None:
             return blocked
-        builder, node = _prepare_node(builder, request.stored_as)
+        builder, node = _prepare_node(builder, request.stored_as, may_stop=not isinstance(verdict, Wait))
         if builder.status.deferred is not None:
             return builder
     if isinstance(verdict, Wait):
-        return permits.wait(builder, request, verdict)
+        return permits.wait(builder, request.stored_as, verdict)
     return _begin_run(builder, request, node)
 
 
@@ -132,7 +135,7 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
             return None
         verdict = permits.check(builder, changed(request, overlap=strategy != "stopThenStart"))
         if isinstance(verdict, Wait) and move_start.may_wait_indefinitely(verdict):
-            return permits.wait(builder, request, verdict)
+            return permits.wait(builder, request.stored_as, verdict)
     if move is None:
         excluded = {**builder.facts.excluded, **_exclusions(_program_refusals(builder))}
         begun = move_start.begin_replacement(
@@ -186,7 +189,9 @@ def _needs_launch(builder: DecisionBuilder) -> bool:
     return not problem and (node is None or not node.booted)
 
 
-def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[DecisionBuilder, str | None]:
+def _prepare_node(
+    builder: DecisionBuilder, cause: DisruptionCause, *, may_stop: bool
+) -> tuple[DecisionBuilder, str | None]:
     """Defer the update until a node can run the new instance. Return that node if the instance should prefer it."""
     pulls, lacking = _current_records(builder, PULL), _program_refusals(builder)
     image = short_reference(builder.job.spec.image or "")
@@ -213,7 +218,27 @@ def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[Dec
     builder, preferred = _ensure_image(builder, cause, node, has_pulled=has_pulled)
     if node is not None and builder.status.deferred is None:
         builder = _ensure_program(builder, cause, node)
+    if may_stop and builder.status.deferred is None:
+        builder = _await_siblings(builder, cause, [*refusals, *lacking], may_launch=node is None)
     return builder, node if lacking else preferred
+
+
+def _await_siblings(
+    builder: DecisionBuilder, cause: DisruptionCause, refusals: list[Refusal], *, may_launch: bool
+) -> DecisionBuilder:
+    """Defer the update if the new instance fits only in the place of siblings that are not certain to stop."""
+    found = (sibling_claims.find_holdup(builder, sibling) for sibling in sibling_claims.list_replaced(builder))
+    holdups = [holdup for holdup in found if holdup is not None]
+
+    def fits_beside(*staying: Holdup) -> bool:
+        uids = {holdup.sibling.uid for holdup in staying}
+        return not _find_node(builder, None, refusals, may_launch=may_launch, staying=uids)[1]
+
+    if not holdups or fits_beside(*holdups):
+        return builder
+    holdups.sort(key=lambda holdup: holdup.reason == "Busy")
+    first = holdups[bisect_left(range(1, len(holdups)), True, key=lambda count: not fits_beside(*holdups[:count]))]
+    return builder.deferring(cause, first.reason, first.message, *(holdup.sibling.ref for holdup in holdups))
 
 
 def _refusals(pulls: list[EffectRecord], image: str, now: float) -> list[Refusal]:
@@ -285,11 +310,17 @@ def _current_records(builder: DecisionBuilder, kind: str) -> list[EffectRecord]:
 
 
 def _find_node(
-    builder: DecisionBuilder, preferred: str | None, refusals: list[Refusal], *, may_launch: bool
+    builder: DecisionBuilder,
+    preferred: str | None,
+    refusals: list[Refusal],
+    *,
+    may_launch: bool,
+    staying: Collection[str] = (),
 ) -> tuple[str | None, str]:
     """Return a node for the new instance, preferably the current node, and an error message if no node fits.
 
     If a cloud instance has to be launched first and `may_launch` is set, the node is None and the message is empty.
+    The siblings that the same change replaces count as gone, except for those whose UIDs are in `staying`.
     """
     job, view, facts, allocation = builder.job, builder.view, builder.facts, builder.wanted_allocation
     assert view.pool is not None
@@ -298,8 +329,9 @@ def _find_node(
     status = updated(builder.status, refusals=(), **NO_EXCLUSION)
     provisioner = view.provisioner(view.pool)
     lacks_program = any(refusal.node == allocation.node and not refusal.image for refusal in refusals)
-    followers = _allocations_of_followers(builder, allocation.node, lacks_program=lacks_program)
-    leaving = [*_allocations_being_replaced(builder), *followers]
+    followers = sibling_claims.list_followers(builder, allocation.node, lacks_program=lacks_program)
+    replaced = (sibling for sibling in sibling_claims.list_replaced(builder) if sibling.uid not in staying)
+    leaving = sibling_claims.allocations_of((*replaced, *followers))
     with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
         result = schedule(
@@ -315,39 +347,6 @@ def _find_node(
     if result.assignments[0].machine is None:
         return result.placed.node, ""
     return None, "" if may_launch else describe_plan(result.plan)
-
-
-def _allocations_being_replaced(builder: DecisionBuilder) -> list[str]:
-    """Return the IDs of the allocations of siblings that the same change removes or restarts.
-
-    Placement treats them as free, so that two entries can swap ports. Jobs in this job's own entry restart one after
-    another, so their allocations are left out unless the update is `allAtOnce`.
-    """
-    view, entry = builder.view, builder.job.spec.entry
-    return [
-        job.status.instance_id
-        for job in view.sibling_jobs
-        if job.status.instance_id is not None and not job.spec.node_service
-        if job.deleting
-        or (
-            run_fingerprint(job.spec) != job.status.run_fingerprint
-            and not job.spec.runs_to_completion
-            and (job.spec.entry != entry or view.budget.all_at_once)
-        )
-    ]
-
-
-def _allocations_of_followers(builder: DecisionBuilder, node: str, *, lacks_program: bool) -> list[str]:
-    """Return the allocations of co-located jobs that will follow this job off a node that is draining or unsuitable.
-
-    Placement ignores these allocations, since the jobs would otherwise wait for each other forever.
-    """
-    is_leaving = lacks_program or is_draining_node(builder, node)
-    colocated = co_located(builder.job, builder.view.sibling_jobs) if is_leaving else []
-    verdict = permits.check(builder, Request("move")) if colocated and not lacks_program else None
-    if isinstance(verdict, Wait) and not verdict.is_brief:
-        return []
-    return [sibling.status.instance_id for sibling in colocated if sibling.status.instance_id is not None]
 
 
 def _begin_run(builder: DecisionBuilder, request: Request, node: str | None) -> DecisionBuilder:
@@ -390,13 +389,20 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     status, deferred = builder.status, builder.status.deferred
     if not builder.outdated and status.restarted_at != builder.job.spec.restarted_at:
         builder = builder.with_status(restarted_at=builder.job.spec.restarted_at)
-    if deferred is None or deferred.cause == "move" or deferred.reason == "RunningToCompletion":
+    if deferred is None or not _is_behind(builder, deferred):
         return builder.with_status(kept=False) if status.kept else builder
     is_serving = any((existing.type, existing.status) == ("Ready", "True") for existing in status.conditions)
     conditions = tuple(_as_deferred(existing, deferred) for existing in status.conditions)
     if deferred.reason in STALLED_REASONS and all(existing.type != "Stalled" for existing in conditions):
         conditions = (*conditions, condition("Stalled", True, deferred.reason, deferred.message))
     return builder.with_status(conditions=conditions, kept=is_serving)
+
+
+def _is_behind(builder: DecisionBuilder, deferred: Deferral) -> bool:
+    """Return False if the instance is the one that the spec asks for, or is a run that may finish as it is."""
+    if deferred.cause in ("move", "eviction") or deferred.reason == "RunningToCompletion":
+        return False
+    return deferred.cause != "restart" or builder.outdated
 
 
 def _as_deferred(ready: Condition, deferred: Deferral) -> Condition:

@@ -140,6 +140,8 @@ class JobView:
     """An error message if the changed spec needs a secret key that does not exist."""
     drains: Mapping[str, Drain] = field(default_factory=dict)
     """The drains of the job's nodes."""
+    sibling_drains: Mapping[str, Drain] = field(default_factory=dict)
+    """The drains of its siblings' nodes. Read only if the job has failover, and is being drained itself."""
     fleet: FleetView = field(default_factory=FleetView)
     scheduling: Scheduling = DEFAULT_SCHEDULING
     unconnected: frozenset[str] = frozenset()
@@ -180,6 +182,8 @@ class JobView:
     """The volumes that the job names, by stored name. None if a volume does not exist."""
     neighbor_volumes: Sequence[Volume] = ()
     """The co-located jobs' volumes whose node was not chosen by scheduling those jobs, unless they were left behind."""
+    is_held_for_operation: bool = False
+    """An operation, such as a backup or a move, has stopped the users of its volume or of a co-located job's."""
     lost_partners: frozenset[Ref] = frozenset()
     """The co-located jobs whose instances ended with a node that this job has lost too."""
     volume_rival: Ref | None = None
@@ -225,6 +229,8 @@ def observe(job: Job, reader: FleetReader) -> JobView:
             address=reader.by_name(Address, job.spec.address) if job.spec.address else None,
             table=read_table(job.spec, reader) if job.spec.proxy else None,
         )
+    if own.drains and job.spec.failover_seconds is not None:
+        own = changed(own, sibling_drains=_read_drains(filter(None, (other.status.node for other in siblings)), reader))
     essentials = _essentials(siblings)
     vacated = _vacated_nodes(job, own)
     migrations = reader.migrations(job)
@@ -263,12 +269,19 @@ def observe(job: Job, reader: FleetReader) -> JobView:
 
 def _with_volumes(job: Job, view: JobView, siblings: Sequence[Job], reader: FleetReader) -> JobView:
     volumes = {name: reader.by_name(Volume, name, job.project) for name in job.spec.volumes.values()}
-    fixed = [
-        volume
+    nearby = [
+        (volume, other.claim_on(mount))
         for other in co_located(job, siblings)
         for mount, name in other.spec.volumes.items()
         if (volume := reader.by_name(Volume, name, job.project)) is not None and not other.deleting
-        if volume.node and (volume.is_persistent or (volume.was_placed and volume.is_for(other.claim_on(mount))))
+    ]
+    known = (*filter(None, volumes.values()), *(volume for volume, _ in nearby))
+    if any(volume.status.hold and volume.status.operation for volume in known):
+        view = changed(view, is_held_for_operation=True)
+    fixed = [
+        volume
+        for volume, claim in nearby
+        if volume.node and (volume.is_persistent or (volume.was_placed and volume.is_for(claim)))
     ]
     if not (volumes or fixed):
         return view
@@ -344,7 +357,7 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
     nodes = {name: state for name in sorted(names) if (state := _find_node(name, reader)) is not None}
     draining = [name for name in names if _is_draining(name, reader)]
     interruptions = _interruptions(draining, reader)
-    drains = {name: drain for name in draining if (drain := reader.by_name(Drain, name)) is not None}
+    drains = _read_drains(draining, reader)
     ending = {
         name: drain.status.ends_at or reader.now for name, drain in drains.items() if drain.should_stop_jobs(reader.now)
     }
@@ -426,6 +439,12 @@ def _is_draining(name: str, reader: FleetReader) -> bool:
     """Return True if a drain or an interruption has cordoned the node."""
     node = reader.fleet().node(name)
     return node is not None and DRAINING in node.no_schedule
+
+
+def _read_drains(nodes: Iterable[str], reader: FleetReader) -> dict[str, Drain]:
+    """Return the drains that still cordon these nodes."""
+    draining = (name for name in nodes if _is_draining(name, reader))
+    return {name: drain for name in draining if (drain := reader.by_name(Drain, name)) is not None}
 
 
 def _abandoned(migrations: Iterable[Migration], node: str | None, reader: FleetReader) -> Iterator[str]:

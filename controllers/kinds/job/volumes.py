@@ -86,6 +86,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     reason = "" if isinstance(state, (*ENDED, NotStarted)) else _reason_to_stop(builder, allocation.node)
     if not reason:
         return builder
+    # A backup or a move has passed the rules before it held the volume, and has given the job its permit.
     event = Event("JobUpdated", f"is stopping: {reason}")
     return gate.end_instance(builder, Request("volumeData"), event=event, resuming=bool(builder.view.volumes))
 

@@ -105,7 +105,8 @@ def _as_seen_by_jobs(status: VolumeStatus) -> tuple[object, ...]:
     current, ready = status.current, next(iter(status.conditions), None)
     copy = current and (current.id, current.created, current.sealed, current.claim)
     message = ready.message if ready is not None and status.operation is None else ""
-    return copy, status.hold, status.state, status.persistent, status.users, message
+    switching = status.operation and status.operation.awaits_switch_of
+    return copy, status.hold, status.state, status.persistent, status.users, message, switching
 
 
 def _progress(status: VolumeStatus) -> tuple[object, ...]:

@@ -11,12 +11,14 @@ from typing import Any, get_args
 
 from rmctl.controllers.fleet.volumes import copy_ref, new_id
 from rmctl.controllers.kinds.volume import copies
+from rmctl.controllers.kinds.volume.clearance import Clearance, backup_stops_users
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.workloads.disruption import is_serving
-from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Action, Backup, Copy, Operation, OperationPhase
 from rmctl.resources.model import updated
+from rmctl.resources.names import job_display_name
 from rmctl.resources.records.copies import Snapshot
 from rmctl.resources.records.copy_requests import BackUp, FillCopy, Repository, SetCopy
 from rmctl.resources.records.effect import EffectRecord
@@ -30,36 +32,49 @@ IMPORT_TIMEOUT_SECONDS = 300.0
 READY_TIMEOUT_SECONDS = 600.0
 """How long a move waits for its users to become ready, before it keeps its source as a retired copy."""
 RECHECK_SECONDS = 5.0
+BLOCKED_RECHECK_SECONDS = 30.0
+"""The users enqueue the volume when they change, but their peers do not."""
 RESTORE_RETRY_SECONDS = 60.0
 MAINTENANCE_SECONDS = 7 * 86_400.0
 AWAITING_GROUP = "waiting for the volumes that move with it"
 
 
 def schedule_backup(builder: DecisionBuilder) -> DecisionBuilder:
-    """Start a backup when one is due. A time that was missed, or fell into another operation, is made up once."""
+    """Start a backup when one is due. A time that was missed, or fell into another operation, is made up once.
+
+    A backup that may have to wait for long is not begun, because the volume would refuse every other operation.
+    """
     backup, status = builder.volume.spec.backup, builder.status
     if backup is None or not status.has_data:
         return builder.with_status(next_backup_at=None, backups_since=None)
     upcoming = backup.schedule.next_after(builder.now)
     due = min(upcoming, status.next_backup_at or upcoming)
-    if due <= builder.now and status.operation is None:
+    if due <= builder.now and status.operation is None and builder.view.clearance.is_blocked:
+        builder = builder.requeue_at(builder.now + BLOCKED_RECHECK_SECONDS)
+    elif due <= builder.now and status.operation is None:
         builder, due = builder if status.unclaimed else _begin(builder, "backup"), upcoming
     builder = builder.with_status(next_backup_at=due, backups_since=status.backups_since or builder.now)
     return builder.requeue_at(due if due > builder.now else None)
 
 
 def restore_after_loss(builder: DecisionBuilder) -> DecisionBuilder:
-    """Apply `restoreAfterSeconds`, which is safe only if the lost node has stopped the users by itself."""
+    """Apply `restoreAfterSeconds`, if a user is waiting for the data, and the lost node has stopped them all."""
     delay, status, users = builder.volume.spec.restore_after_seconds, builder.status, builder.view.users
     current, backup = status.current, status.last_backup
     if delay is None or current is None or backup is None or status.operation is not None or status.unclaimed:
         return builder
     site = builder.site(current)
-    if not site.is_lost or not users or any(job.spec.on_disconnect != "stop" for job in users):
+    if not site.is_lost or any(job.spec.on_disconnect != "stop" for job in users):
+        return builder
+    if builder.view.may_have_writers or not any(map(_wants_to_run, users)):
         return builder
     failures = (past.ended_at or 0 for past in status.finished if past.action == "restore" and past.error)
     due = max((site.lost_at or 0) + delay, next(failures, 0) + RESTORE_RETRY_SECONDS)
     return _begin(builder, "restore", backup.id) if due <= builder.now else builder.requeue_at(due)
+
+
+def _wants_to_run(job: Job) -> bool:
+    return job.spec.active and not job.deleting and job.status.phase not in ("completed", "dropped")
 
 
 def _begin(builder: DecisionBuilder, action: Action, snapshot: str = "") -> DecisionBuilder:
@@ -102,15 +117,14 @@ def _find_problem(builder: DecisionBuilder, operation: Operation) -> str:
 
 
 def _prepare(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
-    target, backup, current = builder.view.target, builder.volume.spec.backup, builder.status.current
+    target, current = builder.view.target, builder.status.current
     if target is None:
         return _poll(builder, AWAITING_GROUP)
     if target.node is None:
         return _fail(builder, operation, target.problem)
     operation = updated(operation, node=target.node, warning=target.warning)
     if operation.action == "backup" and current is not None:
-        is_idle = all(job.status.phase != "running" for job in builder.view.users)
-        stops = backup is not None and (backup.stop or (backup.dump is not None and is_idle))
+        stops = backup_stops_users(builder.volume, builder.view.users)
         operation = updated(operation, copy_id=current.id, stops_users=stops)
     elif operation.action != "adopt":
         copy = copies.new_copy(builder, target.node)
@@ -166,17 +180,40 @@ def _await_archive(builder: DecisionBuilder, operation: Operation, copy: Copy, f
 
 
 def _await_turn(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
-    """Stop the users once all volumes of the group are filled."""
+    """Stop the users once all volumes of the group are filled, and the disruption rules allow it."""
     phases = [PHASES.index(share.phase) for share in builder.view.shares if share is not None]
     if any(phase < PHASES.index("filled") for phase in phases):
         return _poll(builder, AWAITING_GROUP)
-    if builder.view.disruption_wait and all(phase == PHASES.index("filled") for phase in phases):
-        return _poll(builder, builder.view.disruption_wait)
-    if (delayed := _recheck_target(builder, operation)) is not None:
+    is_first = all(phase == PHASES.index("filled") for phase in phases)  # the first volume decides for its group
+    clearance = builder.view.clearance if is_first else Clearance()
+    if clearance.wait is not None and clearance.wait.reason != "Active":
+        return _await_clearance(builder, operation, clearance)
+    operation = updated(operation, awaits_switch_of=None)
+    if (delayed := _recheck_target(builder.with_status(operation=operation), operation)) is not None:
         return delayed
+    if clearance.wait is not None:  # the switch comes last, so that it is not made in vain
+        return _await_clearance(builder, operation, clearance)
+    builder = builder.adding(changes=clearance.grants)
+    operation = updated(operation, warning=operation.warning or _describe_overridden_protection(builder, operation))
     if (current := builder.status.current) is not None:
         builder = builder.with_copy(current, sealed=True)
     return _enter(builder, operation, "stopping", stopped_at=builder.now)
+
+
+def _await_clearance(builder: DecisionBuilder, operation: Operation, clearance: Clearance) -> DecisionBuilder:
+    if clearance.is_blocked and operation.action == "backup" and operation.automatic:
+        return builder.with_status(operation=None, next_backup_at=operation.started_at)  # it is due again
+    wait = clearance.wait
+    bundle = wait.job.spec.bundle if wait is not None and wait.reason == "Active" else None
+    return _poll(builder.with_status(operation=updated(operation, awaits_switch_of=bundle)), clearance.describe())
+
+
+def _describe_overridden_protection(builder: DecisionBuilder, operation: Operation) -> str:
+    for job in builder.view.users:
+        if job.status.protection is not None and is_serving(job):
+            protected = f"{job_display_name(job.name)} is protected until {rfc3339(job.status.protection.until)}"
+            return f"{protected}, but was stopped for the {operation.action}"
+    return ""
 
 
 def _seal(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:

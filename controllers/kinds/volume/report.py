@@ -43,11 +43,23 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     if operation is not None:
         state = state if operation.action in ("backup", "verify") or operation.switched_at else "Filling"
         message = _activity(operation) + (builder.waiting and f": {builder.waiting}")
+        if operation.action == "backup" and (wait := _backup_wait(builder)):
+            message = f"is waiting to be backed up: {wait}"
+    elif is_ready and (wait := _backup_wait(builder)):
+        message += f"; its backup is waiting: {wait}"
     ready = condition("Ready", is_ready, state, message)
     if builder.volume.deleting and status.copies:
         ready = condition("Ready", False, "Deleting", deletion.progress(_removal(builder, status.copies[0])))
     builder = builder.with_status(state=state, users=users, conditions=(ready, *filter(None, (_stalled(builder),))))
     return _report_loss(_report_backups(builder))
+
+
+def _backup_wait(builder: DecisionBuilder) -> str:
+    """Return the disruption rule that a backup is waiting for, or an empty string."""
+    operation, clearance = builder.status.operation, builder.view.clearance
+    if operation is None:
+        return clearance.describe() if clearance.is_blocked and builder.volume.spec.backup is not None else ""
+    return clearance.describe() if (operation.action, operation.phase) == ("backup", "filled") else ""
 
 
 def _state(builder: DecisionBuilder) -> tuple[str, str]:
@@ -132,6 +144,8 @@ def _report_backups(builder: DecisionBuilder) -> DecisionBuilder:
     if is_overdue := builder.now >= due:
         attempt = next((past for past in status.finished if past.action == "backup"), None)
         cause = f"; the last attempt failed: {attempt.error}" if attempt is not None and attempt.error else ""
+        if wait := _backup_wait(builder):
+            cause = f"; it is waiting: {wait}"
         message += f", and should have one every {format_duration(limit)}{cause}"
     overdue = condition(OVERDUE, is_overdue, OVERDUE if is_overdue else "NotYet", message)
     return builder.with_status(conditions=(*status.conditions, overdue)).requeue_at(None if is_overdue else due)

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from rmctl.controllers.fleet.node_loss import is_unconfirmed, may_be_alive
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes import Site, list_neighbors, list_users
+from rmctl.controllers.kinds.volume.clearance import Clearance, read_clearance
 from rmctl.controllers.kinds.volume.targets import Target, choose_target
-from rmctl.controllers.workloads import disruption
+from rmctl.controllers.providers.agent_driver import PREPARE, START
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS, Pool
@@ -43,8 +44,10 @@ class VolumeView:
     """The operation as each of the other volumes that move with this one has it."""
     target: Target | None
     """Set while the operation needs a node, and before a move stops its users or switches."""
-    disruption_wait: str
-    """Why a move may not stop the users yet."""
+    clearance: Clearance
+    """Whether the backup or move that is about to stop jobs may do so."""
+    may_have_writers: bool
+    """Whether the current copy is on a lost node, on which an instance of a user may still be running."""
 
     def report_of(self, copy: Copy) -> CopyReport | None:
         return self.reports.get((copy.node, copy.name))
@@ -63,7 +66,7 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
     sites = {name: Site.read(name, reader) for name in filter(None, names)}
     bundle = reader.by_name(Bundle, volume.name.partition(".")[0], volume.project)
     claim, is_claim_ending = _read_claim(volume, bundle, reader)
-    is_due_to_stop = operation is not None and (operation.action, operation.phase) == ("move", "filled")
+    home = None if status.current is None else sites[status.current.node]
     return VolumeView(
         epoch=reader.epoch(),
         users=users,
@@ -79,7 +82,8 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
         retired_seconds=_retired_days(volume, reader) * 86_400,
         shares=shares,
         target=target,
-        disruption_wait=_disruption_wait(users, reader) if is_due_to_stop else "",
+        clearance=read_clearance(volume, users, reader),
+        may_have_writers=home is not None and home.is_lost and any(_may_be_writing(job, home, reader) for job in users),
     )
 
 
@@ -114,15 +118,12 @@ def _retired_days(volume: Volume, reader: FleetReader) -> float:
     return RETIRED_VOLUME_DAYS if pool is None else pool.spec.retired_volume_days
 
 
-def _disruption_wait(users: Sequence[Job], reader: FleetReader) -> str:
-    """A move waits for runs to complete and for other disruptions to end, but does stop a last ready job."""
-    for job in users:
-        siblings = [other for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.uid != job.uid]
-        budget = disruption.Budget.of(reader.by_name(Bundle, job.spec.bundle, job.project))
-        request = disruption.Request("volumeMove").during(reader.by_name(Drain, job.status.node or ""), reader.now)
-        if job.status.protection is None:
-            request = disruption.Request("volumeMove", forced=True)
-        verdict = disruption.may_disrupt(job, siblings, request, budget)
-        if isinstance(verdict, disruption.Wait):
-            return disruption.explain(verdict, "move")
-    return ""
+def _may_be_writing(job: Job, site: Site, reader: FleetReader) -> bool:
+    """Return True if an instance of the job may still be running on a lost node."""
+    records = (record for record in reader.effects(job.uid) if record.kind in (START, PREPARE))
+    starts = {record.request["instance"]: record for record in records if record.target == site.name}
+    rows = {row.id: row for row in reader.instances(uid=job.uid) if row.node == site.name}
+    heard_at = 0.0 if (facts := reader.facts(site.name)) is None else facts.last_heartbeat
+    reported = (starts.get(row.id) for row in rows.values() if row.alive)
+    unreported = (start for name, start in starts.items() if name not in rows and is_unconfirmed(start, heard_at))
+    return any(may_be_alive(start, lost=True, abandoned=site.abandoned) for start in (*reported, *unreported))

@@ -117,8 +117,10 @@ class Survey:
             return ""
         address = self.reader.by_name(Address, edge.spec.address) if edge.spec.address else None
         if address is None or not address.status.holders:
-            return "it is an edge node, and clients may be using its own address" * terminates
-        return f"it holds {address.ref}, whose open connections would break" * (node in address.status.holders)
+            return "it is an edge node, and clients may be using its own address" if terminates else ""
+        if node in address.status.holders:
+            return f"it holds {address.ref}, whose open connections would break"
+        return ""
 
     def _check_source(self, name: str) -> str:
         """Return why no job may be moved off the node, or an empty string."""
@@ -146,8 +148,10 @@ class Survey:
         cost = "its address's open connections may break" if spec.address and not spec.is_standby else ""
         cost = "it may be restarted" if spec.migration_strategy == "stopThenStart" else cost
         is_movable = (may_restart or not cost) if spec.movable is None else spec.movable
+        if not is_movable and spec.movable is None:
+            return f"{ref} is not movable; set `movable: true` if {cost}"
         if not is_movable:
-            return f"{ref} is not movable" + f"; set `movable: true` if {cost}" * (spec.movable is None)
+            return f"{ref} is not movable"
         if spec.address and not spec.floating_ip:
             return f"{ref} has an Elastic IP"
         if spec.volumes or job.data_node or spec.node or spec.single_use or spec.launch_tier or status.reservation:
@@ -155,8 +159,6 @@ class Survey:
         ready, bundle = conditions.find(status.conditions, "Ready"), self.reader.find(job.belongs_to)
         if spec.end_date_time is not None and spec.end_date_time < self.now + REST_SECONDS:
             return f"{ref} ends at {moment(spec.end_date_time)}"
-        if status.protection is not None:
-            return f"{ref} is protected until {moment(status.protection.until)}"
         if status.move or not spec.active or job.deleting or len(self.view.nodes_of(owner_of(ref))) != 1:
             return f"{ref} is moving or stopping"
         if ready is None or ready.reason != "Running" or not is_available(job):

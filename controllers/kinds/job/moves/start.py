@@ -128,7 +128,7 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
         return move_record.end(builder, "aborted", reason)
     builder = builder if move.phase == "pending" else move_record.start_over(builder)
     until = move_record.placing_deadline(builder) if verdict.reason == "LastReady" else None
-    waiting = permits.wait(builder, Request("move"), verdict).waiting(verdict.reason, until=until)
+    waiting = permits.wait(builder, "move", verdict).waiting(verdict.reason, until=until)
     return move_record.with_fields(waiting, reason=f"is waiting: {reason}")
 
 
@@ -270,7 +270,7 @@ def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
 def take_permit(builder: DecisionBuilder, request: Request, verdict: Proceed | Wait) -> tuple[DecisionBuilder, bool]:
     """Take the permit or record the wait for it. Return the builder and whether the move may proceed."""
     if isinstance(verdict, Wait):
-        waiting = permits.wait(builder, request, verdict)
+        waiting = permits.wait(builder, request.stored_as, verdict)
         return move_record.with_fields(waiting, reason=f"is waiting: {explain(verdict, request.stored_as)}"), False
     return move_record.with_fields(permits.take(builder, request, verdict), reason=""), True
 

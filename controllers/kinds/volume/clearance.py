@@ -1,0 +1,99 @@
+"""Asks the disruption rules whether a backup or a move may stop a volume's jobs.
+
+The volume writes the jobs' permits in the commit in which it holds them. If each job took its own permit later, several
+volumes could pass the rules on the same free permit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.volumes import Group
+from rmctl.controllers.workloads import disruption
+from rmctl.controllers.workloads.disruption import Budget, Proceed, Request, Wait
+from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.kinds.job import Job, Permit
+from rmctl.resources.kinds.volume import Volume
+from rmctl.resources.model import updated
+from rmctl.resources.names import Ref
+from rmctl.resources.resource import Resource
+from rmctl.store import events, queue, resources
+from rmctl.store.db.transaction import Tx
+
+
+@dataclass(frozen=True)
+class GrantPermit:
+    """Give a job the permit under which it stops for its volume."""
+
+    ref: Ref
+    permit: Permit
+    leaves_none_ready: bool
+
+    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+        job = resources.get(tx, self.ref)
+        assert isinstance(job, Job)
+        resources.replace_status(tx, job, updated(job.status, disruption=self.permit))
+        queue.enqueue(tx, self.ref)
+        if self.leaves_none_ready and not job.spec.node_service:
+            events.add(tx, self.ref, job.uid, disruption.last_ready_warning(job, self.permit.cause))
+
+
+class Clearance(NamedTuple):
+    """What the stop has to wait for, or else the permits that it takes."""
+
+    wait: Wait | None = None
+    grants: tuple[GrantPermit, ...] = ()
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the wait may last indefinitely."""
+        return self.wait is not None and not self.wait.is_brief
+
+    def describe(self) -> str:
+        return "" if self.wait is None else disruption.explain(self.wait, "restart")
+
+
+def read_clearance(volume: Volume, users: Sequence[Job], reader: FleetReader) -> Clearance:
+    """Return the rules' answer if the volume is about to stop jobs, and otherwise an empty clearance."""
+    operation, due = volume.status.operation, volume.status.next_backup_at
+    if operation is None:
+        is_due = due is not None and due <= reader.now and backup_stops_users(volume, users)
+        return _ask(users, Request("scheduledBackup"), reader) if is_due else Clearance()
+    if operation.phase != "filled":
+        return Clearance()
+    match operation.action:
+        case "backup":
+            return _ask(users, Request("scheduledBackup" if operation.automatic else "backup"), reader)
+        case "move":
+            return _ask(Group.of(volume, reader).jobs, Request("volumeMove", forced=operation.force), reader)
+        case _:
+            return Clearance()  # the cause is `volumeData`, for which the jobs wait for nothing
+
+
+def backup_stops_users(volume: Volume, users: Sequence[Job]) -> bool:
+    """A dump needs a running job, so the files are backed up instead while there is none."""
+    policy, is_idle = volume.spec.backup, all(job.status.phase != "running" for job in users)
+    return policy is not None and (policy.stop or (policy.dump is not None and is_idle))
+
+
+def _ask(jobs: Sequence[Job], request: Request, reader: FleetReader) -> Clearance:
+    verdicts, grants, now = [], [], whole_milliseconds(reader.now)
+    for job in (job for job in jobs if not job.deleting):
+        siblings = [other for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.uid != job.uid]
+        together = [other for other in jobs if other.owner == job.owner and other.uid != job.uid]
+        budget = Budget.of(reader.by_name(Bundle, job.spec.bundle, job.project))
+        # A forced drain hurries only the move that takes the job off its node.
+        drain = reader.by_name(Drain, job.status.node or "") if request.cause == "volumeMove" else None
+        own_request = request.during(drain, reader.now)
+        verdict = disruption.may_disrupt(job, siblings, own_request, budget, together)
+        verdicts.append(verdict)
+        if isinstance(verdict, Proceed) and verdict.needs_permit and job.status.instance_id is not None:
+            permit = disruption.permit_for(job.status.instance_id, own_request, verdict, budget, now)
+            grants.append(GrantPermit(job.ref, permit, verdict.leaves_none_ready))
+    wait = disruption.first_wait(verdicts)
+    return Clearance(grants=tuple(grants)) if wait is None else Clearance(wait)

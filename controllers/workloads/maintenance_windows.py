@@ -1,0 +1,19 @@
+"""When a pool's `disruption.windows` allow moves."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rmctl.resources.cron import next_time
+from rmctl.resources.kinds.pool import Window
+
+
+def next_opening(windows: Sequence[Window], now: float) -> float | None:
+    """Return when the next window opens, or None if a window is open now or none are configured."""
+    if not windows or any(_is_open(window, now) for window in windows):
+        return None
+    return min(next_time(window.cron, window.time_zone, now) for window in windows)
+
+
+def _is_open(window: Window, now: float) -> bool:
+    return next_time(window.cron, window.time_zone, now - window.duration_seconds) <= now
