@@ -237,13 +237,19 @@ def test_an_update_waits_for_its_secret():
     assert (disturbed(env), waits(env)) == (False, "NoSecret")
 
 
-@pytest.mark.parametrize(("fingerprint", "stops"), [("older", True), (None, False)])
-def test_an_update_may_take_the_port_of_an_entry_that_is_being_updated_too(fingerprint, stops):
+PREPARED = {"observed_generation": 1, "deferred": Deferral(cause="update", reason="Busy", message="")}
+
+
+@pytest.mark.parametrize(
+    ("status", "reason"),
+    [({"run_fingerprint": "older", **PREPARED}, None), ({"run_fingerprint": "older"}, "Busy"), ({}, "NoFit")],
+)
+def test_an_update_may_take_the_port_of_an_entry_whose_own_update_is_prepared(status, reason):
     needs = {"requiredCapacity": 1, "onRuntimeFailure": "avoidSpare", "requiredHostPorts": ["81/tcp"]}
     env = service("node-a").sibling("ch.primary.db", on="node-a", requirements=needs)
-    env.peer("ch.primary.db", **({"run_fingerprint": fingerprint} if fingerprint else {}))
+    env.peer("ch.primary.db", **status)
     env.spec(requirements=needs).run()
-    assert disturbed(env) == stops
+    assert (disturbed(env), waits(env)) == (reason is None, reason)
 
 
 @pytest.fixture
