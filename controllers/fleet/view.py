@@ -321,6 +321,8 @@ class Fleet:
                 backlog.put(job)
             else:
                 backlog.drop(job.uid)
+                if isinstance(job, Job):
+                    backlog.track_preempting(job)
             if isinstance(job, Job):
                 backlog.track_preemptible(job)
         if isinstance(job, Reservation):
@@ -355,6 +357,7 @@ class Fleet:
                 self.backlog(resource.spec.pool).drop(resource.uid)
                 if isinstance(resource, Job):
                     self.backlog(resource.spec.pool).track_preemptible(resource, exists=False)
+                    self.backlog(resource.spec.pool).track_preempting(resource, exists=False)
                 self.unbooked.pop(resource.uid, None)
                 self._preempting.pop(resource.uid, None)
                 self.touched.add(("pool", resource.spec.pool))

@@ -158,7 +158,7 @@ def _requeued_gangs(change: BundleChange) -> Iterator[JobWarning]:
 def stop_warnings(before: Job, after: Job) -> Iterator[JobWarning]:
     """Warn if stopping or restarting a queued job costs it its place. A gang that is only stopped keeps its age."""
     queue, is_stopped = before.status.queue, before.spec.active and not after.spec.active
-    if queue is None:
+    if queue is None or not before.is_queued:
         return
     is_new_gang = before.spec.gang_size is not None and before.spec.restarted_at != after.spec.restarted_at
     if is_new_gang or (is_stopped and (before.spec.gang_size is None or queue.nomination is not None)):

@@ -18,13 +18,14 @@ from rmctl.controllers.kinds.drain.view import observe_jobs
 from rmctl.controllers.kinds.drain.volumes import read_volume_moves
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
 from rmctl.controllers.scheduling.placement_requests import owner_of
+from rmctl.controllers.scheduling.queue_messages import name_victims, victims_of
 from rmctl.controllers.workloads import disruption
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainSpec, DrainStatus, ObstacleReason
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
@@ -72,6 +73,11 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
         ref: obstacle for node in terms for ref, obstacle in find_obstacles(jobs[node.spec.node], node).items()
     }
     stuck: dict[Ref, Obstacle] = {}
+    victims: dict[Ref, dict[str, str]] = {}
+
+    def note_victims(reconcile: Reconcile) -> None:
+        if isinstance(status := reconcile.decision.status, JobStatus):
+            victims.setdefault(reconcile.resource.ref, {}).update(victims_of(status.queue))
 
     def note_stuck_jobs(reconcile: Reconcile) -> None:
         entries = reconcile.decision.status.jobs if isinstance(reconcile.decision.status, DrainStatus) else ()
@@ -92,7 +98,7 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
             return MoveTarget(None, late.message), obstacle
         return None, obstacle or (late if has_stayed else None)
 
-    sandbox.on_reconcile.append(note_stuck_jobs)
+    sandbox.on_reconcile.extend((note_stuck_jobs, note_victims))
     siblings = (other for on_node in jobs.values() for seen in on_node for other in seen.siblings)
     sandbox.enqueue(sorted({job.ref for job in siblings if _is_restarting(job)}))
     document = spec.model_dump(mode="json", by_alias=True, exclude={"node"}, exclude_unset=True)
@@ -105,7 +111,15 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
     ]
     outages = _outage_warnings(planned, sandbox) if spec.force else ()
     incomplete = {"incomplete": sandbox.problem} if sandbox.problem else {}
-    return {"jobs": [asdict(job.preview) for job in planned], "warnings": [*outages, *staying], **incomplete}
+    previews = [asdict(_with_victims(job.preview, victims.get(job.seen.ref, {}))) for job in planned]
+    return {"jobs": previews, "warnings": [*outages, *staying], **incomplete}
+
+
+def _with_victims(preview: DrainedJobPreview, victims: Mapping[str, str]) -> DrainedJobPreview:
+    if not victims:
+        return preview
+    warnings = filter(None, (preview.warning, f"would preempt {name_victims(victims)}"))
+    return replace(preview, warning=", and ".join(warnings))
 
 
 def _is_restarting(job: Job) -> bool:

@@ -18,6 +18,7 @@ from rmctl.controllers.kinds.job.restart_policy import recent_restarts, restart_
 from rmctl.controllers.kinds.job.scheduling import seed_of
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.explanation import members_of, request_of
+from rmctl.controllers.scheduling.preemption import schedule_preempting
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, Trial, recovery_order
 from rmctl.controllers.workloads.disruption import co_located
@@ -169,7 +170,8 @@ class SurvivalCheck:
                     requests = (request_of(job, self._bundle_of(job), view, self._reader.now) for job in members)
                     asks = [Ask(request, f"recovered/{request.owner}") for request in requests]
                     seed = seed_of(first.ref, first.status.next_attempt)
-                    result = trial.schedule(asks, self._limited(provisioner, first, case), seed=seed)
+                    turn = self._fleet.backlog(self.pool.name).turn(first, self._reader.now)
+                    result = schedule_preempting(trial, asks, self._limited(provisioner, first, case), turn, seed=seed)
             if isinstance(result, Granted) or not self._waits_for_its_node(first):
                 trial.enter_context(view.without(self._claims_to_leave(members, case)))
             if not isinstance(result, Granted):
@@ -257,8 +259,8 @@ def describe_failures(failed: Sequence[Outcome], note: str = "") -> str:
         "node": sum(not each.case.zone for each in failed[1:]),
     }
     kind = "zone" if first.zone else "node"
-    groups = [counted(number, "other " * (noun == kind) + noun) for noun, number in others.items() if number]
-    more = "any one of " * (len(groups) > 1) + " and ".join(groups)
+    groups = [counted(number, f"other {noun}" if noun == kind else noun) for noun, number in others.items() if number]
+    more = f"any one of {' and '.join(groups)}" if len(groups) > 1 else "".join(groups)
     losing = f"would not survive losing {first.subject}" + (f" (or {more})" if more else "")
     return f"{losing}: {failed[0].describe_failure()}{note}. See `rmctl plan --lose {first.name}`"
 

@@ -12,6 +12,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from rmctl.controllers.scheduling.placement_requests import estimated_end, owner_of, request_for
+from rmctl.controllers.scheduling.queue_messages import victims_of
 from rmctl.controllers.scheduling.turn import Contender, Turn, family_of, is_exempt
 from rmctl.placement import FleetView, Request
 from rmctl.placement.filters import may_host, may_host_with_devices
@@ -134,6 +135,14 @@ class Backlog:
             self.preemptible[owner_of(job.ref)] = job
         elif self.preemptible:
             self.preemptible.pop(owner_of(job.ref), None)
+
+    def track_preempting(self, job: Job, *, exists: bool = True) -> None:
+        """Index the nomination of a running job that is preempting for its move or update. It is not an entry."""
+        if job.status.queue is not None or self.nominees:
+            is_nominee = (
+                exists and job.spec.pool == self._pool and not job.deleting and bool(victims_of(job.status.queue))
+            )
+            self._set_nominee(job.uid, self._contender(job) if is_nominee else None)
 
     def _insert(self, entry: Entry, *, unblocked: bool) -> None:
         self._remove(entry.resource.uid)

@@ -1,4 +1,4 @@
-"""Chooses the preemptible jobs that a queued job evicts.
+"""Chooses the preemptible jobs that a queued job evicts, or a running job that has to move or be updated.
 
 1. The queued job's nomination holds the capacity that it will get, and lists the victims, which it enqueues.
 2. Each victim finds itself in the nomination, asks `may_preempt` again, and stops.
@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.scheduling.provisioner import Provisioner
-from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
+from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, Trial, schedule
 from rmctl.controllers.scheduling.turn import Turn, total_demand
 from rmctl.controllers.workloads.disruption import may_preempt
 from rmctl.placement import Claim, FleetView, Request, claim_for
@@ -25,6 +25,7 @@ from rmctl.placement.nomination import Forecast, with_its_group, without_claims
 from rmctl.placement.rebooking import preempt
 from rmctl.placement.usage import demand_of
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.pool_queue import Nomination
 
 FIRST_TRY = 32
 
@@ -74,6 +75,40 @@ def plan_preemption(
         return None
     claims = (claim_for(request, placed.node, "", placed.devices) for request, _, placed, _ in result.assignments)
     return Forecast(None, tuple(claims), names)
+
+
+def nominate_bypassing(
+    requests: Sequence[Request], fleet: FleetView, provisioner: Provisioner, turn: Turn | None
+) -> Nomination | None:
+    """Return the nomination with which a job that fits nowhere gets a node by preemption, or None.
+
+    This is for moves, updates and restarts, which bypass the queue's order and backfill. They only respect the capacity
+    that other jobs are freeing by preemption.
+    """
+    if turn is None or not turn.preemptible:
+        return None
+    turn = replace(turn, ahead=tuple(nominee for nominee in turn.ahead if nominee.victims), is_next=True)
+
+    def find_victims() -> Forecast | None:
+        with fleet.with_claims(turn.held_claims()):
+            return plan_preemption(requests, fleet, provisioner, turn)
+
+    return turn.nominate(requests, demand_of(requests), fleet, find_victims)
+
+
+def schedule_preempting(
+    trial: Trial, asks: Sequence[Ask], provisioner: Provisioner, turn: Turn | None, *, seed: int | None = None
+) -> Granted | NoFit:
+    """Schedule one job of a trial as `nominate_bypassing` would, and leave its victims out of the rest of the trial."""
+    result = trial.schedule(asks, provisioner, seed=seed)
+    if isinstance(result, Granted) or turn is None:
+        return result
+    alone = replace(turn, ahead=())  # the trial holds the claims of the jobs ahead
+    nomination = nominate_bypassing([ask.request for ask in asks], trial.fleet, provisioner, alone)
+    if nomination is None:
+        return result
+    trial.enter_context(trial.fleet.without(nomination.victims or ()))
+    return trial.schedule(asks, provisioner, seed=seed)
 
 
 def _candidates(request: Request, fleet: FleetView, turn: Turn) -> Iterator[Victim]:

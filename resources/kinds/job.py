@@ -758,7 +758,7 @@ class JobStatus(Status):
     waiting_since: Instant | None = None
     """When the job started waiting for a node."""
     queue: QueueStatus | None = None
-    """Set while the job is queued in a pool with `queue`."""
+    """Set while the job is queued in a pool with `queue`, or is preempting jobs for its move or update."""
     preemption: PreemptionStatus | None = None
     """Set while a preemptible job holds capacity."""
     gang: GangProgress | None = None

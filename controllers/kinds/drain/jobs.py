@@ -111,7 +111,8 @@ def moving_job(observed: ObservedJob, move: Migration) -> DrainedJob:
     """Return the entry for a migrating job, which counts as stuck while no target node fits."""
     ready = conditions.find(move.status.conditions, "Ready")
     reason = "is waiting for its turn" if ready is None else ready.message
-    stuck = move.status.phase == "placing" and bool(move.status.reason)
+    is_preempting = observed.job is not None and observed.job.status.queue is not None
+    stuck = move.status.phase == "placing" and bool(move.status.reason) and not is_preempting
     return entry(observed, "stuck" if stuck else "migrating", reason, move.name)
 
 

@@ -10,6 +10,7 @@ from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.view import DrainView
 from rmctl.controllers.messages import missing_pool, refused_start
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, owner_of, request_for
+from rmctl.controllers.scheduling.preemption import schedule_preempting
 from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, Trial
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.explain.suggestions import would_fit
@@ -51,7 +52,8 @@ def find_targets(
             provisioner = view.provisioners[job.spec.pool].for_job(job, job.status, now)
             request = _request(job, siblings, fleet, node, now)
             request = replace(request, pin=spec.target_of(job.ref) or request.pin)
-            result = trial.schedule([Ask(request, f"drain/{job.uid}")], provisioner)
+            turn = view.turns.get(job.ref) if spec.targets is None else None  # the planner never preempts
+            result = schedule_preempting(trial, [Ask(request, f"drain/{job.uid}")], provisioner, turn)
             if spec.targets is not None and isinstance(result, NoFit):
                 targets[job.ref] = MoveTarget(None, f"cannot move: {request.pin} {result.pin_rejection or 'is gone'}")
                 continue

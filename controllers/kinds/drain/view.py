@@ -11,6 +11,7 @@ from rmctl.controllers.fleet.retained_volumes import must_stay
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.volumes import VolumeMove, read_volume_moves
 from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.turn import Turn
 from rmctl.controllers.workloads.disruption import Budget
 from rmctl.placement import FleetView
 from rmctl.resources.kinds.bundle import Bundle
@@ -34,6 +35,8 @@ class DrainView:
     fleet: FleetView = field(default_factory=FleetView)
     provisioners: Mapping[str, Provisioner] = field(default_factory=dict)
     """For the pools of the jobs on the node, by name."""
+    turns: Mapping[Ref, Turn | None] = field(default_factory=dict)
+    """The standing of each job on the node in its pool's queue, which says whom it may preempt."""
     termination_error: str = ""
     """The provider's reason for rejecting the termination."""
     has_node_services: bool = False
@@ -75,6 +78,7 @@ def observe(drain: Drain, reader: FleetReader) -> DrainView:
         reservations=tuple(resource for resource in reservations if isinstance(resource, Reservation)),
         fleet=reader.fleet(),
         provisioners={name: reader.provisioner(pool) for name in pools if (pool := reader.by_name(Pool, name))},
+        turns={observed.ref: reader.turn(observed.job) for observed in jobs if observed.job and observed.on_node},
         termination_error="" if node is None else _termination_error(node, reader),
         has_node_services=any(allocation.service for allocation in allocations),
         cordoned=any(row.reason == DRAINING for row in reader.blocks(drain.spec.node)),

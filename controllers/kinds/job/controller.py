@@ -21,6 +21,7 @@ from rmctl.controllers.kinds.job import (
     permits,
     placement,
     preemption,
+    queueing,
     ready_lists,
     reloading,
     running,
@@ -218,8 +219,9 @@ CONVERGE: tuple[Step, ...] = (
     delisting.report,
     # After the reports, because it compares the job's final readiness with the stored one.
     permits.settle,
-    # After `run_wanted`, which decides whether the job still holds capacity.
+    # After `run_wanted`, which decides whether the job holds capacity, or still needs what is held for it.
     preemption.record_terms,
+    queueing.keep_nomination,
     # Last, because it compares the final status with the stored one.
     gang.notify_members,
 )

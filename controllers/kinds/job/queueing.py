@@ -10,15 +10,22 @@ from typing import NamedTuple
 
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.scheduling.conversions import claim_of
-from rmctl.controllers.scheduling.preemption import plan_preemption
+from rmctl.controllers.scheduling.preemption import nominate_bypassing, plan_preemption
 from rmctl.controllers.scheduling.provisioner import Provisioner
-from rmctl.controllers.scheduling.queue_messages import describe_limit, describe_queued, describe_victims, victims_of
+from rmctl.controllers.scheduling.queue_messages import (
+    describe_held,
+    describe_limit,
+    describe_queued,
+    describe_victims,
+    victims_of,
+)
 from rmctl.controllers.scheduling.turn import TooLarge, total_demand
 from rmctl.placement import Claim, FleetView, Placed, Request
 from rmctl.placement.usage import demand_of
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.pool_queue import Nomination, QueueStatus
+from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.progress import QUEUED
 
@@ -92,11 +99,9 @@ def preempt_for_slots(
     builder: DecisionBuilder, request: Request, wanted: int, fleet: FleetView, provisioner: Provisioner
 ) -> DecisionBuilder:
     """Nominate a running array for as many further slots as it can get by preemption. `fleet` has `held_claims`."""
-    turn, terms = builder.view.turn, builder.status.preemption
-    if turn is None or not turn.preemptible:
+    turn = builder.view.turn
+    if turn is None or not turn.preemptible or _has_outgrown_its_terms(builder):
         return builder
-    if terms is not None and terms.exempt and builder.job.spec.priority > PREEMPTIBLE_PRIORITY:
-        return builder  # it is still preemptible at its earlier priority, so its victims would take the slots back
 
     @cache
     def nominate(slots: int) -> Nomination | None:
@@ -110,6 +115,44 @@ def preempt_for_slots(
     if nominate(slots) is None:
         slots = bisect_left(range(1, slots), True, key=lambda count: nominate(count) is None)
     return _with_queue(builder, QueueStatus(nomination=nominate(slots)))
+
+
+def _has_outgrown_its_terms(builder: DecisionBuilder) -> bool:
+    """Return True if the job is still preemptible at an earlier priority, so that its victims would preempt it."""
+    terms = builder.status.preemption
+    return terms is not None and terms.exempt and builder.job.spec.priority > PREEMPTIBLE_PRIORITY
+
+
+def find_victims(
+    builder: DecisionBuilder, request: Request, fleet: FleetView, provisioner: Provisioner
+) -> Nomination | None:
+    """Return how a running job's next instance, which fits nowhere, could get a node by preemption.
+
+    `fleet` must exclude the running instance.
+    """
+    if _has_outgrown_its_terms(builder) or limit_problem(builder, request, fleet, None):
+        return None
+    return nominate_bypassing([request], fleet, provisioner, builder.view.turn)
+
+
+def preempt_for_next_instance(builder: DecisionBuilder, nomination: Nomination) -> tuple[DecisionBuilder, str]:
+    """Preempt the victims while the job keeps running. Also return a description of the wait."""
+    status = QueueStatus(nomination=nomination)
+    waiting = builder.waiting("Capacity", Ref("pool", builder.job.spec.pool))
+    description = describe_held(nomination) + describe_victims(status)
+    return _with_queue(waiting, status, "needs capacity for its next instance"), description
+
+
+def keep_nomination(builder: DecisionBuilder) -> DecisionBuilder:
+    """Hold the capacity that an update has freed until the new instance claims it, or the victims would return."""
+    before, status = builder.job.status, builder.status
+    if status.queue is not None or before.phase not in ("running", "stopping") or not victims_of(before.queue):
+        return builder
+    is_stopping = status.phase == "stopping" and builder.job.spec.active and not (status.verdict or status.ended)
+    is_close = status.deferred is not None and status.deferred.reason in ("Pulling", "Busy", "Active")
+    if builder.active_move is not None or builder.job.deleting or not (is_stopping or is_close):
+        return builder
+    return builder.with_status(queue=before.queue)
 
 
 def if_preempting(status: QueueStatus | None) -> QueueStatus | None:
@@ -142,12 +185,12 @@ def report(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:
     return _with_queue(builder, status).with_status(next_start_at=None).report(ready, needs_capacity=True)
 
 
-def _with_queue(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:
+def _with_queue(builder: DecisionBuilder, status: QueueStatus, state: str = "is queued") -> DecisionBuilder:
     """Store the queue status, and enqueue its victims. New victims get an event."""
     turn, builder = builder.view.turn, builder.with_status(queue=status)
     if turn is None or not (victims := victims_of(status)):
         return builder
     claims = filter(None, map(builder.view.fleet.claim, victims))
     is_new = not victims.keys() <= turn.contender.victims.keys()
-    events = [Event("JobUpdated", f"is queued{describe_victims(status)}")] if is_new else []
+    events = [Event("JobUpdated", state + describe_victims(status))] if is_new else []
     return builder.adding(enqueue=(turn.preemptible[claim.owner].ref for claim in claims), events=events)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Collection
+from typing import NamedTuple
 
 from rmctl.controllers.kinds.job import after, cron, exits, gate, messages, permits, queueing, sibling_claims, stopping
 from rmctl.controllers.kinds.job.conversions import placement_request
@@ -32,6 +33,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, JobSpec, Refusal
 from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.migration import Strategy
+from rmctl.resources.kinds.pool_queue import Nomination
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import CANCELLED, NO_PROGRAM, NOT_CONNECTED, PULL_REFUSED, UNSUPPORTED, EffectRecord
@@ -56,6 +58,14 @@ REPLACEMENT_GOALS: dict[Strategy, str] = {
     "handover": "take over",
 }
 OUTDATED_PART: dict[DisruptionCause, str] = {"reload": "files", "addresses": "addresses"}
+
+
+class Fit(NamedTuple):
+    """Where the new instance could run. With a `nomination`, that is only once its victims have stopped."""
+
+    node: str | None
+    problem: str = ""
+    nomination: Nomination | None = None
 
 
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
@@ -184,7 +194,7 @@ def _needs_launch(builder: DecisionBuilder) -> bool:
     assert builder.view.pool is not None
     if builder.view.pool.spec.elastic_tier is None:
         return False
-    name, problem = _find_node(builder, None, _program_refusals(builder), may_launch=True)
+    name, problem, _ = _find_node(builder, None, _program_refusals(builder), may_launch=True)
     node = None if name is None else builder.view.fleet.node(name)
     return not problem and (node is None or not node.booted)
 
@@ -204,7 +214,7 @@ def _prepare_node(
         progress = pulling.error or _describe_pull(builder.job.spec)
         return builder.deferring(cause, "Pulling", progress, Ref("node", pulling.target)), None
     refusals = _refusals(pulls, image, builder.now)
-    node, problem = _find_node(builder, pulled, [*refusals, *lacking], may_launch=not (refusals or lacking))
+    node, problem, nomination = _find_node(builder, pulled, [*refusals, *lacking], may_launch=not (refusals or lacking))
     if problem and lacking:
         cause_text = messages.describe_refusals(lacking)
         message = f"{cause_text}. Correct the command, or install the program"
@@ -218,6 +228,9 @@ def _prepare_node(
     builder, preferred = _ensure_image(builder, cause, node, has_pulled=has_pulled)
     if node is not None and builder.status.deferred is None:
         builder = _ensure_program(builder, cause, node)
+    if may_stop and builder.status.deferred is None and nomination is not None:
+        builder, description = queueing.preempt_for_next_instance(builder, nomination)
+        return builder.deferring(cause, "Replacing", f"the new instance is waiting for a node: {description}"), None
     if may_stop and builder.status.deferred is None:
         builder = _await_siblings(builder, cause, [*refusals, *lacking], may_launch=node is None)
     return builder, node if lacking else preferred
@@ -232,7 +245,8 @@ def _await_siblings(
 
     def fits_beside(*staying: Holdup) -> bool:
         uids = {holdup.sibling.uid for holdup in staying}
-        return not _find_node(builder, None, refusals, may_launch=may_launch, staying=uids)[1]
+        fit = _find_node(builder, None, refusals, may_launch=may_launch, staying=uids)
+        return not fit.problem and fit.nomination is None
 
     if not holdups or fits_beside(*holdups):
         return builder
@@ -316,10 +330,10 @@ def _find_node(
     *,
     may_launch: bool,
     staying: Collection[str] = (),
-) -> tuple[str | None, str]:
-    """Return a node for the new instance, preferably the current node, and an error message if no node fits.
+) -> Fit:
+    """Find a node for the new instance, preferably the current node.
 
-    If a cloud instance has to be launched first and `may_launch` is set, the node is None and the message is empty.
+    If a cloud instance has to be launched first and `may_launch` is set, there is neither a node nor a problem.
     The siblings that the same change replaces count as gone, except for those whose UIDs are in `staying`.
     """
     job, view, facts, allocation = builder.job, builder.view, builder.facts, builder.wanted_allocation
@@ -341,12 +355,14 @@ def _find_node(
             seed=seed_of(builder.job.ref, builder.status.attempt),
         )
         if over_limit := queueing.limit_problem(builder, request, fleet, result.placed):
-            return None, over_limit
+            return Fit(None, over_limit)
         if isinstance(result, NoFit):
-            return None, result.describe(fleet, provisioner.policy)
+            if (nomination := queueing.find_victims(builder, request, fleet, provisioner)) is not None:
+                return Fit(nomination.nodes[0].node, nomination=nomination)
+            return Fit(None, result.describe(fleet, provisioner.policy))
     if result.assignments[0].machine is None:
-        return result.placed.node, ""
-    return None, "" if may_launch else describe_plan(result.plan)
+        return Fit(result.placed.node)
+    return Fit(None, "" if may_launch else describe_plan(result.plan))
 
 
 def _begin_run(builder: DecisionBuilder, request: Request, node: str | None) -> DecisionBuilder:

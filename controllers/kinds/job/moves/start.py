@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
 from rmctl.controllers.kinds.job import exits, gate, instances, launches, permits, queueing, scheduling
 from rmctl.controllers.kinds.job.conversions import (
@@ -24,6 +26,7 @@ from rmctl.resources.kinds.job import Move
 from rmctl.resources.kinds.job_references import format_peers
 from rmctl.resources.kinds.migration import Migration, Strategy
 from rmctl.resources.kinds.pool_improvement import IMPROVES_LABEL
+from rmctl.resources.kinds.pool_queue import Nomination
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.move_slot import MoveSlot
@@ -31,6 +34,13 @@ from rmctl.resources.values import changed
 
 MOVING_AWAY = "the job is moving off this node"
 """Why the placer excludes a moving job's source node."""
+
+
+class NoTarget(NamedTuple):
+    """Why no node takes the job now. `nomination` is set if one would after a preemption."""
+
+    reason: str
+    nomination: Nomination | None = None
 
 
 def begin_migration(builder: DecisionBuilder, migration: Migration) -> DecisionBuilder:
@@ -60,7 +70,7 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
     )
     peers = format_peers(builder.job.spec.peers) | status.peers  # so that changes to new references are detected
     preparing = _allocate_target(builder.with_status(move=move, moves_made=move.number, peers=peers))
-    return None if isinstance(preparing, str) else preparing
+    return None if isinstance(preparing, NoTarget) else preparing
 
 
 def reject_other_migrations(builder: DecisionBuilder) -> DecisionBuilder:
@@ -92,11 +102,22 @@ def find_target(builder: DecisionBuilder) -> DecisionBuilder:
     if move.phase == "pending":
         builder = move_record.enter(move_record.with_fields(builder, reason=""), "placing")
     target = _allocate_target(builder)
-    if not isinstance(target, str):
+    if not isinstance(target, NoTarget):
         return target
-    if move_record.is_timed_out(move_record.current_move(builder), builder.now):
-        return move_record.end(builder, "aborted", f"no target node: {target}")
-    return move_record.with_fields(builder, reason=f"is waiting for a node: {target}")
+    is_late = move_record.is_timed_out(move_record.current_move(builder), builder.now)
+    if target.nomination is not None:  # victims may take longer to stop than the phase lasts
+        return _preempt(move_record.restart_timeout(builder) if is_late else builder, target.nomination, verdict)
+    if is_late:
+        return move_record.end(builder, "aborted", f"no target node: {target.reason}")
+    return move_record.with_fields(builder, reason=f"is waiting for a node: {target.reason}")
+
+
+def _preempt(builder: DecisionBuilder, nomination: Nomination, verdict: Proceed | Wait) -> DecisionBuilder:
+    """Preempt once it is the job's turn. `Active` does not hold it back, since a move switches only with a target."""
+    if isinstance(verdict, Wait) and verdict.reason != "Active":
+        return take_permit(builder, request_of(builder), verdict)[0]
+    builder, description = queueing.preempt_for_next_instance(builder, nomination)
+    return move_record.with_fields(builder, reason=f"is waiting for a node: {description}")
 
 
 def may_wait_indefinitely(verdict: Wait) -> bool:
@@ -132,28 +153,31 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
     return move_record.with_fields(waiting, reason=f"is waiting: {reason}")
 
 
-def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | str:
-    """Schedule the new instance like a pending job, on any node but the source. On failure, return the reason."""
+def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | NoTarget:
+    """Schedule the new instance like a pending job, on any node but the source."""
     job, view, move = builder.job, builder.view, move_record.current_move(builder)
     if view.pool is None:
-        return missing_pool(job.spec.pool, "bundle")
+        return NoTarget(missing_pool(job.spec.pool, "bundle"))
     if builder.facts.conflicts:
-        return "other jobs took the capacity while this job was being scheduled"
+        return NoTarget("other jobs took the capacity while this job was being scheduled")
     if blocker := colocation.colocation_blocker(builder, move.source_node):
-        return blocker
+        return NoTarget(blocker)
     provisioner = view.provisioner(view.pool).for_job(job, builder.status, builder.now)
     without, excluded = _allocations_left_behind(builder), {**builder.facts.excluded, move.source_node: MOVING_AWAY}
     with view.fleet.without(without) as fleet:
         if (pin := placement_request(job, builder.status, view, fleet).pin) or job.spec.volumes:
-            return f"it is pinned to {pin or move.source_node}"
+            return NoTarget(f"it is pinned to {pin or move.source_node}")
         result, _, payload, _ = scheduling.attempt(
             [_candidate(builder)], provisioner, fleet, without, excluded, is_move=True
         )
         if isinstance(result, NoFit):
             rejection = result.pin_rejection
-            return f"{result.request.pin} {rejection}" if rejection else result.describe(fleet, provisioner.policy)
+            reason = f"{result.request.pin} {rejection}" if rejection else result.describe(fleet, provisioner.policy)
+            if not _may_preempt(builder):
+                return NoTarget(reason)
+            return NoTarget(reason, queueing.find_victims(builder, result.request, fleet, provisioner))
         if over_limit := queueing.limit_problem(builder, result.request, fleet, result.placed):
-            return over_limit
+            return NoTarget(over_limit)
     placed = result.placed
     instance = instances.InstanceId(job.uid, builder.status.run_generation, builder.status.next_attempt)
     builder = launches.record(builder, result.assignments[0]).adding(
@@ -171,6 +195,12 @@ def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | str:
     node, tier = view.fleet.node(placed.node), view.pool.spec.tier(placed.tier)
     boot_seconds = tier.provision_timeout_seconds if tier is not None and (node is None or not node.booted) else 0.0
     return move_record.enter(builder, "preparing", extra_seconds=boot_seconds)
+
+
+def _may_preempt(builder: DecisionBuilder) -> bool:
+    """The planner never preempts. An update does so only if it does not fit in place either, which it checks itself."""
+    migration = move_record.migration_of(builder)
+    return migration is not None and IMPROVES_LABEL not in migration.labels and not _has_fixed_target(migration)
 
 
 def _allocations_left_behind(builder: DecisionBuilder) -> list[str]:
