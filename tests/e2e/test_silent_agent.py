@@ -67,6 +67,5 @@ def test_every_job_survives_a_frozen_agent(tmp_path):
 
         with frozen(agent.popen.pid):
             until(waits, lambda now: now["large"] == "NodeSilent")
-            print(run("get", "jobs"), run("why", "job/large/j"))
         until(waits, expected.__eq__)
         assert processes() == before

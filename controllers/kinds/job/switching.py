@@ -43,7 +43,7 @@ def _find_wait(builder: DecisionBuilder, drain: Drain) -> Wait | None:
     """Return the wait for the switch, if nothing else keeps the job from leaving, apart from a place to go."""
     view, is_forced = builder.view, disruption.is_forced(drain)
     standby = (other for other in view.sibling_jobs if other.spec.is_standby and disruption.is_vital(other))
-    drains = [view.sibling_drains[other.status.node] for other in standby if other.status.node in view.sibling_drains]
+    drains = filter(None, (view.sibling_drains.get(other.status.node or "") for other in standby))
     if any(disruption.is_forced(other) or not is_forced for other in drains):
         return None  # the standby has to leave just as soon, and would ask to switch back
     job = permits.as_observed(builder)
