@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
 from rmctl.store import effects, resources
@@ -51,3 +53,9 @@ def active_role(fleet, bundle):
 
 def skip_to_the_hour(fleet):
     fleet.advance(3600 - fleet.clock.time % 3600, step=3600)
+
+
+def variants(names, first, *others):
+    """Parametrize a test. CI runs only the first case, and the night the others."""
+    cases = [pytest.param(*(case if isinstance(names, tuple) else (case,)), marks=pytest.mark.night) for case in others]
+    return pytest.mark.parametrize(names, [first, *cases])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.support.cli_objects import a_condition, an_object
+from tests.support.cli_objects import an_object
 from tests.support.fake_api import Response, status
 
 FORCED = {"action": "move", "force": True, "reason": "bad disk"}
@@ -10,7 +10,7 @@ OPERATION = "volumes/pg/operation"
 
 
 def migrate(api, rmctl, *replies):
-    api.lists("volumes", an_object("volume", "pg", a_condition("Ready", "True", "Unused")))
+    api.lists("volumes", an_object("volume", "pg", ("True", "Unused")))
     api.on(f"POST {OPERATION}", *replies, Response({"id": "1"}, 202))
     result = rmctl("migrate", "volume/pg", "--force", "--reason", "bad disk", "--no-wait")
     return result.code, result.err, [request.body for request in api.sent("POST", OPERATION)]

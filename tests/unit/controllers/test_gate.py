@@ -200,9 +200,9 @@ IMPOSSIBLE = {
     ("demotion", "RunningToCompletion"),  # `onDemotion` is for services
     *((cause, "NodeSilent") for cause in ("backup", "volumeMove", "forcedVolumeMove", "volumeData")),  # refused
 }
-VARIANTS = {"ownerRestart", "backup", "stop", "eviction", "volumeData"}
+IN_CI = {"update", "move", "scheduledBackup", "volumeMove", "jobRestart"}
 CASES = [
-    pytest.param(cause, rule, expected, marks=[pytest.mark.night] if cause in VARIANTS else [])
+    pytest.param(cause, rule, expected, marks=[] if cause in IN_CI else [pytest.mark.night])
     for cause, row in EXPECTED.items()
     for rule, expected in zip(RULES, row, strict=True)
     if cause not in WITHOUT_SCENE and (cause, rule) not in IMPOSSIBLE

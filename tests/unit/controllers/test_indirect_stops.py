@@ -24,6 +24,7 @@ from tests.support.disruptions import (
     protect,
     silence,
     skip_to_the_hour,
+    variants,
     waits_for,
 )
 from tests.support.elastic_fleet import ref_of
@@ -150,7 +151,7 @@ def test_a_service_that_gains_a_schedule_on_a_silent_node_stops_when_the_node_re
 # Backups
 
 
-@pytest.mark.parametrize("update", [{}, {"strategy": "allAtOnce"}])
+@variants("update", {}, {"strategy": "allAtOnce"})
 def test_the_members_of_a_service_are_backed_up_one_at_a_time(fleet, update):
     fleet.set_up(3)
     apply(fleet, service("db", "own", count=3), update=update)
@@ -164,6 +165,7 @@ def test_the_members_of_a_service_are_backed_up_one_at_a_time(fleet, update):
     assert [volume.status.last_backup is not None for volume in fleet.list("volume")] == [True] * 3
 
 
+@pytest.mark.night
 def test_a_backup_keeps_its_permit_for_as_long_as_it_takes(fleet):
     fleet.set_up(3)
     apply(fleet, service("db", "own", count=3), update={"readyTimeoutSeconds": 30})
@@ -200,6 +202,7 @@ def test_a_scheduled_backup_of_a_protected_job_waits_says_so_and_becomes_overdue
     assert fleet.condition(PG, "BackupOverdue")[0] == "NotYet"
 
 
+@pytest.mark.night
 def test_a_scheduled_backup_that_meets_a_protection_midway_frees_the_volume_and_stays_due(fleet):
     fleet.set_up(1)
     shop(fleet)
@@ -214,6 +217,7 @@ def test_a_scheduled_backup_that_meets_a_protection_midway_frees_the_volume_and_
     assert fleet.get(PG).status.last_backup is not None
 
 
+@pytest.mark.night
 def test_a_backup_waits_for_a_run_to_complete(fleet):
     fleet.set_up(1)
     shop(fleet, db={"runToCompletion": True})
@@ -224,6 +228,7 @@ def test_a_backup_waits_for_a_run_to_complete(fleet):
     assert (len(fleet.agents["a"].starts), fleet.get(PG).status.last_backup is not None) == (1, True)
 
 
+@pytest.mark.night
 def test_a_backup_by_hand_names_the_protection_that_it_waits_for_and_a_reset_the_one_it_overrides(fleet):
     fleet.set_up(1)
     shop(fleet)
@@ -256,6 +261,7 @@ def test_a_volume_move_waits_for_a_protected_job_that_only_shares_the_node(fleet
     )
 
 
+@pytest.mark.night
 def test_a_drain_that_moves_volumes_switches_first(fleet):
     fleet.set_up(3)
     shop(fleet, **FAILOVER)
@@ -264,6 +270,7 @@ def test_a_drain_that_moves_volumes_switches_first(fleet):
     assert (active_role(fleet, SHOP), fleet.get(PG).status.finished[0].phase) == (("backup", "Planned"), "done")
 
 
+@pytest.mark.night
 def test_both_replicas_are_backed_up_with_one_planned_switch(fleet):
     fleet.set_up(2)
     shop(fleet, **FAILOVER)
@@ -307,7 +314,7 @@ def test_nothing_is_restored_while_an_unfenced_instance_may_be_writing(fleet):
 # Planned switches
 
 
-@pytest.mark.parametrize(("on_demotion", "changed"), [({"onDemotion": "restart"}, {}), ({}, {}), ({}, {"V": "2"})])
+@variants(("on_demotion", "changed"), ({"onDemotion": "restart"}, {}), ({}, {}), ({}, {"V": "2"}))
 def test_a_planned_switch_waits_for_every_protected_job_of_the_replica(fleet, on_demotion, changed):
     fleet.set_up(2)
     apply(fleet, process("web"), process("db", **on_demotion), **FAILOVER)
@@ -322,7 +329,7 @@ def test_a_planned_switch_waits_for_every_protected_job_of_the_replica(fleet, on
     assert (active_role(fleet, SHOP), fleet.is_running()) == (("backup", "Planned"), True)
 
 
-@pytest.mark.parametrize("entry", [{}, {"onDemotion": "restart"}, {"migrationStrategy": "overlap"}, {"count": 2}])
+@variants("entry", {}, {"onDemotion": "restart"}, {"migrationStrategy": "overlap"}, {"count": 2})
 def test_a_drain_switches_although_the_job_has_nowhere_to_go(fleet, entry):
     fleet.set_up(2 * entry.get("count", 1))
     apply(fleet, process("web", vcpu=3, **entry), **FAILOVER)
@@ -347,7 +354,7 @@ def test_a_drain_switches_only_when_the_protection_and_the_window_allow_it(fleet
     assert active_role(fleet, SHOP) == ("backup", "Planned")
 
 
-@pytest.mark.parametrize("is_interruption", [True, False])
+@variants("is_interruption", True, False)
 def test_an_interruption_or_a_forced_drain_switches_at_once_despite_a_protection(fleet, is_interruption):
     fleet.set_up(2)
     apply(fleet, process("web", vcpu=3), **FAILOVER)
@@ -360,7 +367,7 @@ def test_an_interruption_or_a_forced_drain_switches_at_once_despite_a_protection
     assert (active_role(fleet, SHOP), len(alive(fleet))) == (("backup", "Planned"), 2)
 
 
-@pytest.mark.parametrize(("forced", "term"), [((), 1), ((WEB,), 2), ((WEB, "job/shop/backup/web"), 1)])
+@variants(("forced", "term"), ((), 1), ((WEB,), 2), ((WEB, "job/shop/backup/web"), 1))
 def test_a_drain_does_not_switch_to_a_standby_that_must_leave_as_soon(fleet, forced, term):
     fleet.set_up(2)
     apply(fleet, process("web", vcpu=3), **FAILOVER)
@@ -398,6 +405,7 @@ def test_the_address_stays_until_an_updated_job_is_stopped(fleet):
     assert fleet.get("address/ingest").status.holders == (fleet.get("job/shop/backup/web").status.node,)
 
 
+@pytest.mark.night
 def test_the_address_leaves_a_demoted_job_whose_update_takes_too_long(fleet):
     fleet.set_up(2)
     check_programs(fleet)
@@ -424,7 +432,7 @@ def claims(first, second, **fields):
     ]
 
 
-@pytest.mark.parametrize("pair", [("8710/tcp", "8711/tcp"), (3, 1)])
+@variants("pair", ("8710/tcp", "8711/tcp"), (3, 1))
 def test_an_update_waits_for_a_protected_sibling_that_holds_what_it_needs(fleet, pair):
     fleet.set_up(1)
     apply(fleet, *claims(*pair))
@@ -437,8 +445,8 @@ def test_an_update_waits_for_a_protected_sibling_that_holds_what_it_needs(fleet,
     assert (fleet.is_running(), set(alive(fleet).values()) & set(before.values())) == (True, set())
 
 
-@pytest.mark.parametrize("problem", [{"command": ["missing"]}, {"secretEnv": {"K": {"secret": "absent", "key": "k"}}}])
-@pytest.mark.parametrize("order", [1, -1])
+@variants("problem", {"command": ["missing"]}, {"secretEnv": {"K": {"secret": "absent", "key": "k"}}})
+@variants("order", 1, -1)
 def test_an_update_waits_for_a_sibling_whose_own_update_cannot_start(fleet, problem, order):
     fleet.set_up(1)
     check_programs(fleet)

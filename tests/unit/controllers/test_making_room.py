@@ -14,7 +14,7 @@ from rmctl.resources.records.effect import Applied, Deferred
 from rmctl.store import resources
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import clouds_in
-from tests.support.disruptions import alive, protect, waits_for
+from tests.support.disruptions import alive, protect, variants, waits_for
 from tests.support.elastic_fleet import elastic_fleet, ref_of
 
 WEB = "job/svc/primary/web"
@@ -91,7 +91,9 @@ CHANGES = {
 }
 
 
-@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize(
+    "change", ["drain", "update", *(pytest.param(name, marks=pytest.mark.night) for name in ("migration", "overlap"))]
+)
 def test_a_change_preempts_what_it_needs_once_and_keeps_its_instance_meanwhile(fleet, change):
     (begin, victims), finish_stops = CHANGES[change], delay_stops(fleet)
     before = fleet.get(WEB).status.instance_id
@@ -108,7 +110,7 @@ def test_a_change_preempts_what_it_needs_once_and_keeps_its_instance_meanwhile(f
     assert all(nominee.ref != ref_of(WEB) for nominee in fleet.manager.fleet.backlog("local").nominees)
 
 
-@pytest.mark.parametrize("change", ["drain", "migration", "update"])
+@variants("change", "update", "drain", "migration")
 def test_nothing_is_preempted_until_the_gate_lets_the_change_proceed(fleet, change):
     begin, victims = CHANGES[change]
     protect(fleet, WEB, 20)
@@ -126,6 +128,7 @@ def test_an_update_preempts_nothing_before_it_has_its_image(fleet):
     assert (stopped_scavengers(fleet), waits_for(fleet, WEB)) == (0, "Pulling")
 
 
+@pytest.mark.night
 @pytest.mark.parametrize("spec", [{"priority": -100}, {}])
 def test_an_update_preempts_neither_equals_nor_protected_jobs(fleet, spec):
     if not spec:
