@@ -42,7 +42,9 @@ def _cause(builder: DecisionBuilder, default: DisruptionCause) -> DisruptionCaus
 def _find_wait(builder: DecisionBuilder, drain: Drain) -> Wait | None:
     """Return the wait for the switch, if nothing else keeps the job from leaving, apart from a place to go."""
     view, is_forced = builder.view, disruption.is_forced(drain)
-    standby = (other for other in view.sibling_jobs if other.spec.is_standby and disruption.is_vital(other))
+    standby = [other for other in view.sibling_jobs if other.spec.is_standby and disruption.is_vital(other)]
+    if any(map(_is_preparing_update, standby)):
+        return None  # it would ask to switch back, and each switch restarts its preparation
     drains = filter(None, (view.sibling_drains.get(other.status.node or "") for other in standby))
     if any(disruption.is_forced(other) or not is_forced for other in drains):
         return None  # the standby has to leave just as soon, and would ask to switch back
@@ -57,6 +59,11 @@ def _find_wait(builder: DecisionBuilder, drain: Drain) -> Wait | None:
         return None
     verdict = disruption.may_disrupt(job, staying, Request("move"), view.budget)
     return verdict if isinstance(verdict, Wait) and verdict.reason == "Active" else None
+
+
+def _is_preparing_update(job: Job) -> bool:
+    deferred = job.status.deferred
+    return job.status.observed_generation != job.generation or (deferred is not None and deferred.reason == "Pulling")
 
 
 def _is_leaving_too(builder: DecisionBuilder, other: Job) -> bool:

@@ -377,6 +377,18 @@ def test_a_drain_does_not_switch_to_a_standby_that_must_leave_as_soon(fleet, for
     assert fleet.get(SHOP).status.active.term == term
 
 
+def test_a_drain_and_an_update_do_not_switch_back_and_forth(fleet):
+    fleet.set_up(2)
+    check_programs(fleet)
+    apply(fleet, process("web", vcpu=3), **FAILOVER)
+    protect(fleet, WEB)
+    apply(fleet, process("web", vcpu=3, env={"V": "2"}), **FAILOVER)
+    drain(fleet, "job/shop/backup/web")
+    protect(fleet, WEB, None)
+    fleet.advance(5)
+    assert (fleet.get(SHOP).status.active.term, fleet.get(WEB).status.deferred) == (3, None)
+
+
 def live_channel(fleet, **fields):
     apply(fleet, process("web", address="ingest", onDemotion="restart", **fields), **FAILOVER)
 
