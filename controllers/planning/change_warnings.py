@@ -147,7 +147,7 @@ def _update_warnings(change: BundleChange, job: Job, desired: JobSpec, *, is_cro
     match may_disrupt(job, siblings, request, Budget.of(change.bundle)):
         case Wait(reason="RunningToCompletion"):
             yield "is a run-to-completion job: it will finish with its old spec, and then run again with the new one"
-        case Wait(reason="LastReady" | "Protected") as wait:
+        case Wait(reason="LastReady" | "Protected" | "NodeSilent") as wait:
             yield f"will wait: {explain(wait, 'update')}"
         case _:
             pass
@@ -190,7 +190,7 @@ def _requeued_gangs(change: BundleChange) -> Iterator[JobWarning]:
 def stop_warnings(before: Job, after: Job) -> Iterator[JobWarning]:
     """Warn if stopping or restarting a queued job costs it its place. A gang that is only stopped keeps its age."""
     queue, is_stopped = before.status.queue, before.spec.active and not after.spec.active
-    if queue is None:
+    if queue is None or not before.is_queued:
         return
     is_new_gang = before.spec.gang_size is not None and before.spec.restarted_at != after.spec.restarted_at
     if is_new_gang or (is_stopped and (before.spec.gang_size is None or queue.nomination is not None)):

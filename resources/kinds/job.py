@@ -575,6 +575,7 @@ DeferralReason = Literal[
     "Active",
     "RunningToCompletion",
     "Protected",
+    "NodeSilent",
     "NoFit",
     "NoImage",
     "NoProgram",
@@ -634,6 +635,7 @@ class Deferral(Frozen):
     reason: DeferralReason
     """Why it is postponed. `Busy`: another job holds the permit. `LastReady`: no other job of its entry is ready.
     `Active`: its bundle is switching to the standby first. `Protected`: see `protection`.
+    `NodeSilent`: its node is not responding.
     `RunningToCompletion`: the current run has not finished. `NoFit`, `NoImage`, `NoProgram`, `NoSecret`: the new
     instance would be unable to start. `Pulling`, `Reloading`, `Replacing`, `Moving`: work is in progress.
     `FilesRefused`, `ReplacementFailed`: the change has failed. `WaitingForJob`, `DependencyFailed`: its `after` is not
@@ -736,7 +738,7 @@ class JobStatus(Status):
     waiting_since: Instant | None = None
     """When the job started waiting for a node."""
     queue: QueueStatus | None = None
-    """Set while the job is queued in a pool with `queue`."""
+    """Set while the job is queued in a pool with `queue`, or is preempting jobs for its move or update."""
     preemption: PreemptionStatus | None = None
     """Set while a preemptible job holds capacity."""
     gang: GangProgress | None = None

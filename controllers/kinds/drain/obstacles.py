@@ -13,17 +13,17 @@ from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.volumes import VolumeMove
 from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.workloads import disruption
-from rmctl.controllers.workloads.disruption import Proceed, Request, Urgency, Wait
+from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
+from rmctl.controllers.workloads.maintenance_windows import next_opening
 from rmctl.controllers.workloads.move_phases import has_had_turn
 from rmctl.resources.commands import Name, quoted, set_secret
-from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainSpec, ObstacleReason
 from rmctl.resources.kinds.job import DeferralReason, Job
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.pool import Pool, Window
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, job_display_name
 
 IN_PROGRESS: frozenset[DeferralReason] = frozenset({"Busy", "Active", "Pulling", "Reloading", "Replacing", "Moving"})
@@ -47,7 +47,7 @@ class DrainContext:
     """The parameters of one node's drain, at a point in time."""
 
     spec: DrainSpec
-    urgency: Urgency
+    forced: bool
     timeout_seconds: float
     node: Node | None
     pool: Pool | None
@@ -61,13 +61,9 @@ class DrainContext:
         return next((move for move in self.volume_moves if job in move.jobs), None)
 
     @property
-    def forced(self) -> bool:
-        return self.urgency >= Urgency.FORCED
-
-    @property
     def next_window(self) -> float | None:
         """The time at which the pool's next disruption window opens, or None if the drain does not have to wait."""
-        return None if self.forced or self.pool is None else _next_opening(self.pool.spec.disruption.windows, self.now)
+        return None if self.forced or self.pool is None else next_opening(self.pool.spec.disruption.windows, self.now)
 
     def strategy_for(self, job: Job) -> Strategy | None:
         """Return the strategy that replaces the job's own. A job on a private network always stops before it moves."""
@@ -99,13 +95,12 @@ def find_obstacles(jobs: Sequence[ObservedJob], terms: DrainContext) -> dict[Ref
 
 def check_disruption(observed: ObservedJob, job: Job, terms: DrainContext) -> Proceed | Wait:
     """Return the disruption check's result for moving or stopping the job."""
-    if not job.spec.active:
-        return disruption.may_disrupt(
-            job, observed.siblings, Request("move", terms.urgency, exempt=True), observed.budget
-        )
     move = observed.active_migration
-    urgency = max(terms.urgency, Urgency.FORCED if move is not None and move.spec.force else Urgency.NORMAL)
-    request = disruption.move_request(job, observed.siblings, urgency, terms.strategy_for)
+    if job.spec.active:
+        forced = terms.forced or (move is not None and move.spec.force)
+        request = disruption.move_request(job, observed.siblings, forced=forced, chosen=terms.strategy_for)
+    else:
+        request = Request("stoppedJob", forced=terms.forced)
     return disruption.may_disrupt(job, observed.siblings, request, observed.budget)
 
 
@@ -210,15 +205,3 @@ def _window(terms: DrainContext) -> Obstacle | None:
         return None
     waiting = f"is waiting until {rfc3339(opening)}, when pool {terms.pool.name} allows moves"
     return Obstacle("OutsideWindow", f"{waiting}; use --force to move it now")
-
-
-def _next_opening(windows: Sequence[Window], now: float) -> float | None:
-    """Return when the next window opens, or None if a window is open now or none are configured."""
-    if not windows or any(_is_open(window, now) for window in windows):
-        return None
-    return min(next_time(window.cron, window.time_zone, now) for window in windows)
-
-
-def _is_open(window: Window, now: float) -> bool:
-    """Return True if the maintenance window is open now."""
-    return next_time(window.cron, window.time_zone, now - window.duration_seconds) <= now

@@ -7,13 +7,15 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, may_have_started
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads import disruption, move_phases
-from rmctl.controllers.workloads.disruption import Proceed, Request, Urgency, Wait
+from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
+from rmctl.controllers.workloads.peers import after_backup
+from rmctl.resources.conditions import condition
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import DisruptionCause, Job, Permit
 from rmctl.resources.kinds.job_protection import protection_of
 from rmctl.resources.model import updated
-from rmctl.resources.names import Ref, job_display_name
-from rmctl.resources.records.event import Event
+from rmctl.resources.names import Ref
 from rmctl.resources.values import changed
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -36,53 +38,49 @@ PROTECTION_WATCHES = (
 
 def acquire(builder: DecisionBuilder, request: Request) -> tuple[DecisionBuilder, bool]:
     """Acquire a disruption permit, or record what is blocking it. Return whether the instance may be disrupted."""
+    if request.is_unconditional and _is_already_granted(builder, request):
+        return builder, True
     verdict = check(builder, request)
     if isinstance(verdict, Wait):
-        return wait(builder, request.cause, verdict), False
-    return take(builder, request.cause, verdict), True
+        return wait(builder, request.stored_as, verdict), False
+    return take(builder, request, verdict), True
 
 
-def override(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilder:
-    """Acquire the permit unconditionally, for a disruption that cannot wait."""
+def _is_already_granted(builder: DecisionBuilder, request: Request) -> bool:
     permit = builder.status.disruption
-    is_held = permit is not None and (permit.cause, permit.instance) == (cause, builder.wanted)
-    if is_held or instances.parse_id(builder.wanted).stop_key in builder.view.effects:
-        return builder
-    return acquire(builder, Request(cause, Urgency.OVERRIDE))[0]
+    is_held = permit is not None and (permit.cause, permit.instance) == (request.stored_as, builder.wanted)
+    return is_held or instances.parse_id(builder.wanted).stop_key in builder.view.effects
 
 
 def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
-    """Return whether the job may be disrupted now or has to wait.
-
-    If its node is draining, the request is at least as urgent as the drain, since any restart moves the job off the
-    node.
-    """
-    drain = builder.view.drains.get(builder.status.node or "")
-    if drain is not None:
-        request = changed(request, urgency=max(request.urgency, disruption.urgency_of_drain(drain, builder.now)))
-    return disruption.may_disrupt(_as_observed(builder), builder.view.sibling_jobs, request, builder.view.budget)
+    """Return whether the job may be disrupted now or has to wait."""
+    view = builder.view
+    request = request.during(view.drains.get(builder.status.node or ""), builder.now)
+    verdict = disruption.may_disrupt(as_observed(builder), view.sibling_jobs, request, view.budget)
+    return after_backup(builder.job, view.sibling_jobs, verdict) if request.cause == "addresses" else verdict
 
 
 def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> DecisionBuilder:
-    drain = builder.view.drains.get(builder.status.node or "")
+    job, node = builder.job, builder.status.node or ""
+    drain = builder.view.drains.get(node)
     escalates_at = None if drain is None else disruption.drain_escalates_at(drain)
-    on = {verdict.job.ref, builder.job.belongs_to, Ref("drain", builder.status.node or "")} - {builder.job.ref}
-    named = sorted(ref for ref in on if ref.name)
+    on = {verdict.job.ref, job.belongs_to, Ref("drain", node)}
+    if verdict.reason == "NodeSilent":
+        on.add(Ref("node", verdict.job.status.node or ""))
+    if verdict.reason == "Active":  # a protection of any of them withdraws the request to switch
+        on.update(other.ref for other in builder.view.sibling_jobs if other.spec.role == job.spec.role)
+    named = sorted(ref for ref in on if ref.name and ref != job.ref)
     return builder.deferring(cause, verdict.reason, disruption.explain(verdict, cause), *named, until=escalates_at)
 
 
-def take(builder: DecisionBuilder, cause: DisruptionCause, verdict: Proceed) -> DecisionBuilder:
+def take(builder: DecisionBuilder, request: Request, verdict: Proceed) -> DecisionBuilder:
     if not verdict.needs_permit:
         return builder
-    deadline = builder.now + builder.view.budget.timeout_seconds
-    permit = Permit(cause=cause, since=builder.now, deadline=deadline, instance=builder.wanted, exempt=verdict.exempt)
+    permit = disruption.permit_for(builder.wanted, request, verdict, builder.view.budget, builder.now)
     builder = builder.with_status(disruption=permit)
     if not verdict.leaves_none_ready or builder.job.spec.node_service:
         return builder
-    warning = (
-        f"{job_display_name(builder.job.name)} is {disruption.ACTIVITY[cause]}, and no other job in its entry is ready"
-    )
-    return builder.adding(events=(Event("LastReadyDisrupted", warning, "Warning"),))
+    return builder.adding(events=(disruption.last_ready_warning(builder.job, permit.cause),))
 
 
 def is_ready(builder: DecisionBuilder) -> bool:
@@ -93,16 +91,20 @@ def is_ready(builder: DecisionBuilder) -> bool:
     return state.row.state == "ready" and state.row.ready
 
 
-def _as_observed(builder: DecisionBuilder) -> Job:
+def as_observed(builder: DecisionBuilder) -> Job:
     """Return the job with its status updated from the node's latest report."""
     ready, started = is_ready(builder), may_have_started(builder.wanted_state)
     phase = "running" if ready else "starting" if started else "pending"
-    status = updated(builder.status, phase=phase, kept=ready, instance_id=builder.wanted)
+    allocation = builder.wanted_allocation
+    status = updated(builder.status, phase=phase, kept=ready, instance_id=builder.wanted, conditions=())
+    if started and allocation is not None and builder.view.node(allocation.node).silent:
+        status = updated(status, node=allocation.node, conditions=(condition("Ready", None, "NodeSilent", ""),))
     return changed(builder.job, status=status)
 
 
 def settle(builder: DecisionBuilder) -> DecisionBuilder:
     """Release a permit that is no longer needed, and enqueue the siblings that are waiting for this job."""
+    builder = _renew_after_hold(builder)
     permit = builder.status.disruption
     if permit is not None and _is_needed(builder, permit):
         builder = builder.requeue_at(permit.deadline if permit.deadline > builder.now else None)
@@ -114,7 +116,24 @@ def settle(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.adding(enqueue=_queue_heads(waiting))
 
 
+def _renew_after_hold(builder: DecisionBuilder) -> DecisionBuilder:
+    """Start the permit's timeout when a volume lets the job start again, however long a backup or a move has taken."""
+    permit = builder.status.disruption
+    if permit is None or not builder.view.volumes:
+        return builder
+    statuses = (volume.status for volume in builder.view.volumes.values() if volume is not None)
+    operations = (each for status in statuses for each in (status.operation, *status.finished) if each)
+    ends = (each.switched_at or each.ended_at or 0.0 for each in operations if each.stopped_at is not None)
+    released_at = max(ends, default=0.0)
+    if released_at <= permit.since:
+        return builder
+    deadline = released_at + permit.deadline - permit.since
+    return builder.with_status(disruption=updated(permit, since=released_at, deadline=whole_milliseconds(deadline)))
+
+
 def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
+    if builder.view.is_held_for_operation and permit.cause == "restart" and not builder.job.deleting:
+        return True
     status, move = builder.status, builder.status.move
     moving = move is not None and not move.is_finished and move_phases.has_had_turn(move.phase)
     if moving and builder.wanted == permit.instance:

@@ -7,20 +7,24 @@ missing program or secret, or an unschedulable request therefore causes no downt
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
+from collections.abc import Collection
+from typing import NamedTuple
 
-from rmctl.controllers.kinds.job import after, cron, exits, messages, permits, queueing, stopping
+from rmctl.controllers.kinds.job import after, cron, exits, gate, messages, permits, queueing, sibling_claims, stopping
 from rmctl.controllers.kinds.job.conversions import placement_request
-from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.effects import CHECK, HANDOVER, PULL, check_program, pull, pull_key_prefix
-from rmctl.controllers.kinds.job.instances import ENDED, Running
+from rmctl.controllers.kinds.job.instances import ENDED, InstanceId, Running
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, with_new_run, without_failures
 from rmctl.controllers.kinds.job.scheduling import seed_of
+from rmctl.controllers.kinds.job.sibling_claims import Holdup
 from rmctl.controllers.messages import refused_start
 from rmctl.controllers.scheduling.placement_requests import runner_of
 from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
-from rmctl.controllers.workloads.disruption import Request, Urgency, Wait, co_located
+from rmctl.controllers.workloads.disruption import Request, Wait
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import driver_label
 from rmctl.placement.explain.trace import describe_plan
@@ -29,6 +33,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, JobSpec, Refusal
 from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.migration import Strategy
+from rmctl.resources.kinds.pool_queue import Nomination
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import CANCELLED, NO_PROGRAM, NOT_CONNECTED, PULL_REFUSED, UNSUPPORTED, EffectRecord
@@ -55,6 +60,14 @@ REPLACEMENT_GOALS: dict[Strategy, str] = {
 OUTDATED_PART: dict[DisruptionCause, str] = {"reload": "files", "addresses": "addresses"}
 
 
+class Fit(NamedTuple):
+    """Where the new instance could run. With a `nomination`, that is only once its victims have stopped."""
+
+    node: str | None
+    problem: str = ""
+    nomination: Nomination | None = None
+
+
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin a new run if the spec has changed in a way that restarts the job."""
     job, spec = builder.job, builder.job.spec
@@ -65,24 +78,25 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     request, node = _request(builder), None
     verdict = permits.check(builder, request)
     if isinstance(verdict, Wait) and verdict.reason == "RunningToCompletion":
-        return permits.wait(builder, request.cause, verdict)
-    if (deferred := after.defer_update(builder, request.cause)) is not None:
+        return permits.wait(builder, request.stored_as, verdict)
+    if (deferred := after.defer_update(builder, request.stored_as)) is not None:
         return deferred
     if builder.active_move is not None and builder.active_move.is_replacement:
-        return _await_replacement(builder, request.cause)
+        return _await_replacement(builder, request.stored_as)
     if _has_instance_to_keep(builder):
         if (problem := builder.view.missing_secret) is not None:
             secrets = (Ref("secret", key.secret, job.project) for _, key in spec.secret_keys())
-            return builder.deferring(request.cause, "NoSecret", problem, *secrets)
+            return builder.deferring(request.stored_as, "NoSecret", problem, *secrets)
         if (replacing := _replace_by_move(builder, request)) is not None:
             return replacing
-        if (blocked := stopping.defer_for_older_instance(builder, request.cause)) is not None:
+        if (blocked := stopping.defer_for_older_instance(builder, request.stored_as)) is not None:
             return blocked
-        builder, node = _prepare_node(builder, request.cause)
+        builder, node = _prepare_node(builder, request.stored_as, may_stop=not isinstance(verdict, Wait))
         if builder.status.deferred is not None:
             return builder
-    builder, granted = permits.acquire(builder, request)
-    return _begin_run(_warn_of_lost_position(builder), node) if granted else builder
+    if isinstance(verdict, Wait):
+        return permits.wait(builder, request.stored_as, verdict)
+    return _begin_run(builder, request, node)
 
 
 def _request(builder: DecisionBuilder) -> Request:
@@ -93,9 +107,10 @@ def _request(builder: DecisionBuilder) -> Request:
     spec, owner_restarted_at = builder.job.spec, builder.view.owner_restarted_at
     restarted = spec.restarted_at is not None and spec.restarted_at != builder.status.restarted_at
     if restarted and (spec.restarted_at or 0) > (-math.inf if owner_restarted_at is None else owner_restarted_at):
-        return Request("restart", Urgency.IMMEDIATE) if spec.active else Request("stop", Urgency.OVERRIDE)
-    exempt = spec.schedule is not None  # stop a service that gains a schedule
-    return Request("restart" if restarted else "update", exempt=exempt)
+        return Request("jobRestart" if spec.active else "stop")
+    if spec.schedule is not None:
+        return Request("newSchedule")
+    return Request("ownerRestart" if restarted else "update")
 
 
 def _has_instance_to_keep(builder: DecisionBuilder) -> bool:
@@ -119,18 +134,18 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
     """
     spec, move, strategy = builder.job.spec, builder.status.move, _strategy(builder)
     if move is None or move.is_finished:
-        if spec.co_locate_with or spec.node_service or request.urgency >= Urgency.IMMEDIATE:
+        if spec.co_locate_with or spec.node_service or request.cause == "jobRestart":
             return None
         if strategy == "stopThenStart" and not _needs_launch(builder):
             return None
         failed = builder.status.failed_replacement
         if failed is not None and failed.fingerprint == run_fingerprint(spec):
-            return builder.deferring(request.cause, "ReplacementFailed", failed.reason + _forcing_hint(builder))
+            return builder.deferring(request.stored_as, "ReplacementFailed", failed.reason + _forcing_hint(builder))
         if not permits.is_ready(builder):
             return None
         verdict = permits.check(builder, changed(request, overlap=strategy != "stopThenStart"))
         if isinstance(verdict, Wait) and move_start.may_wait_indefinitely(verdict):
-            return permits.wait(builder, request.cause, verdict)
+            return permits.wait(builder, request.stored_as, verdict)
     if move is None:
         excluded = {**builder.facts.excluded, **_exclusions(_program_refusals(builder))}
         begun = move_start.begin_replacement(
@@ -139,7 +154,7 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
         if begun is None:
             return None
         builder = moves.advance(begun)
-    return _await_replacement(builder, request.cause)
+    return _await_replacement(builder, request.stored_as)
 
 
 def _strategy(builder: DecisionBuilder) -> Strategy:
@@ -167,11 +182,11 @@ def _await_replacement(builder: DecisionBuilder, cause: DisruptionCause) -> Deci
     return builder.deferring(cause, "Replacing", f"waiting for the new instance to {goal}")
 
 
-def _warn_of_lost_position(builder: DecisionBuilder) -> DecisionBuilder:
+def _lost_position_warning(builder: DecisionBuilder) -> Event | None:
     if _strategy(builder) != "handover" or not _has_instance_to_keep(builder):
-        return builder
+        return None
     warning = "is restarting without a handover, so its output will pause and its position will be lost"
-    return builder.adding(events=(Event("JobUpdated", warning, "Warning"),))
+    return Event("JobUpdated", warning, "Warning")
 
 
 def _needs_launch(builder: DecisionBuilder) -> bool:
@@ -179,12 +194,14 @@ def _needs_launch(builder: DecisionBuilder) -> bool:
     assert builder.view.pool is not None
     if builder.view.pool.spec.elastic_tier is None:
         return False
-    name, problem = _find_node(builder, None, _program_refusals(builder), may_launch=True)
+    name, problem, _ = _find_node(builder, None, _program_refusals(builder), may_launch=True)
     node = None if name is None else builder.view.fleet.node(name)
     return not problem and (node is None or not node.booted)
 
 
-def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[DecisionBuilder, str | None]:
+def _prepare_node(
+    builder: DecisionBuilder, cause: DisruptionCause, *, may_stop: bool
+) -> tuple[DecisionBuilder, str | None]:
     """Defer the update until a node can run the new instance. Return that node if the instance should prefer it."""
     pulls, lacking = _current_records(builder, PULL), _program_refusals(builder)
     image = short_reference(builder.job.spec.image or "")
@@ -197,7 +214,7 @@ def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[Dec
         progress = pulling.error or _describe_pull(builder.job.spec)
         return builder.deferring(cause, "Pulling", progress, Ref("node", pulling.target)), None
     refusals = _refusals(pulls, image, builder.now)
-    node, problem = _find_node(builder, pulled, [*refusals, *lacking], may_launch=not (refusals or lacking))
+    node, problem, nomination = _find_node(builder, pulled, [*refusals, *lacking], may_launch=not (refusals or lacking))
     if problem and lacking:
         cause_text = messages.describe_refusals(lacking)
         message = f"{cause_text}. Correct the command, or install the program"
@@ -211,7 +228,31 @@ def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[Dec
     builder, preferred = _ensure_image(builder, cause, node, has_pulled=has_pulled)
     if node is not None and builder.status.deferred is None:
         builder = _ensure_program(builder, cause, node)
+    if may_stop and builder.status.deferred is None and nomination is not None:
+        builder, description = queueing.preempt_for_next_instance(builder, nomination)
+        return builder.deferring(cause, "Replacing", f"the new instance is waiting for a node: {description}"), None
+    if may_stop and builder.status.deferred is None:
+        builder = _await_siblings(builder, cause, [*refusals, *lacking], may_launch=node is None)
     return builder, node if lacking else preferred
+
+
+def _await_siblings(
+    builder: DecisionBuilder, cause: DisruptionCause, refusals: list[Refusal], *, may_launch: bool
+) -> DecisionBuilder:
+    """Defer the update if the new instance fits only in the place of siblings that are not certain to stop."""
+    found = (sibling_claims.find_holdup(builder, sibling) for sibling in sibling_claims.list_replaced(builder))
+    holdups = [holdup for holdup in found if holdup is not None]
+
+    def fits_beside(*staying: Holdup) -> bool:
+        uids = {holdup.sibling.uid for holdup in staying}
+        fit = _find_node(builder, None, refusals, may_launch=may_launch, staying=uids)
+        return not fit.problem and fit.nomination is None
+
+    if not holdups or fits_beside(*holdups):
+        return builder
+    holdups.sort(key=lambda holdup: holdup.reason == "Busy")
+    first = holdups[bisect_left(range(1, len(holdups)), True, key=lambda count: not fits_beside(*holdups[:count]))]
+    return builder.deferring(cause, first.reason, first.message, *(holdup.sibling.ref for holdup in holdups))
 
 
 def _refusals(pulls: list[EffectRecord], image: str, now: float) -> list[Refusal]:
@@ -283,11 +324,17 @@ def _current_records(builder: DecisionBuilder, kind: str) -> list[EffectRecord]:
 
 
 def _find_node(
-    builder: DecisionBuilder, preferred: str | None, refusals: list[Refusal], *, may_launch: bool
-) -> tuple[str | None, str]:
-    """Return a node for the new instance, preferably the current node, and an error message if no node fits.
+    builder: DecisionBuilder,
+    preferred: str | None,
+    refusals: list[Refusal],
+    *,
+    may_launch: bool,
+    staying: Collection[str] = (),
+) -> Fit:
+    """Find a node for the new instance, preferably the current node.
 
-    If a cloud instance has to be launched first and `may_launch` is set, the node is None and the message is empty.
+    If a cloud instance has to be launched first and `may_launch` is set, there is neither a node nor a problem.
+    The siblings that the same change replaces count as gone, except for those whose UIDs are in `staying`.
     """
     job, view, facts, allocation = builder.job, builder.view, builder.facts, builder.wanted_allocation
     assert view.pool is not None
@@ -296,8 +343,9 @@ def _find_node(
     status = updated(builder.status, refusals=(), **NO_EXCLUSION)
     provisioner = view.provisioner(view.pool)
     lacks_program = any(refusal.node == allocation.node and not refusal.image for refusal in refusals)
-    followers = _allocations_of_followers(builder, allocation.node, lacks_program=lacks_program)
-    leaving = [*_allocations_being_replaced(builder), *followers]
+    followers = sibling_claims.list_followers(builder, allocation.node, lacks_program=lacks_program)
+    replaced = (sibling for sibling in sibling_claims.list_replaced(builder) if sibling.uid not in staying)
+    leaving = sibling_claims.allocations_of((*replaced, *followers))
     with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
         result = schedule(
@@ -307,57 +355,28 @@ def _find_node(
             seed=seed_of(builder.job.ref, builder.status.attempt),
         )
         if over_limit := queueing.limit_problem(builder, request, fleet, result.placed):
-            return None, over_limit
+            return Fit(None, over_limit)
         if isinstance(result, NoFit):
-            return None, result.describe(fleet, provisioner.policy)
+            if (nomination := queueing.find_victims(builder, request, fleet, provisioner)) is not None:
+                return Fit(nomination.nodes[0].node, nomination=nomination)
+            return Fit(None, result.describe(fleet, provisioner.policy))
     if result.assignments[0].machine is None:
-        return result.placed.node, ""
-    return None, "" if may_launch else describe_plan(result.plan)
+        return Fit(result.placed.node)
+    return Fit(None, "" if may_launch else describe_plan(result.plan))
 
 
-def _allocations_being_replaced(builder: DecisionBuilder) -> list[str]:
-    """Return the IDs of the allocations of siblings that the same change removes or restarts.
-
-    Placement treats them as free, so that two entries can swap ports. Jobs in this job's own entry restart one after
-    another, so their allocations are left out unless the update is `allAtOnce`.
-    """
-    view, entry = builder.view, builder.job.spec.entry
-    return [
-        job.status.instance_id
-        for job in view.sibling_jobs
-        if job.status.instance_id is not None and not job.spec.node_service
-        if job.deleting
-        or (
-            run_fingerprint(job.spec) != job.status.run_fingerprint
-            and not job.spec.runs_to_completion
-            and (job.spec.entry != entry or view.budget.all_at_once)
-        )
-    ]
-
-
-def _allocations_of_followers(builder: DecisionBuilder, node: str, *, lacks_program: bool) -> list[str]:
-    """Return the allocations of co-located jobs that will follow this job off a node that is draining or unsuitable.
-
-    Placement ignores these allocations, since the jobs would otherwise wait for each other forever.
-    """
-    is_leaving = lacks_program or is_draining_node(builder, node)
-    colocated = co_located(builder.job, builder.view.sibling_jobs) if is_leaving else []
-    verdict = permits.check(builder, Request("move")) if colocated and not lacks_program else None
-    if isinstance(verdict, Wait) and not verdict.is_brief:
-        return []
-    return [sibling.status.instance_id for sibling in colocated if sibling.status.instance_id is not None]
-
-
-def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
-    """Begin a run of the new spec. `node` is the preferred node because it has the image, or None for any node."""
+def _begin_run(builder: DecisionBuilder, request: Request, node: str | None) -> DecisionBuilder:
+    """Begin a run of the new spec, which the rules allow. `node` is preferred because it has the image."""
     job, allocation, state = builder.job, builder.wanted_allocation, builder.wanted_state
     if job.spec.runs_to_completion and allocation is not None and isinstance(state, ENDED):
         builder = cron.after_end(exits.after_end(builder, allocation, state))  # so the finished run is not repeated
-    status, size = builder.status, job.spec.gang_size
+    size = job.spec.gang_size
+    attempt = 1 if size is None else builder.status.next_attempt  # a gang's members tell its attempts apart by number
+    first = InstanceId(job.uid, job.generation, attempt)
+    builder = gate.end_instance(builder, request, successor=first, event=_lost_position_warning(builder))
+    status = builder.status
     new_run = updated(
         with_new_run(job, status),
-        run_generation=job.generation,
-        attempt=1 if size is None else status.next_attempt,  # a gang's members tell its attempts apart by number
         gang=None if size is None else GangProgress(size=size, queued_at=builder.now),
         issued=0,
         phase="pending",
@@ -386,13 +405,20 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     status, deferred = builder.status, builder.status.deferred
     if not builder.outdated and status.restarted_at != builder.job.spec.restarted_at:
         builder = builder.with_status(restarted_at=builder.job.spec.restarted_at)
-    if deferred is None or deferred.cause == "move" or deferred.reason == "RunningToCompletion":
+    if deferred is None or not _is_behind(builder, deferred):
         return builder.with_status(kept=False) if status.kept else builder
     is_serving = any((existing.type, existing.status) == ("Ready", "True") for existing in status.conditions)
     conditions = tuple(_as_deferred(existing, deferred) for existing in status.conditions)
     if deferred.reason in STALLED_REASONS and all(existing.type != "Stalled" for existing in conditions):
         conditions = (*conditions, condition("Stalled", True, deferred.reason, deferred.message))
     return builder.with_status(conditions=conditions, kept=is_serving)
+
+
+def _is_behind(builder: DecisionBuilder, deferred: Deferral) -> bool:
+    """Return False if the instance is the one that the spec asks for, or is a run that may finish as it is."""
+    if deferred.cause in ("move", "eviction") or deferred.reason == "RunningToCompletion":
+        return False
+    return deferred.cause != "restart" or builder.outdated
 
 
 def _as_deferred(ready: Condition, deferred: Deferral) -> Condition:

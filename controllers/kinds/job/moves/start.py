@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
-from rmctl.controllers.kinds.job import exits, instances, launches, permits, queueing, scheduling
+from rmctl.controllers.kinds.job import exits, gate, instances, launches, permits, queueing, scheduling
 from rmctl.controllers.kinds.job.conversions import (
     allocation_for,
     gpu_index,
@@ -17,13 +19,14 @@ from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.scheduling.schedule import NoFit
-from rmctl.controllers.workloads.disruption import Proceed, Request, Urgency, Wait, explain, move_request
+from rmctl.controllers.workloads.disruption import Proceed, Request, Wait, explain, move_request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import Move
 from rmctl.resources.kinds.job_references import format_peers
 from rmctl.resources.kinds.migration import Migration, Strategy
 from rmctl.resources.kinds.pool_improvement import IMPROVES_LABEL
+from rmctl.resources.kinds.pool_queue import Nomination
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.move_slot import MoveSlot
@@ -31,6 +34,13 @@ from rmctl.resources.values import changed
 
 MOVING_AWAY = "the job is moving off this node"
 """Why the placer excludes a moving job's source node."""
+
+
+class NoTarget(NamedTuple):
+    """Why no node takes the job now. `nomination` is set if one would after a preemption."""
+
+    reason: str
+    nomination: Nomination | None = None
 
 
 def begin_migration(builder: DecisionBuilder, migration: Migration) -> DecisionBuilder:
@@ -60,7 +70,7 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
     )
     peers = format_peers(builder.job.spec.peers) | status.peers  # so that changes to new references are detected
     preparing = _allocate_target(builder.with_status(move=move, moves_made=move.number, peers=peers))
-    return None if isinstance(preparing, str) else preparing
+    return None if isinstance(preparing, NoTarget) else preparing
 
 
 def reject_other_migrations(builder: DecisionBuilder) -> DecisionBuilder:
@@ -92,11 +102,22 @@ def find_target(builder: DecisionBuilder) -> DecisionBuilder:
     if move.phase == "pending":
         builder = move_record.enter(move_record.with_fields(builder, reason=""), "placing")
     target = _allocate_target(builder)
-    if not isinstance(target, str):
+    if not isinstance(target, NoTarget):
         return target
-    if move_record.is_timed_out(move_record.current_move(builder), builder.now):
-        return move_record.end(builder, "aborted", f"no target node: {target}")
-    return move_record.with_fields(builder, reason=f"is waiting for a node: {target}")
+    is_late = move_record.is_timed_out(move_record.current_move(builder), builder.now)
+    if target.nomination is not None:  # victims may take longer to stop than the phase lasts
+        return _preempt(move_record.restart_timeout(builder) if is_late else builder, target.nomination, verdict)
+    if is_late:
+        return move_record.end(builder, "aborted", f"no target node: {target.reason}")
+    return move_record.with_fields(builder, reason=f"is waiting for a node: {target.reason}")
+
+
+def _preempt(builder: DecisionBuilder, nomination: Nomination, verdict: Proceed | Wait) -> DecisionBuilder:
+    """Preempt once it is the job's turn. `Active` does not hold it back, since a move switches only with a target."""
+    if isinstance(verdict, Wait) and verdict.reason != "Active":
+        return take_permit(builder, request_of(builder), verdict)[0]
+    builder, description = queueing.preempt_for_next_instance(builder, nomination)
+    return move_record.with_fields(builder, reason=f"is waiting for a node: {description}")
 
 
 def may_wait_indefinitely(verdict: Wait) -> bool:
@@ -115,10 +136,13 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
         if migration is None or not migration.spec.force or DRAIN_LABEL in migration.labels:
             return move_record.end(builder, "aborted", reason)
         builder = move_record.end(builder, "aborted", "a run-to-completion job cannot move, so it was evicted instead")
-        evicted = permits.override(builder, "eviction")
-        evicted = exits.end_instance(evicted, move.source_node, "evicted", f"evicted by {migration.ref}")
-        return evicted.with_status(
-            excluded_node=move.source_node, excluded_cause="evicted", excluded_reason=MOVING_AWAY
+        return gate.end_instance(
+            builder,
+            Request("eviction"),
+            successor=exits.unreported(builder, move.source_node, "evicted", f"evicted by {migration.ref}"),
+            excluded_node=move.source_node,
+            excluded_cause="evicted",
+            excluded_reason=MOVING_AWAY,
         )
     is_starting = any(not sibling.serves for sibling in builder.view.siblings if sibling.ref == verdict.job.ref)
     if verdict.reason == "LastReady" and not is_starting and builder.now >= move_record.placing_deadline(builder):
@@ -129,28 +153,31 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
     return move_record.with_fields(waiting, reason=f"is waiting: {reason}")
 
 
-def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | str:
-    """Schedule the new instance like a pending job, on any node but the source. On failure, return the reason."""
+def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | NoTarget:
+    """Schedule the new instance like a pending job, on any node but the source."""
     job, view, move = builder.job, builder.view, move_record.current_move(builder)
     if view.pool is None:
-        return missing_pool(job.spec.pool, "bundle")
+        return NoTarget(missing_pool(job.spec.pool, "bundle"))
     if builder.facts.conflicts:
-        return "other jobs took the capacity while this job was being scheduled"
+        return NoTarget("other jobs took the capacity while this job was being scheduled")
     if blocker := colocation.colocation_blocker(builder, move.source_node):
-        return blocker
+        return NoTarget(blocker)
     provisioner = view.provisioner(view.pool).for_job(job, builder.status, builder.now)
     without, excluded = _allocations_left_behind(builder), {**builder.facts.excluded, move.source_node: MOVING_AWAY}
     with view.fleet.without(without) as fleet:
         if (pin := placement_request(job, builder.status, view, fleet).pin) or job.spec.volumes:
-            return f"it is pinned to {pin or move.source_node}"
+            return NoTarget(f"it is pinned to {pin or move.source_node}")
         result, _, payload, _ = scheduling.attempt(
             [_candidate(builder)], provisioner, fleet, without, excluded, is_move=True
         )
         if isinstance(result, NoFit):
             rejection = result.pin_rejection
-            return f"{result.request.pin} {rejection}" if rejection else result.describe(fleet, provisioner.policy)
+            reason = f"{result.request.pin} {rejection}" if rejection else result.describe(fleet, provisioner.policy)
+            if not _may_preempt(builder):
+                return NoTarget(reason)
+            return NoTarget(reason, queueing.find_victims(builder, result.request, fleet, provisioner))
         if over_limit := queueing.limit_problem(builder, result.request, fleet, result.placed):
-            return over_limit
+            return NoTarget(over_limit)
     placed = result.placed
     instance = instances.InstanceId(job.uid, builder.status.run_generation, builder.status.next_attempt)
     builder = launches.record(builder, result.assignments[0]).adding(
@@ -168,6 +195,12 @@ def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | str:
     node, tier = view.fleet.node(placed.node), view.pool.spec.tier(placed.tier)
     boot_seconds = tier.provision_timeout_seconds if tier is not None and (node is None or not node.booted) else 0.0
     return move_record.enter(builder, "preparing", extra_seconds=boot_seconds)
+
+
+def _may_preempt(builder: DecisionBuilder) -> bool:
+    """The planner never preempts. An update does so only if it does not fit in place either, which it checks itself."""
+    migration = move_record.migration_of(builder)
+    return migration is not None and IMPROVES_LABEL not in migration.labels and not _has_fixed_target(migration)
 
 
 def _allocations_left_behind(builder: DecisionBuilder) -> list[str]:
@@ -220,11 +253,11 @@ def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
     if allocation is not None:
         problem = _launch_problem(builder, allocation.node)
         if problem or launches.has_reported_devices(builder, allocation):
-            return move_record.start_over(builder).adding(
-                ledger_changes=(Release(allocation.id),) if isinstance(state, NotStarted) else (),
-                events=(Event("JobUpdated", f"cannot move to {allocation.node}: {problem}", "Warning"),)
-                * bool(problem),
-            )
+            builder = move_record.start_over(builder)
+            if problem:
+                warning = Event("JobUpdated", f"cannot move to {allocation.node}: {problem}", "Warning")
+                builder = builder.adding(events=(warning,))
+            return builder.adding(ledger_changes=(Release(allocation.id),) if isinstance(state, NotStarted) else ())
     if not move.is_replacement and colocation.have_left(builder, move):
         return builder
     verdict = permits.check(builder, request_of(builder))
@@ -267,9 +300,9 @@ def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
 def take_permit(builder: DecisionBuilder, request: Request, verdict: Proceed | Wait) -> tuple[DecisionBuilder, bool]:
     """Take the permit or record the wait for it. Return the builder and whether the move may proceed."""
     if isinstance(verdict, Wait):
-        waiting = permits.wait(builder, request.cause, verdict)
-        return move_record.with_fields(waiting, reason=f"is waiting: {explain(verdict, request.cause)}"), False
-    return move_record.with_fields(permits.take(builder, request.cause, verdict), reason=""), True
+        waiting = permits.wait(builder, request.stored_as, verdict)
+        return move_record.with_fields(waiting, reason=f"is waiting: {explain(verdict, request.stored_as)}"), False
+    return move_record.with_fields(permits.take(builder, request, verdict), reason=""), True
 
 
 def request_of(builder: DecisionBuilder) -> Request:
@@ -281,10 +314,10 @@ def request_of(builder: DecisionBuilder) -> Request:
     if move.is_replacement:
         return Request("update", overlap=move.strategy != "stopThenStart")
     if colocation.have_left(builder, move):
-        return Request("move", Urgency.OVERRIDE)
+        return move_record.committed_request(builder)
     forced = move.source_node in builder.view.urgent or (migration is not None and migration.spec.force)
     job = changed(builder.job, status=builder.status)
-    return move_request(job, builder.view.sibling_jobs, Urgency.FORCED if forced else Urgency.NORMAL)
+    return move_request(job, builder.view.sibling_jobs, forced=forced)
 
 
 def _slot(builder: DecisionBuilder) -> MoveSlot:
