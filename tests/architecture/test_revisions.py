@@ -29,6 +29,7 @@ CHECKSUMS = {
     "0014_batch.py": "9efaa30ae897089c",
     "0015_volumes.py": "2d0a9bf988530e86",
     "0016_counted_resources.py": "6e69e7696363b4cf",
+    "0017_status_fields.py": "6c22c98f15a426ae",
 }
 
 
