@@ -13,6 +13,7 @@ from multiprocessing import get_context
 from typing import get_args
 
 from rmctl.resources.kinds.pool_improvement import Reason
+from tests.simulation import groups
 from tests.simulation.profiles import PROFILES
 from tests.simulation.runs import Plan, Tally, play
 
@@ -36,6 +37,8 @@ def main(plan: Plan) -> int:
     for reason in get_args(Reason) if any(PROFILES[name].improvement for name in plan.profiles) else ():
         rates = (f"{100 * tally.counts[f'{reason} actions {end}'] / tally.seeds:.1f} {end}" for end in ACTION_ENDS)
         print(f"{reason} actions per 100 seeds: {', '.join(rates)}")
+    if any(PROFILES[name].combines_groups for name in plan.profiles):
+        print(groups.describe_pairs(tally.pairs))
     return 1 if tally.violations else 0
 
 

@@ -42,6 +42,7 @@ TEMPLATE = Ref("template", "base", "default")
 OTHER_USER = Ref("bundle", "b1", "default")
 IMAGE = "app:latest"
 WAIT_SECONDS = 200.0
+SUGGESTED_UNDO = re.compile(r"`(rmctl undo [^`]+)`")
 
 
 class AdviceMix(Mix):
@@ -143,7 +144,7 @@ class AdviceMix(Mix):
     def _follow_advice(self) -> None:
         """Run the suggested undo once. Some users undo the owner instead, and then run the hint of a refusal."""
         message = self._condition("Stalled").message
-        suggested = re.search(r"`(rmctl undo [^`]+)`", message)
+        suggested = SUGGESTED_UNDO.search(message)
         if suggested is None:
             self._fail(f"{self.owner} suggests no undo: {message}")
             return
@@ -151,9 +152,8 @@ class AdviceMix(Mix):
         before = self._generations()
 
         def undo(line: str, tx: Tx) -> None:
-            refs = [Ref(*word.split("/"), "" if word == str(SERVICE) else "default") for word in line.split()[2:]]
             try:
-                tx.attempt(lambda part: undo_all(part, list(map(UndoRequest, refs)), WriteOptions("rmctl"), CALLER))
+                run_undo_command(line, tx)
             except Problem as problem:
                 if line == commands[0] or not self.is_shared or problem.hint != commands[0]:
                     self.world.fail(f"`{line}` is refused: {problem.message}")
@@ -225,6 +225,12 @@ class AdviceMix(Mix):
     def _fail(self, text: str) -> None:
         self.world.fail(text)
         self.world.scheduler.pause()  # the run ends here
+
+
+def run_undo_command(line: str, tx: Tx) -> None:
+    """Run a command such as `rmctl undo bundle/b0 template/base`. Raises Problem if it is refused."""
+    refs = [Ref(*word.split("/"), "" if word == str(SERVICE) else "default") for word in line.split()[2:]]
+    tx.attempt(lambda part: undo_all(part, list(map(UndoRequest, refs)), WriteOptions("rmctl"), CALLER))
 
 
 def _version(process: Process) -> tuple[object, ...]:

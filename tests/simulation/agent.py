@@ -78,15 +78,18 @@ class SimAgent:
         address = address or f"10.0.0.{ord(name[-1])}"
         drivers = (Driver("process", VERSION), Driver("batch"), Driver("container"), *COPY_DRIVERS)
         self.inventory = Inventory(world.profile.capacity_milli, 4, 1024, address=address, zone=zone, drivers=drivers)
+        if world.profile.lab:
+            drivers = (*world.mix.drivers_of(name), *(COPY_DRIVERS if world.groups else ()))
+            self.inventory = replace(self.inventory, drivers=drivers)
         if world.profile.compose or world.profile.volumes:
             drivers = (*drivers, Driver("container-options"))
             self.inventory = replace(self.inventory, drivers=drivers, allowed=(PERMISSION,) if world.nodes else ())
         if world.profile.traffic:
-            drivers = (*drivers, Driver("edge"), Driver("traffic"), Driver(address_driver(IP), "1"))
-            labels = {"edge": "yes"} if len(world.nodes) < EDGE_NODES else {}
+            edge = (Driver("edge"),) if self.has_driver("process") else ()  # an owner node runs no proxy
+            drivers = (*drivers, *edge, Driver("traffic"), Driver(address_driver(IP), "1"))
+            is_edge = edge and sum("edge" in node.inventory.labels for node in world.nodes) < EDGE_NODES
+            labels = {"edge": "yes"} if is_edge else {}
             self.inventory = replace(self.inventory, drivers=drivers, labels=labels)
-        if world.profile.lab:
-            self.inventory = replace(self.inventory, drivers=world.mix.drivers_of(name))
         self.polls_notices = False
         self._notice: wire.Notice | None = None
         self.token = token or f"join-{name}"
@@ -378,8 +381,9 @@ class SimAgent:
         for number in [n for n in self._reports if n <= seq]:
             facts = self._reports.pop(number)
             process = self.machine.processes.get(facts.id)
-            if process is not None and not facts.alive:
-                process.exit_acknowledged = True
+            if process is not None:
+                process.acknowledged = facts
+                process.exit_acknowledged |= not facts.alive
 
     # Commands
 

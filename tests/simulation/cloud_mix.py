@@ -29,7 +29,7 @@ class CloudMix(Mix):
         """The elastic tiers."""
         self.limits: Document = {}
         super().__init__(world)
-        self.pool = {"tiers": [*a_pool()["tiers"], *self.tiers], "limits": self.limits}
+        self.pool |= {"tiers": [*a_pool()["tiers"], *self.tiers], "limits": self.limits}
 
     def draw_traits(self) -> None:
         self.add_tier()

@@ -26,6 +26,7 @@ class Cluster:
         self._world = world
         self.servers: list[SimServer] = []
         self._hangs_until: dict[object, float] = {}
+        self._last_writer: SimServer | None = None
 
     def connect(self, server: SimServer) -> SharedStore:
         """Open a server's store. The watcher sees each commit once, from the server that committed it."""
@@ -39,6 +40,8 @@ class Cluster:
             if server in self.servers:
                 world.server = server
             if notifications := [note for request in done for note in request.notifications]:
+                world.counts["commits by another server"] += self._last_writer not in (None, server)
+                self._last_writer = server
                 world.watcher.follow(notifications)
                 for other in self.servers:
                     if other is not server and (delay := world.random.choice(DELAYS)) is not None:

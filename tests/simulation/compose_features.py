@@ -35,7 +35,7 @@ def _mounting(mix: Mix) -> list[Document]:
     return [entry for entry in mix.bundle["jobs"] if "/shared" in entry.get("container", {}).get("volumes", {})]
 
 
-def _set_active(mix: Mix, *, active: bool) -> None:
+def set_active(mix: Mix, *, active: bool) -> None:
     """Run `rmctl start` or `rmctl stop --now` for the bundle."""
 
     def write(tx: Tx) -> None:
@@ -114,8 +114,8 @@ def node_goes_silent(mix: Mix) -> None:
 
 @register(ACTIONS, 3)
 def stop_and_start(mix: Mix) -> None:
-    _set_active(mix, active=False)
-    mix.later(lambda: _set_active(mix, active=True))
+    set_active(mix, active=False)
+    mix.later(lambda: set_active(mix, active=True))
 
 
 @register(ACTIONS, 4, requires=("bundle_volume",))
@@ -144,7 +144,7 @@ def unmount_volume(mix: Mix) -> None:
 @register(ACTIONS, 5, requires=("bundle_volume",))
 def unmount_while_offline(mix: Mix) -> None:
     """The bundle is stopped, so a volume's deletion does not have to wait for its unreachable node."""
-    _set_active(mix, active=False)
+    set_active(mix, active=False)
     mix.world.scheduler.sleep(4.0)
     for node in [node for node in mix.world.nodes if node.machine.volumes.by_name][:1]:
         node.link.cut()
@@ -153,7 +153,7 @@ def unmount_while_offline(mix: Mix) -> None:
         mix.world.disturb()
         mix.later(node.link.restore, seconds=10.0)
     unmount_volume(mix)
-    _set_active(mix, active=True)
+    set_active(mix, active=True)
 
 
 @register(ACTIONS, 3, requires=("bundle_volume",))

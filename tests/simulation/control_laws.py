@@ -176,7 +176,7 @@ class RequeueLaws(Laws):
         self._start(work, command.attempt, command, list(others), is_retried=is_retried)
 
     def task_starting(self, slot: Process, task: Task) -> None:
-        if (job := self.world.watcher.jobs.get(slot.facts.uid)) is None:
+        if (job := self.world.watcher.jobs.get(slot.facts.uid)) is None or job.project not in CALLERS:
             return
         work = Work.of(job, task.index)
         if job.spec.requeue or job.spec.preemptible:

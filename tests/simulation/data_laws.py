@@ -5,7 +5,8 @@
    retired copy.
 3. Two copies of a persistent volume are never open at once, unless a node was written off.
 4. A backup has every write that was made before the time that it is reported with.
-5. Once faults stop, every operation ends and holds no user.
+5. `restoreAfterSeconds` rolls data back only for a job that should run, and never under a running instance.
+6. Once faults stop, every operation ends and holds no user.
 """
 
 from __future__ import annotations
@@ -13,10 +14,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from rmctl.controllers.fleet.volume_requests import REPLACING
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.volume import Backup, Volume
+from rmctl.resources.kinds.volume import Backup, Operation, Volume
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import resources
@@ -70,6 +72,8 @@ class DataLaws(LossAware):
             self._latest.pop(volume.name, None)
         if is_switch:
             self.world.counts["switches of copies"] += 1
+        if operation is not None and previous is None and operation.automatic and operation.action == "restore":
+            self._check_automatic_restore(volume)
         done = (
             volume.status.finished[0]
             if volume.status.finished[:1] != before.status.finished[:1] and volume.status.finished
@@ -77,6 +81,17 @@ class DataLaws(LossAware):
         )
         if done is not None and done.action == "backup" and done.backup is not None:
             self._check_backup(volume, done.backup, done.copy_id)
+
+    def _check_automatic_restore(self, volume: Volume) -> None:
+        self.world.counts["automatic restores"] += 1
+        jobs = [job for job in self.world.watcher.jobs.values() if volume.name in job.spec.volumes.values()]
+        if not any(job.spec.active for job in jobs):
+            self.world.fail(f"{volume.ref} is restored automatically, although its jobs are stopped")
+        for process in self.world.processes():
+            is_user = any(mount.copy.volume == volume.name for mount in process.command.mounts.values())
+            is_declared_lost = process.facts.node in self.world.client.abandoned
+            if is_user and not process.fenced and not is_declared_lost:
+                self.world.fail(f"{volume.ref} is restored automatically, but {process.facts.job} keeps writing to it")
 
     def _check_backup(self, volume: Volume, backup: Backup, copy_id: str | None) -> None:
         self.world.counts["backups"] += 1
@@ -116,6 +131,22 @@ class DataLaws(LossAware):
                 is_rival = other is not copy and other.ref.volume == copy.ref.volume not in self.rewound
                 if is_rival and any(user.facts.id not in self.written_off for user in users):
                     self.world.fail(f"{command.job} opens {copy.ref.volume} while another copy is open on {node.name}")
+
+    def operations_on(self, job: Job) -> list[Operation]:
+        """Return the operations in progress on the volumes of the job, and of the jobs that share its node."""
+        replica = (each for each in self.world.watcher.jobs.values() if each.owner == job.owner)
+        group = (
+            each
+            for each in replica
+            if each.spec.role == job.spec.role and (each.uid == job.uid or each.spec.job_name in job.spec.co_locate_with)
+        )
+        names = [name for each in group for name in (*each.spec.volumes.values(), *each.status.volumes)]
+        operations = (self.volumes[name].status.operation for name in names if name in self.volumes)
+        return [operation for operation in operations if operation is not None]
+
+    def is_data_replaced(self, job: Job) -> bool:
+        """Whether a restore, reset or adoption is taking the job's data away, which no rule holds off."""
+        return any(operation.action in REPLACING for operation in self.operations_on(job))
 
     def has_stopped(self, allocation: Allocation) -> bool:
         """Whether an operation has stopped the allocation's job, for a volume that is on the allocation's node."""

@@ -20,6 +20,7 @@ from rmctl.resources.resource import Resource
 from rmctl.store import effects, nodes
 from rmctl.store.db.transaction import Tx
 from tests.simulation import surplus_laws
+from tests.simulation.lab_api import CALLERS
 from tests.simulation.machine import CONFIG_FILE, lacks_image_or_secret
 
 if TYPE_CHECKING:
@@ -150,7 +151,14 @@ class DisruptionLaws:
         """Whether `onDemotion: restart` stops the instance immediately."""
         return job.spec.on_demotion == "restart" and job.spec.is_standby and instance in self._once_active
 
+    def is_forced(self, job: Job) -> bool:
+        """Whether `migrate --force`, a forced drain or an interruption applies."""
+        return job.uid in self._forced_jobs or self._world.watcher.drains.forced_share_elapsed(job.status.node) >= 0
+
     def _is_overridden(self, job: Job) -> bool:
+        return self.waives_every_rule(job) or self._is_victim(job)
+
+    def waives_every_rule(self, job: Job) -> bool:
         """Whether a deletion, end, `stop --now`, `restart JOB`, `overlap: replace`, request or eviction applies."""
         spec, status = job.spec, job.status
         own_restart = spec.restarted_at is not None and (job.owner, spec.restarted_at) not in self._owner_restarts
@@ -163,7 +171,7 @@ class DisruptionLaws:
             or status.reservation is not None
             or status.cancellation is not None
             or any(request.action == "requeue" for request in status.requests)
-            or self._is_victim(job)
+            or self._world.data_laws.is_data_replaced(job)
             or self._follows_gang(job)
             or self._world.watcher.drains.evicts(status.node)
         )
@@ -188,6 +196,7 @@ class DisruptionLaws:
         return (
             job.spec.node_service
             or permit.cause == "addresses"
+            or any(operation.action in ("move", "backup") for operation in self._world.data_laws.operations_on(job))
             or (move is not None and move.strategy != "stopThenStart")
             or (permit.cause == "move" and job.uid in self._forced_jobs)
             or self._world.watcher.drains.forced_share_elapsed(node) >= 0
@@ -264,8 +273,10 @@ class DisruptionLaws:
 
     def forking(self, command: StartJob) -> None:
         """A run-to-completion job with `drop` starts at most once per run. RequeueLaws has the rule for `lab`."""
-        job = None if self._world.profile.lab else self._world.watcher.jobs.get(command.job_uid)
-        if job is None or not job.spec.runs_to_completion or command.spec.requirements.on_runtime_failure != "drop":
+        job = self._world.watcher.jobs.get(command.job_uid)
+        if job is None or job.project in CALLERS:
+            return
+        if not job.spec.runs_to_completion or command.spec.requirements.on_runtime_failure != "drop":
             return
         run_generation = command.instance.rsplit(".", 2)[1]
         run = (job.uid, run_generation, command.run_time or job.status.history_generation)

@@ -74,6 +74,9 @@ class DrainLaws:
     def latest(self, node: str) -> Drain:
         return self._drains[node]
 
+    def list_active(self) -> list[Drain]:
+        return [drain for drain in self._drains.values() if drain.is_active]
+
     def check_timeouts(self) -> None:
         """By its timeout, a drain has finished or is terminating its node. Call this only between faults."""
         for drain in self._drains.values():

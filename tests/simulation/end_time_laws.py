@@ -9,15 +9,26 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.store.db.transaction import Tx
+from rmctl.store.notifications import ResourceWritten
 from tests.simulation.disruption_laws import ROUNDING_SECONDS
 from tests.simulation.laws import Laws
+from tests.simulation.mix import BUNDLE
 
 STOP_SECONDS = 10.0
 """A simulated instance exits within three seconds, whatever its grace period. The rest is for the stop to reach it."""
 
 
 class EndTimeLaws(Laws):
-    """The workload never postpones an end."""
+    def notified(self, note: object) -> None:
+        """Only the user moves an end: the undo of a rollout keeps it."""
+        if not (isinstance(note, ResourceWritten) and isinstance(bundle := note.resource, Bundle)):
+            return
+        before, mix = note.before, self.world.mix
+        if mix is None or bundle.ref != BUNDLE or not isinstance(before, Bundle) or not before.status.rollout.is_active:
+            return
+        end = bundle.spec.end_of("web")
+        if end not in (before.spec.end_of("web"), applied := mix.web.get("endDateTime", mix.bundle.get("endDateTime"))):
+            self.world.fail(f"an undo moves the endDateTime of {bundle.ref} from {applied} to {end}")
 
     def command_issued(self, command: EffectRecord) -> None:
         job = self.world.watcher.jobs.get(command.uid)

@@ -16,6 +16,7 @@ from rmctl.store.notifications import ResourceWritten
 from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.laws import Laws
 from tests.simulation.machine import STATE_FILE, Process
+from tests.simulation.stop_laws import is_protected
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -134,6 +135,17 @@ class FailoverLaws(Laws):
         has_failed = any(self._is_down(bundle, old.role, entry) for entry in self._vital(bundle))
         if not {"Requested": is_requested, "Planned": is_planned}.get(new.reason, has_failed):
             self.world.fail(f"{prefix} without that cause")
+        if new.reason == "Planned":
+            self._check_protection(prefix, self._jobs(bundle, old.role))
+
+    def _check_protection(self, prefix: str, demoted: list[Job]) -> None:
+        """A planned switch is part of a voluntary disruption, so it waits for every protected job that it demotes."""
+        if any(map(self.world.watcher.disruptions.is_forced, demoted)):
+            return
+        ready = {process.facts.uid for process in self.world.processes() if process.is_known_ready}
+        for job in demoted:
+            if job.uid in ready and is_protected(self.world, job):
+                self.world.fail(f"{prefix}, although {job.ref} is protected")
 
     def _is_down(self, bundle: Bundle, role: str, entry: str) -> bool:
         """With failover, a node's silence counts only if its heartbeats really did not arrive."""

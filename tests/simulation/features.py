@@ -162,7 +162,7 @@ def node_service(mix: Mix) -> None:
 
 @register(TRAITS, 0.15)
 def final_drain(mix: Mix) -> None:
-    mix.finale = mix.drain_a_settled_node
+    mix.finales.append(mix.drain_a_settled_node)
 
 
 # Actions

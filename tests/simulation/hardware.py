@@ -18,6 +18,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.pool import Tier
 from rmctl.resources.records.agent_report import Driver, Inventory
+from rmctl.resources.records.copies import RESTIC, RSYNC
 
 REGIONS = ("eu-central-1", "eu-west-1", "eu-north-1")
 GPU_MODEL = "T4"
@@ -114,6 +115,7 @@ def boot(request: MachineRequest, address: str) -> BootedAgent | None:
                     "traffic",
                     "control",
                     "volumes",
+                    *([RESTIC, RSYNC] if has_engine else []),
                     *(["container"] if has_engine else []),
                 ),
             )

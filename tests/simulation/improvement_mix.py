@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from tests.simulation.server import SimServer
     from tests.simulation.world import World
 
+REASONS = get_args(Reason)
 WEIGHTS = {"count": 0.3, "backup": 0.12}
 """These traits multiply the instances, and so the cost of a run."""
 TRAITS = [replace(trait, weight=WEIGHTS.get(trait.name, trait.weight)) for trait in cloud_features.TRAITS]
@@ -63,10 +64,10 @@ class ImprovementMix(CloudMix):
         self.cordoned: tuple[str, ...] = ()
         """The fixed nodes that are cordoned before the first job is placed."""
         super().__init__(world)
-        reasons = [reason for reason in get_args(Reason) if world.random.random() < 0.8]
+        reasons = [reason for reason in REASONS if world.random.random() < 0.8]
         self.disruption = {"maxMoving": self.pick(1, 3), "improve": reasons, "quietSeconds": self.pick(0, 0, 5)}
         self.pool |= self.promise | self.pick({}, {"disruption": self.disruption}, {"disruption": self.disruption})
-        self.finale = self._hold_the_load_constant
+        self.finales.append(self._hold_the_load_constant)
 
     @property
     def laws(self) -> ImprovementLaws:

@@ -226,6 +226,10 @@ def submit(mix: LabMix) -> None:
     mix.submit(mix.pick(*OWNERS, *CALLERS), entry)
 
 
+def submit_as_member(mix: LabMix) -> None:
+    mix.submit("user--ana", mix.entry())
+
+
 @register(ACTIONS, 4)
 def submit_chain(mix: LabMix) -> None:
     """Chain two entries of one bundle, or a new bundle to an earlier one, as `sbatch --dependency` does."""

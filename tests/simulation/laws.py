@@ -34,6 +34,9 @@ class Laws:
     def committed(self, notes: Sequence[object]) -> None:
         """Called at the end of each commit."""
 
+    def check(self) -> None:
+        """Called every few seconds."""
+
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         """Called just before a process starts."""
 
@@ -59,3 +62,18 @@ class Laws:
     def leftovers(self, tx: Tx) -> Iterable[str]:
         """Return the reasons why the fleet has not settled after the last fault."""
         return ()
+
+
+class Grace:
+    """Fails the run if a problem is seen in every periodic check for `seconds`, with no fault in that time."""
+
+    def __init__(self, world: World, seconds: float) -> None:
+        self._world, self._seconds = world, seconds
+        self._since: dict[str, float] = {}
+
+    def observe(self, problems: Iterable[str]) -> None:
+        now = self._world.scheduler.monotonic
+        self._since = {problem: self._since.get(problem, now) for problem in problems}
+        for problem, since in self._since.items():
+            if min(now - since, self._world.seconds_since_fault()) > self._seconds:
+                self._world.fail(f"for {now - since:.0f} s, {problem}")

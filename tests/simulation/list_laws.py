@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 RELOAD_TIMEOUT_SECONDS = 10.0 - 0.002
-ENDPOINT = re.compile(r"10\.0\.0\.[0-9]+:[0-9]+")
+ENDPOINT = re.compile(r"10\.[01]\.0\.[0-9]+:[0-9]+")
 
 
 class ListLaws:

@@ -58,6 +58,8 @@ class Process:
     """Whether it was asked to stop, as opposed to exiting on its own."""
     exit_acknowledged: bool = False
     """Whether the server has acknowledged its exit."""
+    acknowledged: Instance | None = None
+    """The latest facts that the server has acknowledged."""
     image_digest: str | None = None
     slot: SimSlot | None = None
     limit: float | None = None
@@ -75,6 +77,15 @@ class Process:
     @property
     def running(self) -> bool:
         return self.facts.alive and self.facts.state not in ("prepared", "starting")
+
+    @property
+    def is_ready(self) -> bool:
+        return self.facts.state == "ready" and self.facts.ready and not self.output.is_held
+
+    @property
+    def is_known_ready(self) -> bool:
+        """Whether it is ready and the server has been told so, even if its node has gone silent since."""
+        return self.is_ready and self.acknowledged is self.facts
 
     def file(self, path: str) -> str | None:
         return next((file.text for file in self.command.files if file.path == path), None)

@@ -152,6 +152,7 @@ class Machines:
                     agent.inventory, agent.polls_notices = booted.inventory, booted.polls_notices
                     self._agents[instance.id] = agent
                     self._world.add(agent)
+                    self._world.counts["instances booted"] += 1
                     self._poll_notice(instance.id)
 
     def announce(self, instance: SimInstance, kind: str, seconds: float | None = None) -> None:

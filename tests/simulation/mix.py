@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from types import ModuleType
@@ -52,8 +52,8 @@ class Mix:
         self.updated = [self.web]
         """The entries that `release` changes."""
         self.service: Document | None = None
-        self.finale: Callable[[], None] | None = None
-        """Runs after the fleet has settled from the last fault. The fleet must then settle again."""
+        self.finales: list[Callable[[], None]] = []
+        """Run in turn after the fleet has settled from the last fault. The fleet must settle again after each."""
         self.traits: set[str] = set()
         self.pool: Document = {}
         """Extra fields for the pool's spec."""
@@ -65,7 +65,7 @@ class Mix:
             fits = trait.fits(self.traits) and trait.name not in self.world.profile.excluded
             if fits and self.world.random.random() < trait.weight:
                 self.traits.add(trait.name)
-                self._use(trait)
+                self.use(trait)
 
     def run(self) -> None:
         world = self.world
@@ -73,16 +73,22 @@ class Mix:
         if self.service is not None:
             self.apply_service()
         self.await_startup()
-        possible = [action for action in self.features.ACTIONS if action.fits(self.traits)]
-        weights = [world.profile.emphasis.get(action.name, action.weight) for action in possible]
-        for action in world.random.choices(possible, weights, k=world.profile.changes):
-            self._use(action)
+        for action in self.draw_actions():
+            self.use(action)
             world.scheduler.sleep(self.pick(*world.profile.pauses))
+
+    def draw_actions(self) -> list[Feature]:
+        return self.draw_from(self.features.ACTIONS, self.world.profile.changes)
+
+    def draw_from(self, actions: Sequence[Feature], count: int) -> list[Feature]:
+        possible = [action for action in actions if action.fits(self.traits)]
+        weights = [self.world.profile.emphasis.get(action.name, action.weight) for action in possible]
+        return self.world.random.choices(possible, weights, k=count) if any(weights) else []
 
     def await_startup(self) -> None:
         self.world.scheduler.sleep(STARTUP_SECONDS)
 
-    def _use(self, feature: Feature) -> None:
+    def use(self, feature: Feature) -> None:
         self.world.counts[f"with {feature.name}"] += 1
         feature.apply(self)
 

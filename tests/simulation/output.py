@@ -142,6 +142,7 @@ class Output:
                 self._machine.become(self._process, handover="warm")
             case "apply":
                 self._took_over = True
+                self._machine.world.counts["handovers"] += 1
             case "start":
                 pass
             case _:

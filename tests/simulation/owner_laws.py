@@ -59,7 +59,7 @@ class IdLaws(Laws):
         self._holders: dict[int, Bundle] = {}
         self._backup: bytes | None = None
         if "restore" in world.mix.traits and isinstance(world.disk, Disk):
-            world.mix.finale = self._restore
+            world.mix.finales.append(self._restore)
 
     def notified(self, note: object) -> None:
         if isinstance(note, ResourceWritten) and isinstance(note.resource, Bundle):
@@ -67,7 +67,7 @@ class IdLaws(Laws):
 
     def committed(self, notes: object) -> None:
         assert self.world.mix is not None
-        if self._backup is None and self.world.mix.finale == self._restore:
+        if self._backup is None and self._restore in self.world.mix.finales:
             self._backup = self.world.disk.check_connection.driver.serialize()
 
     def _issue(self, bundle: Bundle) -> None:

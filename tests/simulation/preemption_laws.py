@@ -1,4 +1,8 @@
-"""The invariant of preemption: only preemptible jobs of lower priority are preempted, for a job that then fits."""
+"""The invariants of preemption.
+
+1. Only preemptible jobs of lower priority are preempted, for a job that then fits.
+2. A drain or an update does not wait for capacity that such jobs are holding.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +12,20 @@ from typing import TYPE_CHECKING
 
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import Nomination
+from rmctl.resources.names import job_display_name
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.store.notifications import Reserved, ResourceWritten
 from tests.simulation.lab_api import OWNERS
-from tests.simulation.laws import Laws
+from tests.simulation.laws import Grace, Laws
 from tests.simulation.queue_laws import EXEMPT_PRIORITY, nomination_of
+from tests.simulation.stop_laws import is_protected
 
 if TYPE_CHECKING:
+    from tests.simulation.agent import SimAgent
     from tests.simulation.world import World
+
+MAKE_WAY_SECONDS = 12.0
 
 
 class PreemptionLaws(Laws):
@@ -93,3 +102,48 @@ class PreemptionLaws(Laws):
             runner = "owner" if job.project in OWNERS else "container" if spec.image else "process"
             if not agent.has_driver(runner) or (spec.warning is not None and not agent.has_driver("control")):
                 yield f"cannot run on {name}"
+
+
+class MakingWayLaws(Laws):
+    """Judges only plain jobs that no disruption rule is holding back, in a pool without project limits."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._blocked = Grace(world, MAKE_WAY_SECONDS)
+
+    def check(self) -> None:
+        assert self.world.mix is not None
+        if "projects" not in self.world.mix.pool["queue"]:
+            self._blocked.observe(self._problems())
+
+    def _problems(self) -> Iterator[str]:
+        watcher = self.world.watcher
+        if any(job.status.disruption or job.status.move or nomination_of(job) for job in watcher.jobs.values()):
+            return
+        stuck = {row.job_id for drain in watcher.drains.list_active() for row in drain.status.jobs if row.obstacle == "NoFit"}
+        for job in watcher.jobs.values():
+            deferred = job.status.deferred
+            lacks_room = job_display_name(job.name) in stuck or (deferred is not None and deferred.reason == "NoFit")
+            if lacks_room and self._is_free_to_go(job):
+                for node in (node for node in self.world.nodes if self._could_make_way(job, node)):
+                    yield f"{job.ref} has had no node, although only preemptible jobs are in its way on {node.name}"
+
+    def _is_free_to_go(self, job: Job) -> bool:
+        spec, needs = job.spec, job.spec.requirements
+        is_tied = spec.node or spec.co_locate_with or spec.volumes or spec.address or spec.replica or spec.node_service
+        is_special = spec.runs_to_completion or spec.preemptible or needs.required_gpu_model or needs.required_capabilities
+        ready = {process.facts.uid for process in self.world.processes() if process.is_known_ready}
+        entry = (other for other in self.world.watcher.jobs.values() if other.owner == job.owner)
+        is_healthy = all(other.uid in ready for other in entry if other.spec.entry == spec.entry)
+        return is_healthy and not (is_tied or is_special or is_protected(self.world, job))
+
+    def _could_make_way(self, job: Job, node: SimAgent) -> bool:
+        watcher = self.world.watcher
+        is_open = node.link.open and watcher.is_responsive(node.name) and not watcher.drains.is_blocked(node.name)
+        if not is_open or self.world.profile.improvement or not node.has_driver("container" if job.spec.image else "process"):
+            return False
+        claims = [claim for claim in watcher.allocations.values() if claim.node == node.name]
+        holders = [(claim, watcher.jobs[claim.uid]) for claim in claims if claim.uid in watcher.jobs]
+        staying = [claim for claim, other in holders if not other.spec.preemptible or is_protected(self.world, other)]
+        used = sum(claim.capacity_milli for claim in staying)
+        return len(staying) < len(claims) and used + milli(job.spec.requirements.required_capacity) <= node.inventory.capacity_milli

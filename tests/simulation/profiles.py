@@ -126,6 +126,8 @@ class Profile:
     """Whether a `mixed` workload is replaced by that of advice_mix.py."""
     improvement: bool = False
     """Whether a `mixed` workload is that of improvement_mix.py, and the server runs the planner."""
+    combines_groups: bool = False
+    """Whether each seed draws a few of the groups in groups.py, which then adjust the other fields."""
     excluded: tuple[str, ...] = ()
     """Traits that a `mixed` workload never selects."""
     predictions: bool = False
@@ -321,6 +323,14 @@ PROFILES = {
             Rates(kills=1.2, cuts=0.4, agent_kills=0.4, reboots=0.3, crashes=0.4, torn=0.1, slow=0.02, refusals=0.03),
             settle_seconds=150.0,
             **MIXED,
+        ),
+        Profile(
+            "everything",
+            Rates(kills=1.2, cuts=0.4, agent_kills=0.4, reboots=0.3, crashes=0.4, torn=0.1, slow=0.02, refusals=0.03),
+            settle_seconds=400.0,
+            capacity_milli=8000,
+            combines_groups=True,
+            **{**MIXED, "changes": 2, "span_seconds": 40.0},
         ),
         Profile(
             "scaling",

@@ -116,7 +116,7 @@ class QueueLaws(Laws):
             return not is_victim and (allocation.ends_at is None or allocation.ends_at > start)
 
         needed = held + sum(allocation.capacity_milli for allocation in (claim, *on_node) if lasts(allocation))
-        return bool(held) and lasts(claim) and needed > self.world.profile.capacity_milli
+        return bool(held) and lasts(claim) and needed > self.world.capacity_of(claim.node)
 
     def _fits(self, rival: Job, node: str, others: list[Allocation]) -> bool:
         """Return True only if the rival certainly fits: it has no placement rules, and no nomination is in its way."""
@@ -135,7 +135,7 @@ class QueueLaws(Laws):
             if other.project == rival.project or any(held.node == node for held in nomination.nodes):
                 return False
         used = sum(other.capacity_milli for other in others if other.node == node and not other.service)
-        free = self.world.profile.capacity_milli - used - SERVICE_MILLI * (self.world.mix.service is not None)
+        free = self.world.capacity_of(node) - used - SERVICE_MILLI * (self.world.mix.service is not None)
         return _vcpu(rival) <= free and _is_within_limit(rival, others, self._policy)
 
 

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.simulation import groups
 from tests.simulation.profiles import PROFILES
 from tests.simulation.quiet import log_nothing
 from tests.simulation.world import World
@@ -31,6 +32,8 @@ class Tally:
     hours: float = 0.0
     violations: int = 0
     counts: Counter[str] = field(default_factory=Counter)
+    pairs: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """For each pair of groups, the runs of `everything` in which both took effect."""
 
     def add(self, other: Tally) -> None:
         self.seeds += other.seeds
@@ -38,6 +41,7 @@ class Tally:
         self.hours += other.hours
         self.violations += other.violations
         self.counts += other.counts
+        self.pairs += other.pairs
 
 
 @dataclass(frozen=True)
@@ -102,6 +106,8 @@ def run_seed(seed: int, profile: str, *, verbose: bool, postgres: bool = False) 
         if verbose:
             print_failure(world, error)
     tally = Tally(1, world.scheduler.steps, world.scheduler.monotonic / 3600, violations, world.counts.copy())
+    if world.groups:
+        tally.pairs.update(groups.pairs_met(world.counts))
     world.scheduler.close()
     return tally
 

@@ -177,6 +177,9 @@ class SupplyLaws:
         assert self._pool is not None
         limits, spec = self._pool.limits, job.spec
         is_pinned = spec.node_service or spec.co_locate_with or job.status.data_node
+        needs_fixed_node = spec.node or spec.owner or spec.address
+        if needs_fixed_node or spec.gang_size:  # no instance runs personal jobs or has the address's network
+            return None
         if is_pinned or len(self._charged[job.uid] - {awaited}) >= limits.machines_per_job_per_hour:
             return None
         others = [node.spec for node in self._nodes.values() if node.name != awaited]

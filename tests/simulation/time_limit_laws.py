@@ -55,5 +55,5 @@ class TimeLimitLaws(Laws):
             used = sum(
                 claim.capacity_milli for claim in allocations if claim.node == node and claim.reservation is None
             )
-            if used > self.world.profile.capacity_milli:
-                self.world.fail(f"{node} has {used} of {self.world.profile.capacity_milli} allocated")
+            if used > self.world.capacity_of(node):
+                self.world.fail(f"{node} has {used} of {self.world.capacity_of(node)} allocated")

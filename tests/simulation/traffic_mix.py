@@ -94,13 +94,13 @@ def restart_on_demotion(mix: Mix) -> None:
 
 @register(TRAITS, 0.4, requires=("failover",), excludes=("final_drain",))
 def final_failover(mix: Mix) -> None:
-    mix.finale = partial(_lose_the_active_replica, mix)
+    mix.finales.append(partial(_lose_the_active_replica, mix))
 
 
 def _lose_the_active_replica(mix: Mix) -> None:
     """In a healthy fleet, the standby takes over promptly, and gets the address although the old holder is cut off."""
     world = mix.world
-    bundle = next(owner for owner in world.watcher.owners.values() if owner.ref == BUNDLE)
+    bundle = world.watcher.latest_owner(BUNDLE)
     jobs = [job for job in world.watcher.jobs.values() if job.owner == bundle.uid and is_service(job.spec)]
     if not isinstance(bundle, Bundle) or bundle.spec.failover is None or (active := bundle.status.active) is None:
         return

@@ -36,7 +36,7 @@ class VolumeMix(Mix):
         self.pool["retiredVolumeDays"] = self.pick(0.0002, 7)
         self.statuses: list[VolumeStatus] = [VolumeStatus()]
         """Earlier statuses of the shared volume, as a backup of the server would have them."""
-        self.finale = self._resolve_volumes
+        self.finales.append(self._resolve_volumes)
         super().draw_traits()
 
     def await_startup(self) -> None:

@@ -19,6 +19,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.resource import Resource
@@ -266,6 +267,10 @@ class Watcher:
         if job.status.run_fingerprint != run_fingerprint(job.spec) and not explained:
             self._world.fail(f"{job.ref} reports generation {job.generation} as observed, but describes another spec")
 
+    def latest_owner(self, ref: Ref) -> Bundle | NodeService:
+        """`owners` also holds the deleted bundles of that name."""
+        return next(owner for owner in reversed(self.owners.values()) if owner.ref == ref)
+
     def is_responsive(self, node: str) -> bool:
         return self._phases.get(node) == "running"
 
@@ -384,6 +389,8 @@ class Watcher:
             self._world.scheduler.sleep(CHECK_SECONDS)
             self._check_instances()
             self.health.check()
+            for laws in self._world.feature_laws:
+                laws.check()
             if self.clouds is not None:
                 self.clouds.check()
             if self._world.seconds_since_fault() > CHECK_SECONDS:

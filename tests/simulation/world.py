@@ -15,6 +15,7 @@ from rmctl.store import resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.cluster.servers import LEASE_SECONDS
 from rmctl.store.db.transaction import Tx
+from tests.simulation import groups
 from tests.simulation.advice_mix import AdviceMix
 from tests.simulation.agent import SimAgent
 from tests.simulation.authority import MemorySecrets, SimAuthority
@@ -26,9 +27,11 @@ from tests.simulation.data_laws import DataLaws
 from tests.simulation.disk import Disk
 from tests.simulation.end_time_laws import EndTimeLaws
 from tests.simulation.environment import Simulated
+from tests.simulation.everything_mix import mix_of
 from tests.simulation.failover_laws import FailoverLaws
 from tests.simulation.faults import Faults
 from tests.simulation.final_checks import FinalChecks
+from tests.simulation.hardware import LARGE
 from tests.simulation.images import Registry
 from tests.simulation.improvement_laws import ImprovementLaws
 from tests.simulation.improvement_mix import ImprovementMix
@@ -67,6 +70,8 @@ class World:
     def __init__(self, seed: int, profile: Profile | str = "all", *, postgres: bool = False) -> None:
         self.seed = seed
         self.profile = PROFILES[profile] if isinstance(profile, str) else profile
+        self.groups = groups.draw(seed) if self.profile.combines_groups else ()
+        self.profile = groups.adjust(self.profile, self.groups)
         self.scheduler = Scheduler(seed, drift=self.profile.drift)
         self.random = self.scheduler.random
         self.rates = self.profile.drawn(self.random)
@@ -101,11 +106,13 @@ class World:
         mix = VolumeMix if self.profile.volumes else TrafficMix if self.profile.traffic else mix
         mix = LabMix if self.profile.lab else mix
         mix = ImprovementMix if self.profile.improvement else mix
+        mix = mix_of(self.groups) if self.groups else mix
         self.mix = mix(self) if self.profile.mixed else None
         feature_laws = LAWS if self.profile.batch else COMPOSE_LAWS if self.profile.compose else ()
         feature_laws = (FailoverLaws, TrafficLaws) if self.profile.traffic else feature_laws
         feature_laws = LAB_LAWS if self.profile.lab else feature_laws
         feature_laws = (ImprovementLaws, EndTimeLaws) if self.profile.improvement else feature_laws
+        feature_laws = groups.laws_of(self.groups) if self.groups else feature_laws
         self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws]
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
@@ -241,8 +248,8 @@ class World:
             if not node.up:
                 node.start()
         self._settle()
-        if self.mix is not None and self.mix.finale is not None:
-            self.mix.finale()
+        for finale in () if self.mix is None else self.mix.finales:
+            finale()
             self._settle()
         if self.profile.predictions:
             PredictionLaws(self, self._settle).run()
@@ -275,6 +282,15 @@ class World:
     def find_process(self, node: str | None, instance: str | None) -> Process | None:
         agent = self.find_node(node or "")
         return None if agent is None else agent.machine.processes.get(instance or "")
+
+    def processes(self) -> list[Process]:
+        """Return the processes that are running on any machine."""
+        return [process for node in self.nodes for process in node.machine.alive()]
+
+    def capacity_of(self, node: str) -> int:
+        """Return a machine's milli-vCPUs. A cloud instance that has not booted is taken to be of the largest type."""
+        agent = self.find_node(node)
+        return LARGE.vcpus * 1000 if agent is None else agent.inventory.capacity_milli
 
     def next_pid(self) -> int:
         return next(self._pids)

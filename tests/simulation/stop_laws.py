@@ -1,0 +1,153 @@
+"""Invariants of stopping a healthy instance, judged by the machines, so that a silent node's jobs count too.
+
+1. The server gives up a ready instance only with a permit, or for a cause that waives every rule.
+2. A protected job's instance ends only for a cause that waives protection.
+3. An update gives up the old instance only if the new one can start.
+
+`ReadinessLaws` ties the status to the machines, for the invariants that ask what the server knew.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from rmctl.controllers.kinds.job.instances import wanted
+from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_protection import protection_of
+from rmctl.resources.quantities import milli
+from rmctl.resources.records.effect import EffectRecord
+from rmctl.store.notifications import ResourceWritten
+from tests.simulation.disruption_laws import ROUNDING_SECONDS, ready_instance
+from tests.simulation.laws import Grace, Laws
+from tests.simulation.machine import Process, lacks_image_or_secret
+from tests.simulation.replica_laws import LossAware
+
+if TYPE_CHECKING:
+    from tests.simulation.agent import SimAgent
+    from tests.simulation.world import World
+
+LAST_PHASES = ("cutover", "stoppingSource")
+"""A move that has entered one of these may be past its point of no return."""
+STATUS_LAG_SECONDS = 8.0
+
+
+def is_protected(world: World, job: Job) -> bool:
+    """Reads the annotations that the user has set, not the job's status."""
+    holders = (job, world.watcher.owners.get(job.owner or ""))
+    protections = (protection_of(holder) for holder in holders if holder is not None)
+    return any(each is not None and each.until > world.scheduler.now + ROUNDING_SECONDS for each in protections)
+
+
+class StopLaws(LossAware):
+    """Judges an instance when the server decides to end it. The command may follow much later."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._given_up: set[str] = set()
+
+    def notified(self, note: object) -> None:
+        super().notified(note)
+        match note:
+            case ResourceWritten(resource=Job() as job, before=Job() as before) if not job.deleting:
+                instance, move = wanted(job.uid, before.status), job.status.move
+                is_leaving = move is not None and move.source == instance and move.phase in LAST_PHASES
+                if is_leaving or instance != wanted(job.uid, job.status):
+                    self._judge(before, job, instance)
+                else:
+                    self._given_up.discard(instance)  # its move was aborted
+            case _:
+                pass
+
+    def command_issued(self, command: EffectRecord) -> None:
+        job = self.world.watcher.jobs.get(command.uid)
+        if command.kind == "StopJob" and job is not None and command.request["instance"] == wanted(job.uid, job.status):
+            self._judge(job, job, command.request["instance"])
+
+    def check(self) -> None:
+        jobs = (self.world.watcher.jobs.get(process.facts.uid) for process in self.world.processes())
+        self.world.counts["checks of protected jobs"] += any(job and is_protected(self.world, job) for job in jobs)
+
+    def _judge(self, before: Job, job: Job, instance: str) -> None:
+        process = next((each for each in self.world.processes() if each.facts.id == instance), None)
+        if instance in self._given_up or instance in self.written_off or process is None:
+            return
+        self._given_up.add(instance)
+        if process.is_known_ready and not self.world.watcher.disruptions.waives_every_rule(before):
+            self.world.counts["voluntary stops"] += 1
+            for problem in self._problems(before, job, process):
+                self.world.fail(f"{job.ref} gives up its ready instance on {process.facts.node}{problem}")
+
+    def _problems(self, before: Job, job: Job, process: Process) -> Iterator[str]:
+        permits = (job.status.disruption, before.status.disruption)
+        permit = next((each for each in permits if each is not None and each.instance == process.facts.id), None)
+        has_new_addresses = permit is not None and permit.cause == "addresses" and bool(job.spec.peers)
+        is_urgent = self.world.watcher.disruptions.is_forced(before) or self._is_failed_over(job, process)
+        if is_protected(self.world, job) and not (is_urgent or has_new_addresses):
+            yield ", although it is protected"
+        if permit is None:
+            yield " without a permit"
+        is_update = run_fingerprint(job.spec) != run_fingerprint(process.command.spec) and job.spec.active
+        if is_update and permit is not None and permit.cause == "update" and not is_urgent:
+            yield from (f" for an update that cannot start: {obstacle}" for obstacle in self._obstacles(job))
+
+    def _is_failed_over(self, job: Job, process: Process) -> bool:
+        """`onDemotion: restart` follows every switch. FailoverLaws checks that a planned one was allowed."""
+        owner = self.world.watcher.owners.get(job.owner or "")
+        return isinstance(owner, Bundle) and self.world.watcher.disruptions.is_demoted(job, process.facts.id)
+
+    def _obstacles(self, job: Job) -> Iterator[str]:
+        """Only what is certain: a protected job keeps its claims, whatever else may happen."""
+        if lacks_image_or_secret(job.spec):
+            yield "its image or secret is missing"
+        nodes = [node for node in self.world.nodes if job.spec.node in (None, node.name)]
+        may_launch = self.world.machines.cloud is not None and job.spec.node is None
+        if nodes and not may_launch and not any(self._could_fit(job, node) for node in nodes):
+            yield "it fits on no machine beside the protected jobs"
+
+    def _could_fit(self, job: Job, node: SimAgent) -> bool:
+        staying = [
+            process
+            for process in node.machine.alive()
+            if process.is_known_ready and process.facts.id not in self._given_up
+            if (other := self.world.watcher.jobs.get(process.facts.uid)) and other.uid != job.uid
+            if is_protected(self.world, other) and not self.world.watcher.disruptions.waives_every_rule(other)
+        ]
+        needs = job.spec.requirements
+        used = sum(process.command.capacity_milli for process in staying)
+        taken = {port for process in staying for port in process.facts.ports}
+        has_room = used + milli(needs.required_capacity) <= node.inventory.capacity_milli
+        return has_room and taken.isdisjoint(needs.required_host_ports)
+
+
+class ReadinessLaws(Laws):
+    """The status calls an instance ready only after its machine did, and follows the machine within seconds."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._started: dict[str, Process] = {}
+        """By instance ID. A machine forgets its processes when it is wiped."""
+        self._stale = Grace(world, STATUS_LAG_SECONDS)
+
+    def forking(self, agent: SimAgent, command: StartJob) -> None:
+        self._started[command.instance] = agent.machine.processes[command.instance]
+        self.world.counts["finite starts"] += command.spec.runs_to_completion
+
+    def notified(self, note: object) -> None:
+        if isinstance(note, ResourceWritten) and isinstance(job := note.resource, Job) and job.spec.tasks is None:
+            instance = ready_instance(job)
+            process = self._started.get(instance or "")
+            if instance is not None and (process is None or process.facts.ready_at is None):
+                self.world.fail(f"{job.ref} is called ready, but {instance} has never been ready")
+
+    def check(self) -> None:
+        self._stale.observe(self._disagreements())
+
+    def _disagreements(self) -> Iterator[str]:
+        for job in self.world.watcher.jobs.values():
+            process = self._started.get(ready_instance(job) or "")
+            if process is not None and process.acknowledged is process.facts and not process.is_ready:
+                yield f"{job.ref} is called ready, but its machine has reported {process.facts.id} as not ready"
