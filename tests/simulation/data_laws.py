@@ -18,7 +18,7 @@ from rmctl.controllers.fleet.volume_requests import REPLACING
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.volume import Backup, Operation, Volume
+from rmctl.resources.kinds.volume import Backup, Volume
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import resources
@@ -132,8 +132,8 @@ class DataLaws(LossAware):
                 if is_rival and any(user.facts.id not in self.written_off for user in users):
                     self.world.fail(f"{command.job} opens {copy.ref.volume} while another copy is open on {node.name}")
 
-    def operations_on(self, job: Job) -> list[Operation]:
-        """Return the operations in progress on the volumes of the job, and of the jobs that share its node."""
+    def _volumes_of(self, job: Job) -> list[Volume]:
+        """Return the volumes of the job, and of the jobs that share its node."""
         replica = (each for each in self.world.watcher.jobs.values() if each.owner == job.owner)
         group = (
             each
@@ -141,12 +141,17 @@ class DataLaws(LossAware):
             if each.spec.role == job.spec.role and (each.uid == job.uid or each.spec.job_name in job.spec.co_locate_with)
         )
         names = [name for each in group for name in (*each.spec.volumes.values(), *each.status.volumes)]
-        operations = (self.volumes[name].status.operation for name in names if name in self.volumes)
-        return [operation for operation in operations if operation is not None]
+        return [self.volumes[name] for name in names if name in self.volumes]
+
+    def may_stop_last(self, job: Job) -> bool:
+        """Whether a volume move, or a backup on request, is in progress. Neither waits for a peer to be ready."""
+        operations = filter(None, (volume.status.operation for volume in self._volumes_of(job)))
+        return any(each.action == "move" or (each.action == "backup" and not each.automatic) for each in operations)
 
     def is_data_replaced(self, job: Job) -> bool:
-        """Whether a restore, reset or adoption is taking the job's data away, which no rule holds off."""
-        return any(operation.action in REPLACING for operation in self.operations_on(job))
+        """Whether a restore, reset, adoption or unclaimed copy takes the job's data away, which no rule holds off."""
+        statuses = [volume.status for volume in self._volumes_of(job)]
+        return any(each.unclaimed or (each.operation and each.operation.action in REPLACING) for each in statuses)
 
     def has_stopped(self, allocation: Allocation) -> bool:
         """Whether an operation has stopped the allocation's job, for a volume that is on the allocation's node."""

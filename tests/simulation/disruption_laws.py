@@ -196,7 +196,7 @@ class DisruptionLaws:
         return (
             job.spec.node_service
             or permit.cause == "addresses"
-            or any(operation.action in ("move", "backup") for operation in self._world.data_laws.operations_on(job))
+            or self._world.data_laws.may_stop_last(job)
             or (move is not None and move.strategy != "stopThenStart")
             or (permit.cause == "move" and job.uid in self._forced_jobs)
             or self._world.watcher.drains.forced_share_elapsed(node) >= 0

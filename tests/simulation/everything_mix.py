@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 STARTUP_CHECKS = 12
+OPTIONAL_SHARE = 0.6
+"""Scales the probability of each optional trait, which keeps a run with five groups small."""
 
 
 def mix_of(groups: Sequence[Group]) -> type[Mix]:
@@ -92,7 +94,8 @@ def _traits_of(groups: Sequence[Group]) -> list[Feature]:
         if trait.name in core:
             drawn.append(replace(trait, weight=1.0))
         elif trait.name not in reserved and rivals.isdisjoint(core):
-            drawn.append(replace(trait, excludes=tuple(rivals)))
+            weight = trait.weight if trait.weight == 1 else trait.weight * OPTIONAL_SHARE
+            drawn.append(replace(trait, weight=weight, excludes=tuple(rivals)))
     return drawn
 
 

@@ -13,7 +13,7 @@ from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.records.agent_report import Driver
+
 from rmctl.resources.resource import Resource
 from tests.simulation.cloud import CloudWorld, SimInstance
 from tests.simulation.hardware import GPU_MODEL, TYPES, offered_types
@@ -88,7 +88,7 @@ class InstanceLaws:
         needs, inventory = command.spec.requirements, agent.inventory
         missing = {*needs.required_capabilities} - {*inventory.capabilities}
         missing |= {*command.devices} - {device.id for device in inventory.devices}
-        if command.spec.image is not None and Driver("container") not in inventory.drivers:
+        if command.spec.image is not None and not agent.has_driver("container"):
             missing.add("a container engine")
         if needs.required_gpu_capacity and not command.devices:
             missing.add("a GPU")

@@ -330,7 +330,7 @@ PROFILES = {
             settle_seconds=400.0,
             capacity_milli=8000,
             combines_groups=True,
-            **{**MIXED, "changes": 2, "span_seconds": 40.0},
+            **{**MIXED, "changes": 2, "span_seconds": 30.0},
         ),
         Profile(
             "scaling",

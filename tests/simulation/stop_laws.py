@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 from rmctl.controllers.kinds.job.instances import wanted
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_protection import protection_of
 from rmctl.resources.quantities import milli
@@ -76,7 +75,7 @@ class StopLaws(LossAware):
         if instance in self._given_up or instance in self.written_off or process is None:
             return
         self._given_up.add(instance)
-        if process.is_known_ready and not self.world.watcher.disruptions.waives_every_rule(before):
+        if process.is_known_ready and not self._waives_every_rule(before, process):
             self.world.counts["voluntary stops"] += 1
             for problem in self._problems(before, job, process):
                 self.world.fail(f"{job.ref} gives up its ready instance on {process.facts.node}{problem}")
@@ -85,7 +84,7 @@ class StopLaws(LossAware):
         permits = (job.status.disruption, before.status.disruption)
         permit = next((each for each in permits if each is not None and each.instance == process.facts.id), None)
         has_new_addresses = permit is not None and permit.cause == "addresses" and bool(job.spec.peers)
-        is_urgent = self.world.watcher.disruptions.is_forced(before) or self._is_failed_over(job, process)
+        is_urgent = self.world.watcher.disruptions.is_forced(before)
         if is_protected(self.world, job) and not (is_urgent or has_new_addresses):
             yield ", although it is protected"
         if permit is None:
@@ -94,10 +93,23 @@ class StopLaws(LossAware):
         if is_update and permit is not None and permit.cause == "update" and not is_urgent:
             yield from (f" for an update that cannot start: {obstacle}" for obstacle in self._obstacles(job))
 
-    def _is_failed_over(self, job: Job, process: Process) -> bool:
+    def _waives_every_rule(self, job: Job, process: Process) -> bool:
         """`onDemotion: restart` follows every switch. FailoverLaws checks that a planned one was allowed."""
-        owner = self.world.watcher.owners.get(job.owner or "")
-        return isinstance(owner, Bundle) and self.world.watcher.disruptions.is_demoted(job, process.facts.id)
+        disruptions = self.world.watcher.disruptions
+        is_demoted = disruptions.is_demoted(job, process.facts.id)
+        return is_demoted or disruptions.waives_every_rule(job) or self._is_left_behind(job, process)
+
+    def _is_left_behind(self, job: Job, process: Process) -> bool:
+        """Whether a co-located job has given up its instance to move, or has started on another machine."""
+        for other in self.world.watcher.jobs.values():
+            if (other.owner, other.spec.role) != (job.owner, job.spec.role):
+                continue
+            move = other.status.move
+            has_left = move is not None and not move.is_finished and move.source in self._given_up
+            nodes = {each.facts.node for each in self.world.processes() if each.facts.uid == other.uid}
+            if other.spec.job_name in job.spec.co_locate_with and (has_left or nodes - {process.facts.node}):
+                return True
+        return False
 
     def _obstacles(self, job: Job) -> Iterator[str]:
         """Only what is certain: a protected job keeps its claims, whatever else may happen."""
