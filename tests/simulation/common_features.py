@@ -10,6 +10,8 @@ from rmctl.store.db.transaction import Tx
 from tests.simulation import features, stories
 from tests.simulation.advice_mix import TEMPLATE
 from tests.simulation.features import register
+from tests.simulation.machine import always_exits
+from tests.support.builders import POOL
 
 if TYPE_CHECKING:
     from tests.simulation.everything_mix import EverythingMix
@@ -66,6 +68,18 @@ def delete_template(mix: EverythingMix) -> None:
     assert mix.template is not None
     await_deletion(mix, TEMPLATE)
     mix.apply_manifest(TEMPLATE, mix.template)
+
+
+def calm_down(mix: Mix) -> None:
+    """A preview foresees neither a crash nor the planner, so replace a broken release and turn the planner off."""
+
+    def write(tx: Tx) -> None:
+        pool = resources.get(tx, POOL)
+        resources.replace(tx, pool, document=pool.document | {"disruption": {"maxMoving": 3}})
+
+    stories.write(mix.world, write)
+    if any(always_exits(job.spec) for job in mix.world.watcher.jobs.values() if job.spec.entry == "web"):
+        mix.release()
 
 
 def await_deletion(mix: Mix, ref: Ref) -> None:

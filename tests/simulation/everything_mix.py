@@ -40,6 +40,11 @@ class EverythingMix(Mix):
         self.template: Document | None = None
         self._is_admitted = False
         super().__init__(world)
+        self.planned = super().draw_actions()
+        """Drawn with the traits, so that a seed's scenario can be read without running it."""
+        for group in world.groups:
+            self.planned += self.draw_from(group.actions, 1)
+        world.random.shuffle(self.planned)
 
     def run(self) -> None:
         if self.template is not None:
@@ -71,11 +76,7 @@ class EverythingMix(Mix):
             self.world.fail(f"admission refuses the traits {sorted(self.traits)}: {errors}")
 
     def draw_actions(self) -> list[Feature]:
-        actions = super().draw_actions()
-        for group in self.world.groups:
-            actions += self.draw_from(group.actions, 1)
-        self.world.random.shuffle(actions)
-        return actions
+        return self.planned
 
     def draw_from(self, actions: Sequence[Feature], count: int) -> list[Feature]:
         return super().draw_from([each for each in actions if each.name not in self.world.profile.excluded], count)

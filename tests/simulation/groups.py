@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import combinations
 from random import Random
 from types import ModuleType
@@ -79,6 +80,17 @@ def _own(registered: Sequence[Feature], *modules: ModuleType) -> list[Feature]:
     return [feature for feature in registered if feature.apply.__module__ in {module.__name__ for module in modules}]
 
 
+def _sometimes(step: Step) -> Step:
+    """Many of a group's actions are faults that need not have an effect, so half of its runs begin with `step`."""
+
+    def opening(mix: Mix) -> None:
+        if mix.pick(True, False):
+            step(mix)
+            mix.world.scheduler.sleep(2.0)
+
+    return opening
+
+
 _TRAFFIC: dict[str, Any] = {
     "traits": [trait for trait in _own(traffic_mix.TRAITS, traffic_mix) if trait.name != "count"],
     "mix": traffic_mix.TrafficMix,
@@ -100,6 +112,7 @@ GROUPS = (
         ("releases",),
         [*(trait for trait in features.TRAITS if trait.name != "backup"), *rollout_features.TRAITS],
         [*(action for action in features.ACTIONS if action not in common_features.ACTIONS), *rollout_features.ACTIONS],
+        opening=_sometimes(features.good_update),
     ),
     Group("handover", ("handovers",), handover_features.TRAITS, handover_features.ACTIONS, core=("handover",)),
     Group(
@@ -107,6 +120,7 @@ GROUPS = (
         ("switches of copies",),
         [*volume_mix.TRAITS, *backup_features.TRAITS],
         [action for action in volume_mix.ACTIONS if "backups" not in action.requires],
+        opening=_sometimes(volume_mix.move),
         **_VOLUMES,
     ),
     Group(
@@ -140,6 +154,7 @@ GROUPS = (
         ("switches as",),
         actions=[action for action in _TRAFFIC_ACTIONS if "edge" not in action.requires],
         core=("backup", "failover"),
+        opening=_sometimes(traffic_mix.switch),
         **_TRAFFIC,
     ),
     Group(
@@ -172,6 +187,7 @@ GROUPS = (
         mix=lab_mix.LabMix,
         laws=lab_mix.LAB_LAWS,
         settings={"lab": True, "nodes": 4},
+        excluded=("node_service",),
     ),
     Group(
         "preemption",
@@ -185,11 +201,12 @@ GROUPS = (
     Group(
         "previews",
         ("predicted",),
+        opening=lambda mix: mix.finales.append(partial(common_features.calm_down, mix)),
         settings={"predictions": True},
         excluded=("cron", "final_drain", *PROVIDER_FAILURES),
     ),
     Group("advice", ("undos as advised",), actions=advice_features.ACTIONS, excluded=("undo_on_failure",)),
-    Group("pruning", ("prunes",), actions=pruning_features.ACTIONS),
+    Group("pruning", ("prunes", "refused prunes"), actions=pruning_features.ACTIONS),
     Group("servers", ("commits by another server",), settings={"servers": 2, "hangs": 0.7}),
 )
 CONFLICTS = (

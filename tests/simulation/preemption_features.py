@@ -39,6 +39,8 @@ def fill_the_fleet(mix: Mix) -> None:
         _submit(mix, "filler", max(milli, 100) / 1000, preemptible=True, parameters={})
         world.scheduler.sleep(0.5)
     world.scheduler.sleep(2.0)
+    if mix.pick(True, True, False):
+        urgent_job(mix)
 
 
 def _submit(mix: Mix, name: str, vcpu: float, **fields: object) -> None:
