@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.kinds.bundle.failover import STARTUP_SECONDS
+from rmctl.controllers.kinds.bundle.failover import HELD_UNFIT_SECONDS
 from rmctl.controllers.kinds.job.instances import wanted
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 ROUTE_LAG_SECONDS = 10.0
-SWITCH_LAG_SECONDS = STARTUP_SECONDS + 10.0
-"""The longest that the manual lets an unfit replica stay active, plus the time to notice."""
+SWITCH_LAG_SECONDS = HELD_UNFIT_SECONDS + 10.0
+"""The longest that a replica which has been ready may stay active while it is unfit, plus the time to notice."""
 
 
 class ServingLaws(Laws):
@@ -70,6 +70,8 @@ class ServingLaws(Laws):
         available = {job.uid for job, _ in serving}
         for bundle in self.world.watcher.owners.values():
             if not isinstance(bundle, Bundle) or bundle.spec.failover is None or bundle.deleting:
+                continue
+            if bundle.status.active is None or "web" not in bundle.status.active.proven:
                 continue
             jobs = [job for job in self.world.watcher.jobs.values() if job.owner == bundle.uid]
             active = [job for job in jobs if job.spec.role == active_role(bundle) and job.spec.entry == "web"]

@@ -149,7 +149,9 @@ class ReadinessLaws(Laws):
         self.world.counts["finite starts"] += command.spec.runs_to_completion
 
     def notified(self, note: object) -> None:
-        if isinstance(note, ResourceWritten) and isinstance(job := note.resource, Job) and job.spec.tasks is None:
+        """A cron job is Ready while it is waiting for its next run, and an array once it has a slot."""
+        is_job = isinstance(note, ResourceWritten) and isinstance(note.resource, Job)
+        if is_job and (job := note.resource).spec.tasks is None and not job.spec.is_cron:
             instance = ready_instance(job)
             process = self._started.get(instance or "")
             if instance is not None and (process is None or process.facts.ready_at is None):
