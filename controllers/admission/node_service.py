@@ -20,7 +20,7 @@ from rmctl.resources.kinds.node_service import PROJECT, NodeServiceSpec
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
-from rmctl.resources.validation import FieldError, Invalid
+from rmctl.resources.validation import FieldError, Invalid, first_errors
 
 NODE_SERVICES = "nodeServices"
 NOT_ENABLED = "node services are experimental and are not enabled on this server"
@@ -54,14 +54,18 @@ def validate_node_service(ref: Ref, spec: NodeServiceSpec, lookups: Lookups) -> 
     errors += [
         FieldError(field, NO_ADDRESSES) for field in dict.fromkeys(field for field, _ in list_references(jobs[:1]))
     ]
-    return [*problems, *map(in_service, errors), *job_warnings("spec.job", spec.job, spec.job.requirements)]
+    return [
+        *problems,
+        *map(in_service, errors),
+        *job_warnings("spec.job", service_job.spec, service_job.spec.requirements),
+    ]
 
 
 def _tiers(spec: NodeServiceSpec, pools: Iterable[str], lookups: Lookups) -> list[FieldError]:
     """Report tiers that none of the pools defines."""
     known = {str(tier.get("name")) for pool in pools for tier in (lookups.pool(pool) or {}).get("tiers", ())}
-    return [
+    return first_errors(
         not_found(f"spec.tiers[{index}]", "tier", name, known)
         for index, name in enumerate(spec.tiers)
         if known and name not in known
-    ]
+    )
