@@ -26,6 +26,8 @@ class Cluster:
         self._world = world
         self.servers: list[SimServer] = []
         self._hangs_until: dict[object, float] = {}
+        self.hangs: list[tuple[float, float]] = []
+        """When each hang began and ends."""
         self._last_writer: SimServer | None = None
 
     def connect(self, server: SimServer) -> SharedStore:
@@ -57,7 +59,9 @@ class Cluster:
 
     def hang(self, server: SimServer, seconds: float) -> None:
         """Simulate SIGSTOP, followed by SIGCONT after `seconds`."""
-        self._hangs_until[server.environment] = self._world.scheduler.monotonic + seconds
+        now = self._world.scheduler.monotonic
+        self._hangs_until[server.environment] = now + seconds
+        self.hangs.append((now, now + seconds))
 
     def seconds_hung(self, task: SimTask) -> float:
         return max(self._hangs_until.get(task.process, 0.0) - self._world.scheduler.monotonic, 0.0)

@@ -162,6 +162,9 @@ class FailoverLaws(Laws):
     def _was_unheard(self, job: Job) -> bool:
         world, now = self.world, self.world.scheduler.monotonic
         node = world.node(job.status.node or "")
+        for began, ended in () if world.cluster is None else world.cluster.hangs:
+            if min(now, ended) - began >= world.silent_seconds - REACTION_SECONDS and now < ended + REACTION_SECONDS:
+                return True  # the nodes of a server that hangs go silent
         booted_at = 0.0 if world.server is None else world.server.booted_at
         is_stalled = world.stalled_until > now - REACTION_SECONDS
         since = now - REACTION_SECONDS - MAX_STALL_SECONDS * is_stalled
