@@ -72,8 +72,10 @@ class DataLaws(LossAware):
             self._latest.pop(volume.name, None)
         if is_switch:
             self.world.counts["switches of copies"] += 1
-        if operation is not None and previous is None and operation.automatic and operation.action == "restore":
-            self._check_automatic_restore(volume)
+        if operation is not None and previous is None:
+            self.world.counts["volume operations"] += operation.action != "backup"
+            if operation.automatic and operation.action == "restore":
+                self._check_automatic_restore(volume)
         done = (
             volume.status.finished[0]
             if volume.status.finished[:1] != before.status.finished[:1] and volume.status.finished

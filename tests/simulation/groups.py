@@ -117,7 +117,7 @@ GROUPS = (
     Group("handover", ("handovers",), handover_features.TRAITS, handover_features.ACTIONS, core=("handover",)),
     Group(
         "volumes",
-        ("switches of copies",),
+        ("volume operations",),
         [*volume_mix.TRAITS, *backup_features.TRAITS],
         [action for action in volume_mix.ACTIONS if "backups" not in action.requires],
         opening=_sometimes(volume_mix.move),
@@ -136,6 +136,7 @@ GROUPS = (
         tuple(f"{reason} actions" for reason in improvement_mix.REASONS),
         [*_own(cloud_features.TRAITS, cloud_features), *_own(improvement_mix.TRAITS, improvement_mix)],
         _own(improvement_mix.ACTIONS, improvement_mix),
+        core=("busy_machines", "movable_web"),
         mix=improvement_mix.ImprovementMix,
         laws=(ImprovementLaws,),
         settings={**_CLOUD, "improvement": True},

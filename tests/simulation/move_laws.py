@@ -47,6 +47,7 @@ class MoveLaws:
                 self.check_paused(process)
         move = job.status.move
         if move is not None and move.target is not None:
+            self._world.counts["handovers begun"] += move.strategy == "handover" and move.target not in self.pairs
             self.pairs[move.target] = Pair(move.source, move.target, move.strategy)
             exists = self._world.find_node(move.target_node or "") is not None
             lost = not exists or self._world.watcher.is_lost(move.target_node)

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import Nomination
 from rmctl.resources.names import job_display_name
@@ -88,7 +89,12 @@ class PreemptionLaws(Laws):
             self.world.fail(f"{job.ref} has priority {priority}, and is preempted for jobs of priority {rivals}")
 
     def _misfits(self, job: Job, nomination: Nomination, victims: set[str]) -> Iterator[str]:
-        spec, claims = job.spec, self.world.watcher.allocations.values()
+        """An update may use the capacity of the instance that it replaces, and of its outdated siblings."""
+        spec, jobs = job.spec, self.world.watcher.jobs.values()
+        siblings = (other for other in jobs if other.owner == job.owner and other.spec.tasks is None)
+        replaced = {other.uid for other in siblings if other.status.run_fingerprint != run_fingerprint(other.spec)}
+        replaced |= {job.uid} if spec.tasks is None else set()
+        claims = [claim for claim in self.world.watcher.allocations.values() if claim.uid not in replaced]
         members = Counter(held.node for held in nomination.nodes)
         held = sum(node.vcpu_milli for node in nomination.nodes)
         if held < milli(spec.requirements.required_capacity) * (spec.gang_size or 1):
