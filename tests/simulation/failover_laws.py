@@ -7,6 +7,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from rmctl.resources import conditions
+from rmctl.resources.instants import timestamp
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.failover import Active, other_role
 from rmctl.resources.kinds.job import Job
@@ -132,6 +133,8 @@ class FailoverLaws(Laws):
             self.world.fail(f"{prefix}, which is not fit")
         deferrals = (job.status.deferred for job in self._jobs(bundle, old.role))
         is_planned = any(deferred is not None and deferred.reason == "Active" for deferred in deferrals)
+        operations = (volume.status.operation for volume in self.world.data_laws.volumes.values())
+        is_planned |= any(each is not None and each.awaits_switch_of == bundle.name for each in operations)
         has_failed = any(self._is_down(bundle, old.role, entry) for entry in self._vital(bundle))
         if not {"Requested": is_requested, "Planned": is_planned}.get(new.reason, has_failed):
             self.world.fail(f"{prefix} without that cause")
@@ -226,6 +229,9 @@ class FailoverLaws(Laws):
             if len(jobs := self._jobs(bundle, entry=entry.job_name)) < entry.count * bundle.spec.replica_count
             or any(job.spec.active for job in jobs)
         ]
+        ends = {entry.job_name: bundle.spec.end_of(entry.job_name) for entry in services}
+        ended = {name for name, end in ends.items() if end and timestamp(end) <= self.world.scheduler.now}
+        services = [entry for entry in services if entry.job_name not in ended]
         vital = [e for e in services if e.requirements.essential or e.routes or e.address or e.job_name in used]
         return [entry.job_name for entry in vital or services]
 

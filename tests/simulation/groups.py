@@ -120,7 +120,7 @@ GROUPS = (
         ("volume operations",),
         [*volume_mix.TRAITS, *backup_features.TRAITS],
         [action for action in volume_mix.ACTIONS if "backups" not in action.requires],
-        opening=_sometimes(volume_mix.move),
+        opening=volume_mix.move,
         **_VOLUMES,
     ),
     Group(
@@ -137,6 +137,7 @@ GROUPS = (
         [*_own(cloud_features.TRAITS, cloud_features), *_own(improvement_mix.TRAITS, improvement_mix)],
         _own(improvement_mix.ACTIONS, improvement_mix),
         core=("busy_machines", "movable_web"),
+        opening=improvement_mix.new_machine_settings,
         mix=improvement_mix.ImprovementMix,
         laws=(ImprovementLaws,),
         settings={**_CLOUD, "improvement": True},
@@ -177,6 +178,7 @@ GROUPS = (
         ("finite starts",),
         _own(batch_features.TRAITS, *_BATCH_MODULES),
         _own(batch_features.ACTIONS, *_BATCH_MODULES),
+        core=("time_limit",),
         laws=BATCH_LAWS,
     ),
     Group(

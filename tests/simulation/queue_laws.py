@@ -125,6 +125,8 @@ class QueueLaws(Laws):
         status = rival.status
         if rival.project not in PROJECTS or status.excluded_node or status.refusals:
             return False
+        if (agent := self.world.find_node(node)) is None or not agent.has_driver("process"):
+            return False
         retry_at = (status.planned_at or 0.0) + RESTART_BACKOFF_SECONDS[0] + CLOCK_SLACK_SECONDS
         if self._rejected_by.get(rival.uid) == node and self.world.scheduler.now <= retry_at:
             return False  # its last placement avoided this node, and the next one is not due yet
