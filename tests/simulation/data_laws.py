@@ -140,7 +140,8 @@ class DataLaws(LossAware):
         group = (
             each
             for each in replica
-            if each.spec.role == job.spec.role and (each.uid == job.uid or each.spec.job_name in job.spec.co_locate_with)
+            if each.spec.role == job.spec.role
+            and (each.uid == job.uid or each.spec.job_name in job.spec.co_locate_with)
         )
         names = [name for each in group for name in (*each.spec.volumes.values(), *each.status.volumes)]
         return [self.volumes[name] for name in names if name in self.volumes]

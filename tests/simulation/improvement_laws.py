@@ -83,7 +83,9 @@ class ImprovementLaws(Laws):
     def _check_move(self, job: Job, migration: Migration) -> None:
         spec = job.spec
         may_restart = IMPROVES_LABEL in migration.labels and (spec.role == "backup" or spec.is_standby)
-        is_movable = spec.movable or (spec.movable is None and (may_restart or spec.migration_strategy != "stopThenStart"))
+        is_movable = spec.movable or (
+            spec.movable is None and (may_restart or spec.migration_strategy != "stopThenStart")
+        )
         if not is_movable or spec.runs_to_completion or spec.volumes:
             self.world.fail(f"the planner moves {job.ref}, which is not movable")
         if job.status.protection is not None:

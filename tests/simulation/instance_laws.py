@@ -13,7 +13,6 @@ from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
-
 from rmctl.resources.resource import Resource
 from tests.simulation.cloud import CloudWorld, SimInstance
 from tests.simulation.hardware import GPU_MODEL, TYPES, offered_types

@@ -126,7 +126,9 @@ class MakingWayLaws(Laws):
         watcher = self.world.watcher
         if any(job.status.disruption or job.status.move or nomination_of(job) for job in watcher.jobs.values()):
             return
-        stuck = {row.job_id for drain in watcher.drains.list_active() for row in drain.status.jobs if row.obstacle == "NoFit"}
+        stuck = {
+            row.job_id for drain in watcher.drains.list_active() for row in drain.status.jobs if row.obstacle == "NoFit"
+        }
         for job in watcher.jobs.values():
             deferred = job.status.deferred
             lacks_room = job_display_name(job.name) in stuck or (deferred is not None and deferred.reason == "NoFit")
@@ -137,7 +139,9 @@ class MakingWayLaws(Laws):
     def _is_free_to_go(self, job: Job) -> bool:
         spec, needs = job.spec, job.spec.requirements
         is_tied = spec.node or spec.co_locate_with or spec.volumes or spec.address or spec.replica or spec.node_service
-        is_special = spec.runs_to_completion or spec.preemptible or needs.required_gpu_model or needs.required_capabilities
+        is_special = (
+            spec.runs_to_completion or spec.preemptible or needs.required_gpu_model or needs.required_capabilities
+        )
         ready = {process.facts.uid for process in self.world.processes() if process.is_known_ready}
         entry = (other for other in self.world.watcher.jobs.values() if other.owner == job.owner)
         is_healthy = all(other.uid in ready for other in entry if other.spec.entry == spec.entry)
@@ -146,10 +150,17 @@ class MakingWayLaws(Laws):
     def _could_make_way(self, job: Job, node: SimAgent) -> bool:
         watcher = self.world.watcher
         is_open = node.link.open and watcher.is_responsive(node.name) and not watcher.drains.is_blocked(node.name)
-        if not is_open or self.world.profile.improvement or not node.has_driver("container" if job.spec.image else "process"):
+        if (
+            not is_open
+            or self.world.profile.improvement
+            or not node.has_driver("container" if job.spec.image else "process")
+        ):
             return False
         claims = [claim for claim in watcher.allocations.values() if claim.node == node.name]
         holders = [(claim, watcher.jobs[claim.uid]) for claim in claims if claim.uid in watcher.jobs]
         staying = [claim for claim, other in holders if not other.spec.preemptible or is_protected(self.world, other)]
         used = sum(claim.capacity_milli for claim in staying)
-        return len(staying) < len(claims) and used + milli(job.spec.requirements.required_capacity) <= node.inventory.capacity_milli
+        return (
+            len(staying) < len(claims)
+            and used + milli(job.spec.requirements.required_capacity) <= node.inventory.capacity_milli
+        )

@@ -56,7 +56,12 @@ def prune(mix: EverythingMix) -> None:
 def _apply(specs: dict[Ref, Document], tx: Tx, *, prunes: bool) -> Document | None:
     """Return the response's fields about pruning, or None if the request is refused."""
     documents = [
-        {"apiVersion": "rmctl/v1", "kind": ref.kind, "metadata": {"name": ref.name, "labels": {"app": "a"}}, "spec": spec}
+        {
+            "apiVersion": "rmctl/v1",
+            "kind": ref.kind,
+            "metadata": {"name": ref.name, "labels": {"app": "a"}},
+            "spec": spec,
+        }
         for ref, spec in deepcopy(specs).items()
     ]
 

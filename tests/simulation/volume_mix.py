@@ -75,6 +75,8 @@ class VolumeMix(Mix):
             if len({volume.node for volume in resources.list_all(tx, "volume")} - {None}) > 1:
                 volume_requests.begin(tx, SHARED, "move")
 
+        for node in list(self.world.nodes) if self.world.groups else ():  # other groups' drains leave cordons behind
+            self.movers.uncordon(node.name)
         for step in (resolve, gather):
             self.request(step)
             while any(volume.status.operation for volume in self.world.data_laws.volumes.values()):
