@@ -222,7 +222,8 @@ class FailoverLaws(Laws):
         """Return the services that are essential, routed, addressed or referred to. If there are none, return all."""
         references = (reference_of(key) for job in self.world.watcher.jobs.values() for key in job.spec.peers)
         used = {reference.job for reference in references if reference.bundle == bundle.name}
-        services = [entry for entry in bundle.spec.jobs if not entry.run_to_completion and entry.schedule is None]
+        services = [entry for entry in bundle.spec.jobs if not (entry.run_to_completion or entry.time_limit_seconds)]
+        services = [entry for entry in services if entry.schedule is None]
         services = [
             entry
             for entry in services
