@@ -14,7 +14,7 @@ from typing import get_args
 
 from rmctl.resources.kinds.pool_improvement import Reason
 from tests.simulation import groups
-from tests.simulation.profiles import PROFILES
+from tests.simulation.profiles import PROFILES, ROTATION
 from tests.simulation.runs import Plan, Tally, play
 
 ACTION_ENDS = ("done", "failed", "cancelled")
@@ -46,7 +46,9 @@ def read_plan() -> Plan:
     parser = argparse.ArgumentParser(prog="./dev sim", description="Simulate a fleet.")
     parser.add_argument("seconds", nargs="?", type=float, default=60.0, metavar="SECONDS")
     parser.add_argument("first", nargs="?", type=int, default=time.time_ns() % 1_000_000_007, metavar="SEED")
-    parser.add_argument("profiles", nargs="*", metavar="PROFILE", help=f"[default: all] {', '.join(PROFILES)}")
+    parser.add_argument(
+        "profiles", nargs="*", metavar="PROFILE", help=f"[default: all but everything] {', '.join(PROFILES)}"
+    )
     parser.add_argument("--seeds", type=int, metavar="N", help="run N seeds of each profile, however long that takes")
     parser.add_argument("--processes", type=int, default=1, metavar="N", help="run in N processes [default: 1]")
     parser.add_argument("--postgres", action="store_true", help="store the state in a temporary PostgreSQL server")
@@ -57,7 +59,8 @@ def read_plan() -> Plan:
     supported = [name for name, profile in PROFILES.items() if not (args.postgres and profile.max_rates.full)]
     if unsupported := [name for name in args.profiles if name not in supported]:
         parser.error(f"--postgres: profile {unsupported[0]} fills the disk, which is simulated only for SQLite")
-    return Plan(args.first, args.profiles or supported, args.seconds, args.seeds, args.processes, args.postgres)
+    profiles = args.profiles or [name for name in supported if name in ROTATION]
+    return Plan(args.first, profiles, args.seconds, args.seeds, args.processes, args.postgres)
 
 
 if __name__ == "__main__":

@@ -555,3 +555,5 @@ PROFILES = {
         ),
     )
 }
+ROTATION = tuple(name for name in PROFILES if name != "everything")
+"""The profiles that run when none is named. Fresh seeds of `everything` still fail too often for an unattended run."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.simulation import groups
-from tests.simulation.profiles import PROFILES
+from tests.simulation.profiles import ROTATION
 from tests.simulation.quiet import log_nothing
 from tests.simulation.world import World
 
@@ -92,7 +92,7 @@ def manual_collection() -> Iterator[None]:
 def progress(plan: Plan, share: int, last: int, tally: Tally) -> str:
     """Format a progress line. With several processes, coverage is complete up to the lowest `last` among them."""
     process = f"process {share + 1} of {plan.processes}: " if plan.processes > 1 else ""
-    profiles = "every profile" if len(plan.profiles) == len(PROFILES) else ", ".join(plan.profiles)
+    profiles = "the default profiles" if tuple(plan.profiles) == ROTATION else ", ".join(plan.profiles)
     return f"{process}seeds {plan.first} to {last} of {profiles} done, {tally.violations} violations"
 
 
