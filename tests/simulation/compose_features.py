@@ -41,7 +41,7 @@ def set_active(mix: Mix, *, active: bool) -> None:
     def write(tx: Tx) -> None:
         fields = {"active": active} | ({} if active else {"restartedAt": rfc3339(tx.now)})
         for job in resources.list_all(tx, "job"):
-            if not (job.deleting or job.spec.node_service):
+            if job.project == BUNDLE.project and not (job.deleting or job.spec.node_service):
                 resources.replace(tx, job, document=job.document | fields)
 
     mix.world.client.write(write)
