@@ -26,6 +26,9 @@ class Cluster:
         self._world = world
         self.servers: list[SimServer] = []
         self._hangs_until: dict[object, float] = {}
+        self.hangs: list[tuple[float, float]] = []
+        """When each hang began and ends."""
+        self._last_writer: SimServer | None = None
 
     def connect(self, server: SimServer) -> SharedStore:
         """Open a server's store. The watcher sees each commit once, from the server that committed it."""
@@ -39,6 +42,8 @@ class Cluster:
             if server in self.servers:
                 world.server = server
             if notifications := [note for request in done for note in request.notifications]:
+                world.counts["commits by another server"] += self._last_writer not in (None, server)
+                self._last_writer = server
                 world.watcher.follow(notifications)
                 for other in self.servers:
                     if other is not server and (delay := world.random.choice(DELAYS)) is not None:
@@ -54,7 +59,9 @@ class Cluster:
 
     def hang(self, server: SimServer, seconds: float) -> None:
         """Simulate SIGSTOP, followed by SIGCONT after `seconds`."""
-        self._hangs_until[server.environment] = self._world.scheduler.monotonic + seconds
+        now = self._world.scheduler.monotonic
+        self._hangs_until[server.environment] = now + seconds
+        self.hangs.append((now, now + seconds))
 
     def seconds_hung(self, task: SimTask) -> float:
         return max(self._hangs_until.get(task.process, 0.0) - self._world.scheduler.monotonic, 0.0)

@@ -7,6 +7,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from rmctl.resources import conditions
+from rmctl.resources.instants import timestamp
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.failover import Active, other_role
 from rmctl.resources.kinds.job import Job
@@ -16,6 +17,7 @@ from rmctl.store.notifications import ResourceWritten
 from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.laws import Laws
 from tests.simulation.machine import STATE_FILE, Process
+from tests.simulation.stop_laws import is_protected
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -131,9 +133,22 @@ class FailoverLaws(Laws):
             self.world.fail(f"{prefix}, which is not fit")
         deferrals = (job.status.deferred for job in self._jobs(bundle, old.role))
         is_planned = any(deferred is not None and deferred.reason == "Active" for deferred in deferrals)
+        operations = (volume.status.operation for volume in self.world.data_laws.volumes.values())
+        is_planned |= any(each is not None and each.awaits_switch_of == bundle.name for each in operations)
         has_failed = any(self._is_down(bundle, old.role, entry) for entry in self._vital(bundle))
         if not {"Requested": is_requested, "Planned": is_planned}.get(new.reason, has_failed):
             self.world.fail(f"{prefix} without that cause")
+        if new.reason == "Planned":
+            self._check_protection(prefix, self._jobs(bundle, old.role))
+
+    def _check_protection(self, prefix: str, demoted: list[Job]) -> None:
+        """A planned switch is part of a voluntary disruption, so it waits for every protected job that it demotes."""
+        if any(map(self.world.watcher.disruptions.is_forced, demoted)):
+            return
+        ready = {process.facts.uid for process in self.world.processes() if process.is_known_ready}
+        for job in demoted:
+            if job.uid in ready and is_protected(self.world, job):
+                self.world.fail(f"{prefix}, although {job.ref} is protected")
 
     def _is_down(self, bundle: Bundle, role: str, entry: str) -> bool:
         """With failover, a node's silence counts only if its heartbeats really did not arrive."""
@@ -150,6 +165,9 @@ class FailoverLaws(Laws):
     def _was_unheard(self, job: Job) -> bool:
         world, now = self.world, self.world.scheduler.monotonic
         node = world.node(job.status.node or "")
+        for began, ended in () if world.cluster is None else world.cluster.hangs:
+            if min(now, ended) - began >= world.silent_seconds - REACTION_SECONDS and now < ended + REACTION_SECONDS:
+                return True  # the nodes of a server that hangs go silent
         booted_at = 0.0 if world.server is None else world.server.booted_at
         is_stalled = world.stalled_until > now - REACTION_SECONDS
         since = now - REACTION_SECONDS - MAX_STALL_SECONDS * is_stalled
@@ -204,13 +222,17 @@ class FailoverLaws(Laws):
         """Return the services that are essential, routed, addressed or referred to. If there are none, return all."""
         references = (reference_of(key) for job in self.world.watcher.jobs.values() for key in job.spec.peers)
         used = {reference.job for reference in references if reference.bundle == bundle.name}
-        services = [entry for entry in bundle.spec.jobs if not entry.run_to_completion and entry.schedule is None]
+        services = [entry for entry in bundle.spec.jobs if not (entry.run_to_completion or entry.time_limit_seconds)]
+        services = [entry for entry in services if entry.schedule is None]
         services = [
             entry
             for entry in services
             if len(jobs := self._jobs(bundle, entry=entry.job_name)) < entry.count * bundle.spec.replica_count
             or any(job.spec.active for job in jobs)
         ]
+        ends = {entry.job_name: bundle.spec.end_of(entry.job_name) for entry in services}
+        ended = {name for name, end in ends.items() if end and timestamp(end) <= self.world.scheduler.now}
+        services = [entry for entry in services if entry.job_name not in ended]
         vital = [e for e in services if e.requirements.essential or e.routes or e.address or e.job_name in used]
         return [entry.job_name for entry in vital or services]
 

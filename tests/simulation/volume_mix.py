@@ -36,7 +36,7 @@ class VolumeMix(Mix):
         self.pool["retiredVolumeDays"] = self.pick(0.0002, 7)
         self.statuses: list[VolumeStatus] = [VolumeStatus()]
         """Earlier statuses of the shared volume, as a backup of the server would have them."""
-        self.finale = self._resolve_volumes
+        self.finales.append(self._resolve_volumes)
         super().draw_traits()
 
     def await_startup(self) -> None:
@@ -75,6 +75,8 @@ class VolumeMix(Mix):
             if len({volume.node for volume in resources.list_all(tx, "volume")} - {None}) > 1:
                 volume_requests.begin(tx, SHARED, "move")
 
+        for node in list(self.world.nodes) if self.world.groups else ():  # other groups' drains leave cordons behind
+            self.movers.uncordon(node.name)
         for step in (resolve, gather):
             self.request(step)
             while any(volume.status.operation for volume in self.world.data_laws.volumes.values()):
