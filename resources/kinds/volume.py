@@ -221,6 +221,11 @@ class VolumeStatus(Status):
     def find_named(self, node: str, name: str) -> Copy | None:
         return next((copy for copy in self.copies if (copy.node, copy.name) == (node, name)), None)
 
+    @property
+    def is_moving(self) -> bool:
+        """Whether a move has passed the disruption rules, for the volume's users and their co-located jobs."""
+        return self.operation is not None and self.operation.action == "move" and self.operation.stopped_at is not None
+
     def find_copy(self, copy_id: str | None) -> Copy | None:
         return next((copy for copy in self.copies if copy.id == copy_id), None)
 

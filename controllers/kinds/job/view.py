@@ -184,6 +184,8 @@ class JobView:
     """The co-located jobs' volumes whose node was not chosen by scheduling those jobs, unless they were left behind."""
     is_held_for_operation: bool = False
     """An operation, such as a backup or a move, has stopped the users of its volume or of a co-located job's."""
+    leaving_volume: Volume | None = None
+    """A co-located job's volume that a move is holding. This job will have to follow it."""
     lost_partners: frozenset[Ref] = frozenset()
     """The co-located jobs whose instances ended with a node that this job has lost too."""
     volume_rival: Ref | None = None
@@ -277,7 +279,8 @@ def _with_volumes(job: Job, view: JobView, siblings: Sequence[Job], reader: Flee
     ]
     known = (*filter(None, volumes.values()), *(volume for volume, _ in nearby))
     if any(volume.status.hold and volume.status.operation for volume in known):
-        view = changed(view, is_held_for_operation=True)
+        leaving = (volume for volume, _ in nearby if volume.status.hold and volume.status.is_moving)
+        view = changed(view, is_held_for_operation=True, leaving_volume=next(leaving, None))
     fixed = [
         volume
         for volume, claim in nearby

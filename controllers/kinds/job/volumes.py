@@ -103,8 +103,12 @@ def _reason_to_stop(builder: DecisionBuilder, node: str) -> str:
             return f"{ref} {volume.status.hold}"
         if current is not None and (current.node != node or mounted.get(ref.name, current.name) != current.name):
             return f"{ref} has a new copy on {current.node}"
-    moved = None if builder.outdated else _new_home(builder)
-    return f"{moved.ref} is now on {moved.node}" if moved is not None and moved.node != node else ""
+    moved = _new_home(builder)
+    if moved is None or moved.node == node:
+        return ""
+    if builder.outdated and not moved.status.is_moving:
+        return ""  # only the new spec may share that node, and its update has to pass the rules
+    return f"{moved.ref} is now on {moved.node}"
 
 
 def find_placement_wait(builder: DecisionBuilder) -> Wait | None:
@@ -137,7 +141,7 @@ def list_awaited(builder: DecisionBuilder) -> Iterator[Ref]:
     yield from (ref for _, ref, _ in _list(builder))
     yield from (volume.ref for volume in view.neighbor_volumes)
     yield from (other.ref for other in co_located(job, view.sibling_jobs))
-    yield from filter(None, [view.volume_rival])
+    yield from filter(None, [view.volume_rival, view.leaving_volume and view.leaving_volume.ref])
     yield from (Ref("node", name) for name in view.nodes)
 
 
@@ -173,6 +177,8 @@ def describe_start_wait(builder: DecisionBuilder, node: str) -> str:
             return _describe(volume) if volume is not None and is_busy else f"{ref} to be created"
         if volume.status.hold or volume.status.state == "Lost" or current.sealed or current.node != node:
             return _describe(volume)
+    if builder.view.leaving_volume is not None:  # an instance that started now would be stopped to follow it
+        return _describe(builder.view.leaving_volume)
     return "" if builder.view.volume_rival is None else f"{builder.view.volume_rival}, which shares a volume, to stop"
 
 

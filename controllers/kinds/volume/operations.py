@@ -186,7 +186,7 @@ def _await_turn(builder: DecisionBuilder, operation: Operation) -> DecisionBuild
         return _poll(builder, AWAITING_GROUP)
     is_first = all(phase == PHASES.index("filled") for phase in phases)  # the first volume decides for its group
     clearance = builder.view.clearance if is_first else Clearance()
-    if clearance.wait is not None and clearance.wait.reason != "Active":
+    if clearance.is_blocked or (clearance.wait is not None and clearance.wait.reason != "Active"):
         return _await_clearance(builder, operation, clearance)
     operation = updated(operation, awaits_switch_of=None)
     if (delayed := _recheck_target(builder.with_status(operation=operation), operation)) is not None:

@@ -32,7 +32,7 @@ def usage_error(call: Callable[[], object]) -> str:
 
 
 def test_the_clients_built_in_kinds_match_the_registry() -> None:
-    registered = {(k.name, k.plural, k.short, k.namespaced, k.order, k.has_agent) for k in REGISTERED}
+    registered = {(k.name, k.plural, k.short, k.namespaced, k.order, k.has_agent, k.since) for k in REGISTERED}
     assert set(map(tuple, KINDS)) == registered
 
 

@@ -261,6 +261,26 @@ def test_a_volume_move_waits_for_a_protected_job_that_only_shares_the_node(fleet
     )
 
 
+@pytest.mark.parametrize(("action", "updated"), [("move", "web"), ("move", "db"), ("backup", "db")])
+def test_a_volume_stops_no_job_whose_update_could_not_start(fleet, action, updated):
+    def apply_shop(**fields):
+        given = {updated: fields}
+        shop(fleet, service("web", **given.get("web", {})), db=given.get("db"), network="private")
+
+    fleet.set_up(2)
+    fleet.apply(PG, {"backup": BACKUP})
+    apply_shop()
+    fleet.advance(5)
+    apply_shop(secretEnv={"KEY": {"secret": "late", "key": "k"}})
+    before = alive(fleet)
+    operate(fleet, action)
+    assert alive(fleet) == before
+    assert f"shop/primary/{updated} could not start again until its update" in fleet.condition(PG)[1]
+    apply_shop()
+    fleet.advance(20, step=2)
+    assert (fleet.get(PG).status.finished[0].phase, fleet.get(DB).status.phase) == ("done", "running")
+
+
 @pytest.mark.night
 def test_a_drain_that_moves_volumes_switches_first(fleet):
     fleet.set_up(3)
