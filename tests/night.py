@@ -55,9 +55,12 @@ def suites(day: int, seed: int) -> list[Suite]:
     some_files = list_test_files()[day % NIGHTS_PER_TEST_CYCLE :: NIGHTS_PER_TEST_CYCLE]
     pytest = ("pytest", "-q", "--dist", "worksteal")
     shuffled = ("--random-order", f"--random-order-seed={seed}")
+    database = ("--postgres",) if day % 2 else ()
     return [
         # This suite has limits in seconds, so it fails on a busy host. It is first, to report that early.
         Suite("overload", 5, ("tests.overload",)),
+        # The fleet mostly waits, so it runs beside the next three suites. Its set-up and last healing come on top.
+        Suite("day", 16, ("tests.day", "10", str(seed), *database), in_background=True),
         Suite("simulation", 3.5, ("tests.simulation", "150", str(seed), "--processes", "2")),
         Suite("defects", 4.5, ("tests.defects", *(defect.name for defect in some_defects))),
         Suite("crash", 7, ("tests.crash", "1", "--agent-stride", "40")),

@@ -42,6 +42,11 @@ def test_consecutive_nights_cover_every_test_file():
     assert "tests/unit/test_night.py" in files
 
 
+def test_consecutive_nights_run_the_day_on_both_databases():
+    runs = {tuple(suite.arguments) for day in (0, 1) for suite in night.suites(day, 7) if suite.name == "day"}
+    assert runs == {("tests.day", "10", "7"), ("tests.day", "10", "7", "--postgres")}
+
+
 def test_a_failed_suite_fails_the_run_but_does_not_stop_it(tmp_path, capsys):
     suites = [Suite("bad", 5, ("json.tool", "missing")), Suite("good", 5, ("platform",))]
     assert night.report(night.run_all(suites, tmp_path)) == 1
