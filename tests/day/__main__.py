@@ -76,4 +76,7 @@ def print_coverage(day: Day, site: Site) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit(130)

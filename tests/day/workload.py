@@ -7,6 +7,7 @@ from random import Random
 from sys import executable
 from typing import Any
 
+from tests.support.builders import a_job_entry
 from tests.support.container_nodes import IMAGE
 from tests.support.traffic_clients import TWO_NODES
 from tests.support.traffic_scenarios import OWN
@@ -93,7 +94,7 @@ class Workload:
 
 
 def _entry(name: str, command: list[str], requirements: dict[str, Any], **fields: Any) -> dict[str, Any]:
-    return {"jobName": name, "command": command, "requirements": requirements, "stopGraceSeconds": 5, **fields}
+    return a_job_entry(name, command=command, requirements=requirements, stopGraceSeconds=5, **fields)
 
 
 def version_of(command: list[str]) -> str:
