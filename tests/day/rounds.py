@@ -78,8 +78,8 @@ class Day:
         for subject in random.sample(PROTECTABLE, 3):
             self._operator.protect(subject)
         # A stop that was decided before the protection, as for a scheduled backup, has to finish first.
-        if violations := _persisting(lambda: inspection.unsettled(site), SETTLE_SECONDS):
-            return violations
+        if problems := _persisting(lambda: inspection.unsettled(site), SETTLE_SECONDS):
+            return [f"not settled before round {number}: {problem}" for problem in problems]
         site.ledger.record(weather)
         for subject in self._operator.protected:
             site.ledger.record("protect", subject)

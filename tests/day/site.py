@@ -9,6 +9,7 @@ import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import count
 from pathlib import Path
 from typing import IO, Any
 
@@ -54,6 +55,7 @@ class Site(Lan):
         """The servers and nodes that have an outage."""
         self.engines: dict[str, Path] = {}
         self._store = store
+        self._turns = count()
 
     def start(self, name: str) -> None:
         """Start a server or an agent, and wait until it is ready."""
@@ -94,9 +96,9 @@ class Site(Lan):
             print(time.strftime("%T", time.gmtime()), text.strip().replace("\n", "\n    "), file=log)
 
     def _socket(self) -> Path:
-        """An operator waits for a server that is up."""
-        name = until(lambda: min(self.servers.keys() - self.down, default=""), timeout=180)
-        return self.servers[name] / "rmctl.sock"
+        """Wait until a server is up. If both are, they take turns."""
+        names = until(lambda: sorted(self.servers.keys() - self.down), timeout=180)
+        return self.servers[names[next(self._turns) % len(names)]] / "rmctl.sock"
 
     def operate(self, *args: str, stdin: str = "") -> bool:
         """Run a command that the fleet may refuse, and return whether it succeeded."""
