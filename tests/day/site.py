@@ -134,7 +134,8 @@ class Site(Lan):
 
     def resources(self, kind: str) -> dict[str, Any]:
         items = self.request("GET", f"/{kind}s")["items"]
-        return {item["metadata"]["name"].replace(".", "/"): item for item in items}
+        separator = "/" if kind in ("job", "volume") else "."
+        return {item["metadata"]["name"].replace(".", separator): item for item in items}
 
     def job_processes(self) -> dict[Process, psutil.Process]:
         """The jobs in the machine's process table, including those in containers."""
