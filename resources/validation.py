@@ -37,6 +37,7 @@ FIELD_PREFIX = re.compile(r"([a-z][A-Za-z0-9.\[\]]*): ")
 SCALARS = ("int", "str", "float", "bool")
 """The labels that pydantic uses for union members in error locations, which could be mistaken for field names."""
 MAX_ERRORS = 20
+SAMPLE_KEYS = 1000
 MAX_ECHOED_CHARACTERS = 256
 CLAIMED = "claimed"
 """The code of a field that is valid, but names something that belongs to another resource."""
@@ -99,6 +100,8 @@ def parse(model: type[M], document: object, *, path: str = "spec", by_name: bool
     rules = first_errors(
         FieldError(f"{path}.{rule.field}", rule.message, code=rule.code, missing=rule.missing) for rule in broken
     )
+    if len(document) > SAMPLE_KEYS:
+        _check_sample(model, document, path, by_name=by_name)
     try:
         parsed = model.model_validate(document, by_name=by_name)
     except ValidationError as error:
@@ -106,6 +109,18 @@ def parse(model: type[M], document: object, *, path: str = "spec", by_name: bool
     if rules:
         raise Invalid(rules)
     return parsed
+
+
+def _check_sample(model: type[BaseModel], document: Document, path: str, *, by_name: bool | None) -> None:
+    """Raise Invalid if the first keys already fill a report with unknown fields. pydantic would list all of them."""
+    known = {name for field, info in model.model_fields.items() for name in (field, info.alias)}
+    sample = {key: value for at, (key, value) in enumerate(document.items()) if at < SAMPLE_KEYS or key in known}
+    try:
+        model.model_validate(sample, by_name=by_name)
+    except ValidationError as error:
+        errors = error.errors(include_url=False)
+        if sum(detail["type"] == "extra_forbidden" for detail in errors) > MAX_ERRORS:
+            raise Invalid(_field_errors(model, sample, errors, path)) from None
 
 
 def unknown_fields(document: Mapping[str, Any], known: Collection[str]) -> list[FieldError]:

@@ -189,9 +189,17 @@ def test_the_first_twenty_errors_are_reported(served, route, keys, rest):
 
 
 def test_an_operation_with_200_000_unknown_fields_is_invalid(served):
-    body = {"action": "backup"} | {f"k{at}": 1 for at in range(200_000)}
+    body = {f"k{at}": 1 for at in range(200_000)} | {"action": "backup"}
     response = served.client.post(f"{API}/volumes/a.primary.b/operation", json=body)
     assert (response.status_code, causes(response)[19:]) == (422, ["unknown field k19", TOO_MANY])
+
+
+def test_a_model_that_takes_any_keys_gets_all_of_them():
+    class Open(BaseModel, extra="allow"):
+        name: str
+
+    document = UNKNOWN | {"name": "last"}
+    assert validation.parse(Open, document).model_dump() == document
 
 
 def test_a_control_request_with_3000_unknown_fields_is_invalid(served):
