@@ -146,6 +146,10 @@ class DataLaws(LossAware):
         names = [name for each in group for name in (*each.spec.volumes.values(), *each.status.volumes)]
         return [self.volumes[name] for name in names if name in self.volumes]
 
+    def follows_a_move(self, job: Job) -> bool:
+        """Whether a volume on the job's node is moving, which takes all co-located jobs along at the same time."""
+        return any(each.status.operation and each.status.operation.action == "move" for each in self._volumes_of(job))
+
     def may_stop_last(self, job: Job) -> bool:
         """Whether a volume move, or a backup on request, is in progress. Neither waits for a peer to be ready."""
         operations = filter(None, (volume.status.operation for volume in self._volumes_of(job)))

@@ -109,7 +109,8 @@ class DisruptionLaws:
         node = self._node_of(permit.instance) or before.status.node
         if self._ignores_budget(before, permit, owner) or self._world.watcher.drains.evicts(node):
             return
-        co_located = job.spec.co_locate_with if permit.cause == "move" else ()
+        is_moving = permit.cause == "move" or self._world.data_laws.follows_a_move(job)
+        co_located = job.spec.co_locate_with if is_moving else ()
         siblings = [
             other
             for other in self._world.watcher.jobs.values()
