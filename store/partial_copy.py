@@ -107,7 +107,9 @@ def apply_draft(tx: Tx, draft: Draft, shared_kind: str) -> None:
             resources.create(tx, ref, new.document, uid=new.uid, generation=new.generation, **fields)
         else:
             old = resources.cancel_deletion(tx, old, new.document) if old.deleting else old
-            resources.replace(tx, old, document=new.document, **fields)
+            stored = resources.replace(tx, old, document=new.document, **fields)
+            if new.status != old.status:  # a request such as a promotion
+                resources.replace_status(tx, stored, new.status)
     for statement, values in draft.other_rows:
         tx.write(statement, values)
 

@@ -93,14 +93,14 @@ async def _check_dry_run(request: Request, permission: Permission, *, in_body: b
     values = request.query_params.getlist("dryRun")
     if len(set(values)) > 1:
         raise bad_request("dryRun: specified more than once with conflicting values")
-    if not permission.dry_run and (any(values) or (in_body and await _body_requests_dry_run(request))):
+    if not permission.dry_run and (any(values) or (in_body and await body_requests_dry_run(request))):
         raise bad_request(
             f"dryRun: {request.method} {printable(request.url.path)} does not support dry runs; nothing was changed",
             hint="omit dryRun to execute the request",
         )
 
 
-async def _body_requests_dry_run(request: Request) -> bool:
+async def body_requests_dry_run(request: Request) -> bool:
     """Detect `dryRun` in the body: kubectl sends it there for a DELETE, and several routes ignore unknown fields."""
     body = await messages.body(request)
     if b"dryRun" not in body:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import unicodedata
 from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -106,7 +105,7 @@ def name_space(character: str) -> str:
     """Name a character that ODD_SPACE matches."""
     if character == "\u00a0":
         return "a no-break space (U+00A0)"
-    return f"U+{ord(character):04X} ({unicodedata.name(character).lower()})"
+    return f"a special space (U+{ord(character):04X})"
 
 
 def single_document(documents: Sequence[Parsed]) -> Any:

@@ -7,9 +7,14 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import audit, messages
+from rmctl.api.http.guard import body_requests_dry_run
 from rmctl.api.http.problems import bad_request, conflict
-from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
+from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref, write_options
+from rmctl.api.http.resources.placement_preview import preview_admission
+from rmctl.api.http.resources.plan import plan_document
+from rmctl.api.http.resources.writes import WriteResult
 from rmctl.api.http.roles import action_paths
+from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.controllers.workloads.rollout import promoted
 from rmctl.controllers.workloads.template_progress import templates_to_enqueue
 from rmctl.resources.canonical_json import Document
@@ -28,9 +33,19 @@ class PromotionRoutes(RouteGroup):
         return [Route(path, self.promote, methods=["POST"]) for path in action_paths("promote")]
 
     async def promote(self, request: Request) -> Response:
-        ref, by = requested_ref(request), messages.caller(request).name
-        await messages.body(request)
-        return messages.json_response(await self._threads.write(lambda tx: promote(tx, ref, by)))
+        """A dry run returns a plan, which is the only one to show the held jobs that the promotion would restart."""
+        ref, caller = requested_ref(request), messages.caller(request)
+        if not write_options(request).dry_run and not await body_requests_dry_run(request):
+            return messages.json_response(await self._threads.write(lambda tx: promote(tx, ref, caller.name)))
+
+        def preview(tx: Tx) -> Response:
+            fleet = copy_fleet(tx, self._services)
+            promote(tx, ref, caller.name)
+            results = [WriteResult(resources.get(tx, ref), "unchanged")]
+            admission = preview_admission(tx, fleet, results, caller)
+            return messages.json_response(plan_document(results, admission), warnings=admission.warnings)
+
+        return await self._threads.write(preview, dry_run=True)
 
 
 def promote(tx: Tx, ref: Ref, by: str) -> Document:

@@ -61,9 +61,7 @@ def _describe_undo(response: ApiResponse, verb: str) -> str:
 
 
 async def _confirm_promote(request: Request, target: Target) -> Confirmation:
-    metadata = {"name": target.name, **({"project": target.project} if target.project else {})}
-    document = {"apiVersion": "rmctl/v1", "kind": target.kind, "metadata": metadata, "spec": target.document["spec"]}
-    plan = await call(request, "POST", f"{ROOT}/plan", {"documents": [document], "fieldManager": "rmctl-pages"})
+    plan = await call(request, "POST", f"{target.path}/promote", {}, query=DRY_RUN)
     halt = _rollout(target).get("halt")
     warnings = [f"The remaining jobs will get the version that has failed: {halt['message']}"] if halt else []
     return _preview("The rollout will continue with the remaining jobs.", plan, *warnings)

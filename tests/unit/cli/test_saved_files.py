@@ -34,7 +34,7 @@ def test_a_settings_file_may_have_a_byte_order_mark(tmp_path, newline):
         ('data = "a"\u00a0\n'.encode(), f"{NOT_A_SPACE} (at line 1, column 11)"),
         (
             'data =\u2003"a"'.encode(),
-            "U+2003 (em space) is not whitespace in TOML: use a regular space (at line 1, column 7)",
+            "a special space (U+2003) is not whitespace in TOML: use a regular space (at line 1, column 7)",
         ),
         (f"```toml\n{SETTINGS}```\n".encode(), "remove the Markdown code fences (```) (at line 1, column 1)"),
         (SETTINGS.encode("utf-16"), "not UTF-8 (it looks like UTF-16)"),
@@ -60,7 +60,7 @@ def test_contexts_and_tokens_may_have_a_byte_order_mark(tmp_path, monkeypatch):
         ("--job-name=a\u00a0--time=10", "a no-break space (U+00A0)"),
         ("-J a\u00a0-t\u00a010", "a no-break space (U+00A0)"),
         ("--output=out.log\u00a0", "a no-break space (U+00A0)"),
-        ("--job-name=a\u202f--time=10", "U+202F (narrow no-break space)"),
+        ("--job-name=a\u202f--time=10", "a special space (U+202F)"),
     ],
 )
 def test_a_no_break_space_in_a_directive_draws_a_warning(capsys, line, name):

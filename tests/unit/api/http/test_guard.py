@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import httpx
@@ -115,10 +116,11 @@ DRY_RUNS = {
         for method, body in (("PUT", a_document(name="web")), ("PATCH", {"spec": {"priority": 1}}), ("DELETE", {}))
     },
     **{
-        ("POST", f"{API}{prefix}/{{plural}}/{{name}}/scale"): (
-            f"{API}{prefix}/bundles/web/scale".format(project="shop"),
-            {"count": 2},
+        ("POST", f"{API}{prefix}/{{plural}}/{{name}}/{action}"): (
+            f"{API}{prefix}/bundles/web/{action}".format(project="shop"),
+            body,
         )
+        for action, body in (("scale", {"count": 2}), ("promote", {}))
         for prefix in ("", "/namespaces/{project}")
     },
     **{
@@ -139,6 +141,11 @@ DRY_RUNS = {
 """A valid request for each route that declares dry runs."""
 
 
+def mark_reconciled(ref, tx):
+    bundle = resources.get(tx, ref)
+    resources.replace_status(tx, bundle, bundle.status.model_copy(update={"observed_generation": bundle.generation}))
+
+
 def test_each_declared_dry_run_succeeds_without_the_writer(served):
     declared = {
         (method, template)
@@ -149,6 +156,8 @@ def test_each_declared_dry_run_succeeds_without_the_writer(served):
     assert declared == DRY_RUNS.keys()
     assert served.apply(a_document(name="gone", project="blog")).is_success
     assert served.client.delete(f"{API}/namespaces/blog/bundles/gone").is_success
+    for project in ("default", "shop"):
+        served.store.write(partial(mark_reconciled, Ref("bundle", "web", project)))
     before, results = stored(served), {}
     with bypass_writer(served.store):  # holds the write lock, so a request that needed the writer would fail
         for (method, _), (path, body) in DRY_RUNS.items():

@@ -72,6 +72,7 @@ EXAMPLES = {
     **action("removal", Example({"reason": "r", "uid": "u"})),
     **action("exec", Example({"command": ["true"], "input": ""}, "jobs", JOB)),
     **action("stream", Example({"action": "export", "node": "a"}, "volumes", "a.primary.b")),
+    **action("promote", Example({"dryRun": "All"})),
     **action("scale", Example({"job": "main", "count": 1})),
     ("POST", f"{API}/nodes/drain"): Example({"nodes": ["a"], "whenEmpty": "keep", "strategies": ["restart"]}),
     ("POST", f"{API}/nodes/interrupt"): Example({"nodes": ["a"], "kind": "spot", "strategies": ["restart"]}),
@@ -94,7 +95,6 @@ EXAMPLES = {
 }
 IGNORES_BODY = {
     *action("reconcile", None),
-    *action("promote", None),
     *(("POST", f"{API}/{path}") for path in ("queue/rebuild", "server/resume", "server/stop", "backup")),
     ("POST", roles.USER_REVIEWS),
     ("DELETE", f"{roles.SECRETS}/{{name}}"),
