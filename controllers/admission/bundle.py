@@ -30,7 +30,7 @@ from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job_entry import member_name
 from rmctl.resources.kinds.job_references import PREFIX
 from rmctl.resources.kinds.node_service import PROJECT
-from rmctl.resources.names import ROLES, Ref
+from rmctl.resources.names import ROLES, Ref, to_display_name
 from rmctl.resources.quoting import quoted
 from rmctl.resources.resource import Spec
 from rmctl.resources.validation import FieldError, Invalid, first_errors
@@ -146,7 +146,7 @@ def _relative_directories(spec: BundleSpec) -> list[str]:
 
 def _missing_volumes(ref: Ref, spec: BundleSpec, lookups: Lookups) -> list[str]:
     return [
-        f'spec.volumes[{index}].use: volume "{volume.use.replace(".", "/")}" does not exist yet;'
+        f'spec.volumes[{index}].use: volume "{to_display_name("volume", volume.use)}" does not exist yet;'
         " the jobs that mount it will wait for it"
         for index, volume in enumerate(spec.volumes)
         if volume.use is not None and lookups.volume(ref.project, volume.use) is None

@@ -34,8 +34,8 @@ def matches(pattern, paths):
 
 def test_no_other_source_words_a_hint_about_an_extra():
     allowed = ("resources/extras.py: ", "controllers/cloud/boot_script.py: pip_install() {")
-    found = matches(HINT, (path for package in PACKAGES for path in files(ROOT / package)))
-    assert [line for line in found if not line.startswith(allowed)] == []
+    hints = matches(HINT, (path for package in PACKAGES for path in files(ROOT / package)))
+    assert [line for line in hints if not line.startswith(allowed)] == []
 
 
 def test_only_the_warning_names_the_unrelated_distribution():

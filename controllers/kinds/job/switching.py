@@ -73,7 +73,7 @@ def _is_leaving_too(builder: DecisionBuilder, other: Job) -> bool:
 
 
 def _should_await_turn(builder: DecisionBuilder) -> bool:
-    """A demoted job has to close at once, which its move can do only when it is prepared. The move then switches."""
+    """A demoted job must close immediately, which its move can do only once prepared. The move then switches."""
     move, spec = builder.active_move, builder.job.spec
     is_preparing = move is not None and move.phase == "preparing" and move.strategy == "stopThenStart"
     return is_preparing and spec.on_demotion == "restart"

@@ -18,7 +18,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
-from rmctl.resources.kinds.job import Job, Permit
+from rmctl.resources.kinds.job import DeferralReason, Job, Permit
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name
@@ -26,7 +26,9 @@ from rmctl.resources.resource import Resource
 from rmctl.store import events, queue, resources
 from rmctl.store.db.transaction import Tx
 
-UNSTARTABLE = ("NoFit", "NoImage", "NoProgram", "NoSecret", "ReplacementFailed")
+UNSTARTABLE: frozenset[DeferralReason] = frozenset(
+    {"NoFit", "NoImage", "NoProgram", "NoSecret", "ReplacementFailed", "WaitingForJob", "DependencyFailed"}
+)
 """The reasons for which a job keeps its old instance because the new one could not run."""
 
 
@@ -63,7 +65,9 @@ class Clearance(NamedTuple):
     def describe(self) -> str:
         if (job := self.unstartable) is not None:
             name = job_display_name(job.name)
-            return f"{name} could not start again until its update is fixed or undone; see {quoted('why', job.ref)}"
+            return (
+                f"{name} could not start again until its update can proceed or is undone; see {quoted('why', job.ref)}"
+            )
         return "" if self.wait is None else disruption.explain(self.wait, "restart")
 
 

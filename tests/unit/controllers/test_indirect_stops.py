@@ -502,3 +502,16 @@ def test_an_update_does_not_take_a_protected_job_along_to_the_node_that_has_its_
     apply(fleet, process("db"), process("web", coLocateWith=["db"], command=["missing"]))
     fleet.advance(5)
     assert alive(fleet) == before
+
+
+def test_a_backup_stops_no_job_whose_update_is_waiting_for_a_dependency(fleet):
+    fleet.set_up(1)
+    fleet.apply(PG, {"backup": BACKUP})
+    shop(fleet)
+    fleet.advance(5)
+    shop(fleet, process("migrate", runToCompletion=True), db={"after": {"migrate": "completed"}, "env": {"V": "2"}})
+    before = alive(fleet)
+    assert fleet.get(DB).status.deferred.reason == "WaitingForJob"
+    operate(fleet, "backup")
+    assert alive(fleet) == before
+    assert "shop/primary/db could not start again" in fleet.condition(PG)[1]
