@@ -4,19 +4,44 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from operator import attrgetter
 from typing import Literal
 
+from pydantic import Field
+
 from rmctl.resources.model import Frozen, Instant
+from rmctl.resources.names import Ref
 
 Truth = Literal["True", "False", "Unknown"]
 COMPLETED = "Completed"
 """The Ready reason of a job that has completed, and of a bundle whose jobs all have."""
 
 
+class Cause(Frozen):
+    """The resource that makes another one unready."""
+
+    kind: str
+    """The kind of the resource, or `secret`."""
+    name: str
+    """The resource's `metadata.name`."""
+    project: str | None = None
+    """The resource's project. Unset for a fleet-wide kind."""
+    reason: str | None = None
+    """What is wrong with the resource, if it has no status that says so: `Missing` or `DiskFull`."""
+
+    @classmethod
+    def of(cls, ref: Ref, reason: Literal["Missing", "DiskFull"] | None = None) -> Cause:
+        return cls(kind=ref.kind, name=ref.name, project=ref.project or None, reason=reason)
+
+    @property
+    def ref(self) -> Ref:
+        return Ref(self.kind, self.name, self.project or "")
+
+
 class Condition(Frozen):
     """One aspect of a resource's state.
 
-    The controller sets type, status, reason and message. The other fields are filled in at commit time.
+    The controller sets type, status, reason, message and cause. The other fields are filled in at commit time.
     """
 
     type: str
@@ -31,6 +56,14 @@ class Condition(Frozen):
     """The `metadata.generation` that the condition is based on."""
     last_transition_time: Instant = 0.0
     """When `status` last changed."""
+    cause: Cause | None = Field(default=None, exclude_if=lambda cause: cause is None)
+    """For `Ready`, the resource that this one is unready because of."""
+
+    def because_of(self, cause: Ref | Cause | None) -> Condition:
+        """Return the condition with this cause. A condition that is True has none."""
+        if cause is None or self.status == "True":
+            return self
+        return self.model_copy(update={"cause": cause if isinstance(cause, Cause) else Cause.of(cause)})
 
 
 @lru_cache(1024)
@@ -53,6 +86,9 @@ def find(conditions: Iterable[Condition], type_: str) -> Condition | None:
     return None
 
 
+_content = attrgetter("status", "reason", "message", "cause")
+
+
 def merge(old: Sequence[Condition], new: Sequence[Condition], *, generation: int, now: float) -> tuple[Condition, ...]:
     """Return the new conditions with their generation and transition time set.
 
@@ -65,11 +101,16 @@ def merge(old: Sequence[Condition], new: Sequence[Condition], *, generation: int
         if c.type in merged or not c.type or not c.reason:
             raise ValueError(f"condition {c.type or '(no type)'}: duplicate type, or missing type or reason")
         previous = before.get(c.type)
-        if previous and (previous.status, previous.reason, previous.message, previous.observed_generation) == (
-            c.status, c.reason, c.message, generation,
-        ):  # fmt: skip
+        if previous and previous.observed_generation == generation and _content(previous) == _content(c):
             merged[c.type] = previous
             continue
         since = previous.last_transition_time if previous and previous.status == c.status else now
         merged[c.type] = c.model_copy(update={"observed_generation": generation, "last_transition_time": since})
     return tuple(merged.values())
+
+
+def within_project(reported: Condition, project: str) -> Condition:
+    """Drop a cause in another project, so that the resource's readers learn nothing about that project."""
+    if reported.cause is None or not project or reported.cause.project in (None, project):
+        return reported
+    return reported.model_copy(update={"cause": None})

@@ -231,7 +231,8 @@ def replace_status(
 
 def _stamped(tx: Tx, resource: AnyResource, status: Status | Unchanged | None) -> Status:
     status = status_to_store(resource, status)
-    merged = conditions.merge(resource.status.conditions, status.conditions, generation=resource.generation, now=tx.now)
+    reported = [conditions.within_project(each, resource.project) for each in status.conditions]
+    merged = conditions.merge(resource.status.conditions, reported, generation=resource.generation, now=tx.now)
     return status.model_copy(update={"observed_generation": resource.generation, "conditions": merged})
 
 
