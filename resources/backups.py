@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from pydantic import AfterValidator, Field, model_validator
 
@@ -10,7 +10,7 @@ from rmctl.resources.cron import Cron, TimeZone, next_time
 from rmctl.resources.model import Count, Frozen, Number, Text
 from rmctl.resources.records.copies import check_repository
 
-OVERDUE = "BackupOverdue"
+OVERDUE: Final = "BackupOverdue"
 
 
 class BackupSchedule(Frozen):

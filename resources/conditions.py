@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from operator import attrgetter
-from typing import Literal
+from typing import Final, Literal, overload
 
 from pydantic import Field
 
 from rmctl.resources.model import Frozen, Instant
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import DetailType, ReadyReason, Reason
 
 Truth = Literal["True", "False", "Unknown"]
-COMPLETED = "Completed"
+COMPLETED: Final = "Completed"
 """The Ready reason of a job that has completed, and of a bundle whose jobs all have."""
 
 
@@ -66,9 +67,18 @@ class Condition(Frozen):
         return self.model_copy(update={"cause": cause if isinstance(cause, Cause) else Cause.of(cause)})
 
 
-@lru_cache(1024)
+@overload
+def condition(type_: Literal["Ready"], truth: bool | None, reason: ReadyReason, message: str = "") -> Condition: ...
+@overload
+def condition(type_: DetailType, truth: bool | None, reason: Reason, message: str = "") -> Condition: ...
 def condition(type_: str, truth: bool | None, reason: str, message: str = "") -> Condition:
-    """Build a condition. A `truth` of None gives the status Unknown."""
+    """Build a condition that `resources/reasons.py` declares. A `truth` of None gives the status Unknown."""
+    return custom_condition(type_, truth, reason, message)
+
+
+@lru_cache(1024)
+def custom_condition(type_: str, truth: bool | None, reason: str, message: str = "") -> Condition:
+    """Build a condition of a custom kind, whose types and reasons are its own."""
     status: Truth = "Unknown" if truth is None else "True" if truth else "False"
     return Condition(type=type_, status=status, reason=reason, message=message)
 

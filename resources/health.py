@@ -6,9 +6,10 @@ Controllers report facts as conditions. `assess` turns them into the verdict, an
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rmctl.resources import deletion
+from rmctl.resources.reasons import UNRECONCILED, Nature, nature_of
 from rmctl.resources.records import progress
 from rmctl.resources.records.messages import on_one_line
 
@@ -16,15 +17,11 @@ if TYPE_CHECKING:  # the CLI does not load the models
     from rmctl.resources.conditions import Condition
     from rmctl.resources.resource import Resource
 
-UNRECONCILED = "-"
-"""The reason while the status lags behind the spec."""
-UNHEARD = "Unheard"
+UNHEARD: Final = "Unheard"
 """The Ready reason of a node that has not connected since the server started."""
-CHANGING_REASONS = frozenset(
-    {UNRECONCILED, "Starting", "Stopping", "Scheduled", "RollingOut", "Booting", "Deleting", "Busy", "Reloading"}
-    | {"Replacing", "Active"}
-)
 CHANGE_GRACE_SECONDS = 300.0
+TASK_KINDS = frozenset({"reservation", "migration", "drain", "interruption"})
+"""The kinds that are omitted from listings once they have ended. Jobs and bundles stay listed, for their results."""
 HIDE_CRASH_LOOP = ("Starting", "Running")
 """The Ready reasons that a crash-looping job passes through between two exits."""
 
@@ -46,8 +43,19 @@ class Health(NamedTuple):
     stalled: bool = False
 
     @property
+    def nature(self) -> Nature:
+        """The nature of the reason, except that a stall needs an operator, and that Ready True is healthy."""
+        declared = nature_of(self.kind, self.reason)
+        if declared == "ended":
+            return declared
+        if self.stalled:
+            return "needsOperator"
+        return "healthy" if self.status == "True" else declared
+
+    @property
     def is_finished(self) -> bool:
-        return progress.is_finished(self.kind, self.reason)
+        """True if the resource has ended, and is therefore omitted from listings."""
+        return self.kind in TASK_KINDS and self.nature == "ended"
 
     @property
     def is_cancelled(self) -> bool:
@@ -61,13 +69,11 @@ class Health(NamedTuple):
     @property
     def is_unready(self) -> bool:
         """True if the resource should be ready and is not, unlike a queued job or a drain in progress."""
-        if self.is_cancelled:
-            return False
-        return self.status != "True" and (self.stalled or not progress.is_in_progress(self.kind, self.reason))
+        return self.status != "True" and self.nature != "waiting" and not self.is_cancelled
 
     def needs_attention(self, seconds: float) -> bool:
         """Return True if a resource that has been unready for this long is not just starting, stopping or updating."""
-        is_changing = self.reason in CHANGING_REASONS and not self.stalled and seconds < CHANGE_GRACE_SECONDS
+        is_changing = self.nature == "changing" and seconds < CHANGE_GRACE_SECONDS
         return self.is_unready and not (is_changing or self.is_finished)
 
 

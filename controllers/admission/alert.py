@@ -6,9 +6,11 @@ from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
 from rmctl.controllers.admission.missing_references import check_secret
 from rmctl.resources.kinds.alert import AlertSpec
 from rmctl.resources.names import Ref
-from rmctl.resources.records.condition_names import CONDITION_NAMES
+from rmctl.resources.reasons import list_names
 from rmctl.resources.suggestions import closest, did_you_mean
 from rmctl.resources.validation import MAX_ERRORS
+
+CONDITION_NAMES = list_names()
 
 
 def validate_alert(ref: Ref, spec: AlertSpec, lookups: Lookups) -> ErrorsAndWarnings:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
@@ -14,7 +15,7 @@ from rmctl.resources.kinds.volume import ABANDON_ANNOTATION
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store.capacity.volumes import NodeData
 
-RETAINED = "Retained"
+RETAINED: Final = "Retained"
 MAX_NAMED_NODES = 5
 
 

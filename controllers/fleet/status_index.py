@@ -19,10 +19,11 @@ from typing import Any, NamedTuple
 from rmctl.resources import deletion, health
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import pool_of
-from rmctl.resources.health import UNHEARD, UNRECONCILED, Health
+from rmctl.resources.health import UNHEARD, Health
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.drain import DrainStatus
 from rmctl.resources.names import Ref, display_ref
+from rmctl.resources.reasons import UNRECONCILED
 from rmctl.resources.records import progress
 from rmctl.resources.records.messages import on_one_line
 from rmctl.resources.records.problem import POSITIVE_CONDITIONS, Problem
@@ -90,7 +91,7 @@ class StatusEntry(NamedTuple):
 
     @property
     def is_finished(self) -> bool:
-        return progress.is_finished(self.kind, self.reason)
+        return self.health.is_finished
 
     @property
     def is_queued(self) -> bool:
@@ -354,7 +355,7 @@ def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str
     change is waiting for a protection is still serving.
     """
     ready = conditions.get("Ready", {})
-    if row.deletion_timestamp is not None or progress.is_finished(row.kind, ready.get("reason", "")):
+    if row.deletion_timestamp is not None or Health(row.kind, reason=ready.get("reason", "")).is_finished:
         return ()
     return tuple(
         Problem(

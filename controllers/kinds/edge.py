@@ -21,6 +21,7 @@ from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.route import HTTP, Route
 from rmctl.resources.labels import EDGE_LABEL
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import CommonReason, EdgeReason
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.proxies import PROGRAMS
 
@@ -95,7 +96,9 @@ def _service(edge: EdgeSpec, proxy: str) -> Document:
     return {"pools": "all", "nodes": edge.nodes, "proxy": proxy, "job": job | probe}
 
 
-def _state(edge: Edge, view: EdgeView, account_problem: str, *, is_registering: bool) -> tuple[str, str]:
+def _state(
+    edge: Edge, view: EdgeView, account_problem: str, *, is_registering: bool
+) -> tuple[EdgeReason | CommonReason, str]:
     """Return the reason and the message of the Ready condition."""
     service = view.services.get(SERVICE)
     if edge.deleting:

@@ -31,6 +31,7 @@ from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.reasons import InterruptionReason
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.event import Event
@@ -47,11 +48,12 @@ AVOID_TIER_SECONDS = 180.0
 POLL_INTERVAL_SECONDS = 5.0
 """Polling interval for the drain and the jobs that remain on the node."""
 GONE_PHASES = frozenset({"lost", "terminated", "released"})
-OUTCOME_MESSAGES: Mapping[Outcome, str] = {
-    "nodeGone": "the node was deleted",
-    "lapsed": "the machine was not reclaimed, so its node is schedulable again",
-    "withdrawn": "the notice was withdrawn, so the node is schedulable again",
+OUTCOMES: Mapping[Outcome, tuple[InterruptionReason, str]] = {
+    "nodeGone": ("NodeGone", "the node was deleted"),
+    "lapsed": ("Lapsed", "the machine was not reclaimed, so its node is schedulable again"),
+    "withdrawn": ("Withdrawn", "the notice was withdrawn, so the node is schedulable again"),
 }
+"""The reason and the message of the Ready condition for each outcome."""
 
 
 @dataclass(frozen=True)
@@ -218,17 +220,18 @@ def _end(resource: Interruption, view: InterruptionView, status: InterruptionSta
     """Undo the interruption's changes to its node, exactly once, leaving later changes intact."""
     ends_now = resource.is_active or resource.status.outcome is None
     blocks = _block(resource, view, cordoned=False)
+    reason, message = OUTCOMES[outcome]
     drains: tuple[CancelDrain, ...] = ()
     is_same_drain = status.drain is not None and view.drain is not None and status.drain.uid == view.drain.uid
     if ends_now and outcome != "nodeGone" and status.made_drain and is_same_drain:
-        drains = (CancelDrain(resource.name, f"{resource.ref}: {OUTCOME_MESSAGES[outcome]}"),)
+        drains = (CancelDrain(resource.name, f"{resource.ref}: {message}"),)
         blocks += (Unblock(resource.name, DRAINING, f"drain/{resource.name}"),)
-    ready = condition("Ready", True, outcome[0].upper() + outcome[1:], OUTCOME_MESSAGES[outcome])
+    ready = condition("Ready", True, reason, message)
     return Decision(
         updated(status, outcome=outcome, jobs=(), conditions=(ready,)),
         finalizers=(),
         changes=(*blocks, *_label(view, None), *drains),
-        events=(Event("NodeInterruptionEnded", OUTCOME_MESSAGES[outcome]),) if ends_now else (),
+        events=(Event("NodeInterruptionEnded", message),) if ends_now else (),
         enqueue=(view.node.ref,) if ends_now and view.node is not None else (),
     )
 

@@ -15,23 +15,28 @@ from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, Move, MovePhase
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration, MigrationStatus, PhaseTimes
 from rmctl.resources.names import Ref, job_ref
+from rmctl.resources.reasons import MigrationReason
 from rmctl.resources.records.event import Event
 from rmctl.store import listing
 from rmctl.store.db.transaction import Tx
 
 ALREADY_MOVING = "AlreadyMoving"
-PHASE_MESSAGES: dict[MovePhase, str] = {
-    "pending": "is waiting for its turn",
-    "placing": "is looking for a target node",
-    "preparing": "is preparing the new instance on {target}",
-    "startingTarget": "is starting the new instance on {target}",
-    "awaitingTarget": "is waiting for the new instance on {target} to be ready to take over the output",
-    "cutover": "is handing over the output from {source} to {target}",
-    "stoppingSource": "is stopping the old instance on {source}",
-    "done": "is running on {target}",
-    "aborted": "was aborted",
-    "lost": "lost both instances and is restarting",
+PHASES: dict[MovePhase, tuple[MigrationReason, str]] = {
+    "pending": ("Pending", "is waiting for its turn"),
+    "placing": ("Placing", "is looking for a target node"),
+    "preparing": ("Preparing", "is preparing the new instance on {target}"),
+    "startingTarget": ("StartingTarget", "is starting the new instance on {target}"),
+    "awaitingTarget": (
+        "AwaitingTarget",
+        "is waiting for the new instance on {target} to be ready to take over the output",
+    ),
+    "cutover": ("Cutover", "is handing over the output from {source} to {target}"),
+    "stoppingSource": ("StoppingSource", "is stopping the old instance on {source}"),
+    "done": ("Done", "is running on {target}"),
+    "aborted": ("Aborted", "was aborted"),
+    "lost": ("Lost", "lost both instances and is restarting"),
 }
+"""The reason and the message of the Ready condition in each phase."""
 
 
 @dataclass(frozen=True)
@@ -123,11 +128,12 @@ def _of_move(previous: MigrationStatus, job: Job, move: Move) -> MigrationStatus
 
 def _conditions(migration: Migration, status: MigrationStatus) -> Iterator[Condition]:
     phase = status.phase
-    description = PHASE_MESSAGES[phase].format(source=status.source_node, target=status.target_node)
+    reason, text = PHASES[phase]
+    description = text.format(source=status.source_node, target=status.target_node)
     message = (
         f"{description}: {status.reason}" if status.is_finished and status.reason else status.reason or description
     )
-    yield condition("Ready", phase == "done", phase[0].upper() + phase[1:], message)
+    yield condition("Ready", phase == "done", reason, message)
     if status.is_finished:
         yield condition("Abortable", False, "Finished", "the move has finished")
     elif is_irreversible(status):
@@ -143,7 +149,7 @@ def _conditions(migration: Migration, status: MigrationStatus) -> Iterator[Condi
     elif phase in ("aborted", "lost"):
         retry = f"Run {quoted('migrate', Name(job_ref(migration.spec.job, migration.project)))} to retry"
         consequence = "the job stays on its node" if phase == "aborted" else "the job will be rescheduled automatically"
-        yield condition("Stalled", True, phase.capitalize(), f"{message}; {consequence}. {retry}")
+        yield condition("Stalled", True, reason, f"{message}; {consequence}. {retry}")
 
 
 def _events(migration: Migration, status: MigrationStatus) -> Iterator[Event]:
@@ -152,11 +158,11 @@ def _events(migration: Migration, status: MigrationStatus) -> Iterator[Event]:
     for times in status.phases:
         if (times.name, times.started_at) in before or times.name in ("done", "aborted", "lost"):
             continue
-        description = PHASE_MESSAGES[times.name].format(source=status.source_node, target=status.target_node)
+        _, text = PHASES[times.name]
+        description = text.format(source=status.source_node, target=status.target_node)
         yield Event("MigrationPhase", f"{migration.spec.job} {description}", payload={"phase": times.name})
     if status.phase == "done":
         yield Event("MigrationCompleted", f"{migration.spec.job} is running on {status.target_node}")
     elif status.is_finished:
-        yield Event(
-            "MigrationAborted", f"{migration.spec.job}: {status.reason or PHASE_MESSAGES[status.phase]}", "Warning"
-        )
+        _, text = PHASES[status.phase]
+        yield Event("MigrationAborted", f"{migration.spec.job}: {status.reason or text}", "Warning")

@@ -56,6 +56,7 @@ from rmctl.resources.kinds.rollout import AwaitedJob, Halt, RolloutProgress
 from rmctl.resources.kinds.template import Template, TemplateSpec
 from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import NodeServiceReason
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.validation import Invalid
@@ -368,7 +369,7 @@ def _ready(
         not_updated = f"; {counted(held, 'node')} not updated" if held else ""
         return condition("Ready", False, "RolloutFailed", f"failed on {status.rollout.failed}{not_updated}")
     if running < desired or looping:
-        reason = "CrashLooping" if looping else "Starting"
+        reason: NodeServiceReason = "CrashLooping" if looping else "Starting"
         return condition("Ready", False, reason, f"is running on {running} of {counted(desired, 'node')}{first}{more}")
     if status.updated < desired or status.rollout.is_active:
         updated = f"{status.updated} of {counted(desired, 'node')} updated"

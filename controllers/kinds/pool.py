@@ -35,6 +35,7 @@ from rmctl.resources.kinds.pool import (
 )
 from rmctl.resources.kinds.pool_queue import PoolQueueStatus
 from rmctl.resources.kinds.spare_pool import SparePool
+from rmctl.resources.reasons import Reason
 from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, LaunchBackoff, TierCost
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store.capacity import proposals, survival
@@ -54,7 +55,7 @@ PROVISIONING_PHASES = ("prospective", "booting")
 CAPACITY_ERROR_CODES = frozenset({"NO_CAPACITY", "SUBNET_FULL", "NOT_OFFERED", "QUOTA", "RECLAIMED"})
 """Error codes that mean the provider has insufficient capacity."""
 DEGRADED_BY_CODE = {UNREACHABLE: "Unreachable", THROTTLED: "Throttled", BOOT_TIMEOUT: "BootTimeout"}
-DEGRADED = {
+DEGRADED: Mapping[Reason, str] = {
     "TerminateFailed": "is not terminating instances, which may still be billed",
     "BadCredentials": "is rejecting the server's credentials",
     "Unreachable": "is not responding",
@@ -211,7 +212,7 @@ def _within_hour(notices: Iterable[Notice], now: float) -> tuple[Notice, ...]:
     return tuple(recent[key] for key in sorted(recent))
 
 
-def _provider_state(pool: Pool, troubles: Mapping[str, str]) -> Iterable[Condition]:
+def _provider_state(pool: Pool, troubles: Mapping[Reason, str]) -> Iterable[Condition]:
     if troubles:
         yield condition("ProviderDegraded", True, next(iter(troubles)), "; ".join(troubles.values()))
     elif conditions.find(pool.status.conditions, "ProviderDegraded") is not None:
@@ -257,7 +258,7 @@ def _refused_at(refused: BackOff) -> float:
     return refused.until - CREDENTIALS_BACKOFF_SECONDS
 
 
-def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[str, str]:
+def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[Reason, str]:
     """Return the pool's provider problems, keyed by ProviderDegraded reason, most severe first."""
     problems: dict[str, tuple[str, str]] = {}
     kinds = {tier.name: tier.kind for tier in pool.spec.tiers}
@@ -414,10 +415,10 @@ def _obstacle(tier: Tier, supply: Supply) -> str:
     return "" if supply.catalog(tier).awaits and not tier.lacks_machine else supply.obstacle(tier)
 
 
-def _shortage(pool: Pool, view: PoolView, tiers: Sequence[Tier]) -> str:
+def _shortage(pool: Pool, view: PoolView, tiers: Sequence[Tier]) -> Reason:
     """Return the CapacityShort reason. If every tier is blocked for all jobs, use the first one's, otherwise NoFit."""
     policy = policy_of(pool.spec, supply=view.supply)
-    reasons = []
+    reasons: list[Reason] = []
     for tier in tiers:
         nodes = sum(node.spec.tier == tier.name for node in view.nodes)
         shapes = next(candidate.shapes for candidate in policy.tiers if candidate.name == tier.name)

@@ -26,12 +26,12 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool, Survive
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_key
+from rmctl.resources.reasons import SurvivalReason
 from rmctl.resources.records.allocation import UNUSABLE
 from rmctl.resources.records.machine import LaunchBackoff
 from rmctl.resources.records.messages import abridged
 from rmctl.store.capacity.survival import Verdict
 
-Reason = Literal["", "NoRoom", "Braked", "RestartLimit"]
 NEW_INSTANCE = "a new instance"
 
 
@@ -54,7 +54,7 @@ class Outcome(NamedTuple):
     targets: Mapping[Ref, str]
     down: int = 0
     uncovered: frozenset[Ref] = frozenset()
-    reason: Reason = ""
+    reason: SurvivalReason | Literal[""] = ""
     detail: str = ""
 
     def describe_failure(self) -> str:
@@ -234,6 +234,7 @@ class SurvivalCheck:
         if failed := _failures(outcomes):
             known, message = before.failing if before else {}, describe_failures(failed, note)
             since = {each.case.name: known.get(each.case.name, revision) for each in failed}
+            assert failed[0].reason
             return Verdict(promise=self.promise, holds=False, reason=failed[0].reason, message=message, failing=since)
         zoneless = [node.name for node in self.nodes if self.promise.zones and not node.zone]
         if zoneless:

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, Final
 
 import structlog
 
@@ -24,7 +24,7 @@ from rmctl.store.queue import QueueClaim
 
 log = structlog.get_logger("rmctl.pass")
 LogFields = dict[str, Any]
-FAILING_REASON = "ReconcileFailed"
+FAILING_REASON: Final = "ReconcileFailed"
 ROUTINE_OUTCOMES = ("settled", "requeued", "gone", "stopped")
 """These are frequent, so they are logged at debug level."""
 MAX_MESSAGE_LENGTH = 1024

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources import conditions
@@ -13,7 +13,7 @@ from rmctl.resources.resource import Resource
 from rmctl.store import pauses
 from rmctl.store.db.transaction import Tx
 
-REASON = "Paused"
+REASON: Final = "Paused"
 
 
 def decide_paused(tx: Tx, resource: Resource[Any, Any]) -> Decision | None:

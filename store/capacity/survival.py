@@ -6,6 +6,7 @@ from pydantic import Field
 
 from rmctl.resources.kinds.pool import Pool, Survive
 from rmctl.resources.model import Frozen
+from rmctl.resources.reasons import SurvivalReason
 from rmctl.store.capacity.pool_rows import PoolRows
 from rmctl.store.db.transaction import Tx
 
@@ -13,7 +14,7 @@ from rmctl.store.db.transaction import Tx
 class Verdict(Frozen):
     promise: Survive
     holds: bool | None = None
-    reason: str
+    reason: SurvivalReason
     message: str
     failing: dict[str, int] = Field(default_factory=dict)
     """The losses that the pool would not survive, each with the revision at which that was first found."""

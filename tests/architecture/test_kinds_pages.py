@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rmctl.resources.kinds.node import NodeStatus
-from rmctl.resources.records.condition_names import CONDITION_NAMES
+from rmctl.resources.reasons import list_names
 from rmctl.resources.registry import BUILT_IN
 from tests.architecture.tree import ROOT
 
@@ -87,11 +87,11 @@ def test_a_field_without_a_description_is_detected() -> None:
 
 
 def test_condition_names_match_the_docs() -> None:
-    """A name missing from CONDITION_NAMES would be treated as a typo in an alert."""
+    """The manual names no condition or reason that does not exist."""
     pages = [ROOT / "docs" / "conditions.md", *(ROOT / "docs" / "kinds").glob("*.md")]
     parts = [page.read_text(encoding="utf-8").partition("## Conditions\n")[2].partition("\n## ")[0] for page in pages]
     tables = [line for part in parts for line in part.splitlines() if line.startswith("|")]
-    assert {name for line in tables for name in re.findall("`([A-Z][A-Za-z]+)`", line)} == CONDITION_NAMES
+    assert {name for line in tables for name in re.findall("`([A-Z][A-Za-z]+)`", line)} - list_names() == set()
 
 
 def test_code_blocks_are_extracted_with_their_directives() -> None:

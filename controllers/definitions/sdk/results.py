@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.conditions import Condition, custom_condition
 
 Truth = Literal["True", "False", "Unknown"]
 
@@ -70,12 +70,12 @@ def _finalizers(finalizers: Any) -> tuple[str, ...] | None:
 
 
 def condition_true(type_: str, reason: str, message: str = "") -> Condition:
-    return condition(type_, True, reason, message)
+    return custom_condition(type_, True, reason, message)
 
 
 def condition_false(type_: str, reason: str, message: str = "") -> Condition:
-    return condition(type_, False, reason, message)
+    return custom_condition(type_, False, reason, message)
 
 
 def condition_unknown(type_: str, reason: str, message: str = "") -> Condition:
-    return condition(type_, None, reason, message)
+    return custom_condition(type_, None, reason, message)

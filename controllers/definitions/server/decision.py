@@ -16,10 +16,11 @@ from rmctl.controllers.runtime.retry import RandomSource
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
-from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.conditions import Condition, condition, custom_condition
 from rmctl.resources.kinds.custom import RESERVED, DefinedStatus, WorkflowRun, status_of
 from rmctl.resources.model import Frozen, Number, Text
 from rmctl.resources.names import TYPE
+from rmctl.resources.reasons import CommonReason
 from rmctl.resources.records.effect import EFFECTS_FINALIZER
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.workflow_run import RunRecord
@@ -123,7 +124,7 @@ def _earliest_timer(response: ReconcileResponse, now: float, random: RandomSourc
     return min(times, default=None)
 
 
-def stalled(resource: Resource[Any, Any], reason: str, message: str, *, after: float) -> Decision:
+def stalled(resource: Resource[Any, Any], reason: CommonReason, message: str, *, after: float) -> Decision:
     """Return the decision for a resource whose definition is missing or cannot be loaded."""
     new = (condition("Ready", False, reason, message), condition("Stalled", True, reason, message))
     run = resource.status.workflow_run
@@ -149,7 +150,7 @@ def _shorten(reported: Condition) -> Condition:
 
 
 def _outdated(old: Condition) -> Condition:
-    return condition(old.type, None, "NotReported", f"was {old.status} for generation {old.observed_generation}")
+    return custom_condition(old.type, None, "NotReported", f"was {old.status} for generation {old.observed_generation}")
 
 
 def _validate(response: ReconcileResponse) -> None:

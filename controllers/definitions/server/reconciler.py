@@ -32,6 +32,7 @@ from rmctl.controllers.runtime.worker_pool import ClaimSource, WorkerPool
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Undefined
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import CommonReason
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, queue, resources, workflow_runs
@@ -185,7 +186,7 @@ class DefinitionReconciler:
         except (Undefined, InvalidDefinition) as error:
             if self._stopping:  # closing the pool interrupts any load in progress
                 return Stopped(), False
-            reason = "NoDefinition" if isinstance(error, Undefined) else "DefinitionUnusable"
+            reason: CommonReason = "NoDefinition" if isinstance(error, Undefined) else "DefinitionUnusable"
             return stalled(resource, reason, str(error), after=RETRY_UNUSABLE_SECONDS), False
         fields["digest"], fields["runner"] = source.digest[:12], runner.pid
         if isinstance(runner, DevRunner):

@@ -30,6 +30,7 @@ from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.kinds.route import HTTP
 from rmctl.resources.labels import ADDRESS_LABEL
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import AddressReason, CommonReason, is_ready_reason
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.event import Event
@@ -211,14 +212,14 @@ def _send(state: State, kind: str, provider: str, request: Document, node: str) 
 
 def _conditions(address: Address, status: AddressStatus, view: AddressView) -> Iterator[Condition]:
     reason, message = _state(address, status, view)
-    yield condition("Ready", reason in ("Unused", "Held"), reason, message)
+    yield condition("Ready", is_ready_reason("address", reason), reason, message)
     if len(status.holders) > 1:
         yield condition("Contested", True, "Contested", _describe_contest(status.holders))
     elif find(address.status.conditions, "Contested"):
         yield condition("Contested", False, "Held", "has at most one holder")
 
 
-def _state(address: Address, status: AddressStatus, view: AddressView) -> tuple[str, str]:
+def _state(address: Address, status: AddressStatus, view: AddressView) -> tuple[AddressReason | CommonReason, str]:
     """Return the reason and the message of the Ready condition."""
     ip, holders, listed = address.spec.ip, status.holders, status.listed
     if address.deleting:
@@ -236,7 +237,7 @@ def _state(address: Address, status: AddressStatus, view: AddressView) -> tuple[
     if is_held and not (error and address.spec.aws):
         held = f"is held by {holders[0]} for {view.user}"
         return "Held", f"{held}; {remedy}" if stopped else held
-    reason = "Contested" if len(holders) > 1 else "Moving"
+    reason: AddressReason = "Contested" if len(holders) > 1 else "Moving"
     if stopped or len(holders) > 1:
         return reason, f"cannot move, because {remedy}" if stopped else _describe_contest(holders)
     hint = f"; if this lasts, check `systemctl status {unit_name(ip)}` there" if ip else ""

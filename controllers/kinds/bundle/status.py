@@ -18,20 +18,24 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.health import assess
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec, Verdict
+from rmctl.resources.model import updated
 from rmctl.resources.names import JobKey
+from rmctl.resources.reasons import BundleReason, CommonReason, Reason
 from rmctl.resources.records.progress import ENDED_PHASES, QUEUED
 
-STALLED_REASONS = {"Dropped": "JobDropped"}
+STALLED_REASONS: Mapping[Reason, Reason] = {"Dropped": "JobDropped"}
 """Maps a job's terminal reason to the reason of the bundle's Stalled condition, where the two differ."""
-NEEDS_OPERATOR_REASONS = (
+NEEDS_OPERATOR_REASONS: tuple[Reason, ...] = (
     "DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused", "DependencyBlocked", EXITED, "OutputPaused",
 )  # fmt: skip
 """Reasons that mean a job needs operator action, although it has not failed permanently."""
-REASONS_BY_SEVERITY = (
-    "CrashLooping", *NEEDS_OPERATOR_REASONS, "NoFit", "Recovering", "JobNotReady", "NodeSilent", "Paused", QUEUED,
+REASONS_BY_SEVERITY: tuple[BundleReason | CommonReason, ...] = (
+    "CrashLooping", "DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused", EXITED, "OutputPaused",
+    "NoFit", "Recovering", "JobNotReady", "NodeSilent", "Paused", QUEUED,
 )  # fmt: skip
 """Job reasons that propagate to the bundle, most severe first."""
 BUNDLE_REASONS = {"NotReady": "JobNotReady", "Broken": "Recovering"}
+RUNNING_REASONS: Mapping[str, Reason] = {"primary": "PrimaryRunning", "backup": "BackupRunning"}
 COMPLIANT_MESSAGE = "both replicas comply with the policy"
 DOWN_PHASES = ("backoff", "dropped")
 """Phases in which a backup job is neither running nor starting, although it should be."""
@@ -129,7 +133,7 @@ def ready_condition(
         cause = broken_by.verdict.message
         return condition("Ready", False, "Broken", f"is broken because {broken_by.status.job} failed: {cause}")
     if problem:
-        reason = "RollingOut" if jobs else "Starting"
+        reason: BundleReason = "RollingOut" if jobs else "Starting"
         return condition("Ready", False, reason, f"cannot be expanded into jobs: {problem}")
     worst = next((reason for reason in REASONS_BY_SEVERITY if reason in reasons), None)
     if plan.failed:
@@ -150,7 +154,8 @@ def ready_condition(
         return condition("Ready", False, "Protected" if is_protected else "RollingOut", progress)
     waiting = _find_first_waiting(services)
     if waiting is not None and (ready := ready_of(waiting)) is not None:
-        return condition("Ready", False, ready.reason, f"{summary}; {waiting.spec.job_name} {ready.message}")
+        reason = "WaitingForJob" if ready.reason == "WaitingForJob" else "WaitingForReservation"
+        return condition("Ready", False, reason, f"{summary}; {waiting.spec.job_name} {ready.message}")
     unready = [job for job in services if not (is_ready(job) or (_is_cut_off(job) and _has_ended(job)))]
     if job_counts.total != len(jobs) or not all(map(_is_cut_off, unready)):
         return condition("Ready", False, "Starting", summary)
@@ -229,7 +234,7 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
     if not any(replicas.values()) and not incomplete:
         return None
     complete = {role: needed for role, needed in replicas.items() if needed and role not in incomplete}
-    for role, reason in (("primary", "PrimaryRunning"), ("backup", "BackupRunning")):
+    for role, reason in RUNNING_REASONS.items():
         if role in complete and all(any(map(is_serving, jobs)) for jobs in complete[role]):
             return condition("Available", True, reason, f"the {role} replica is running")
     unknown = [role for role, needed in complete.items() if all(any(map(_may_run, jobs)) for jobs in needed)]
@@ -269,7 +274,7 @@ def stalled_condition(
         stalled = conditions.find(job.status.conditions, "Stalled") if _is_current(bundle, job) else None
         if stalled is not None and stalled.status == "True" and stalled.reason in NEEDS_OPERATOR_REASONS:
             message = f"{job_display_name(job)}: {stalled.message}{_undo_advice(bundle, plan)}"
-            return condition("Stalled", True, stalled.reason, message)
+            return updated(stalled, message=message)
     if plan.failed:
         return condition("Stalled", True, "RolloutFailed", plan.stalled)
     if cancelled := _describe_cancelled(jobs):  # ends `wait`, also in older clients
@@ -378,9 +383,9 @@ def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[s
 
 def _violations(
     policy: ResiliencePolicy, jobs: Sequence[Job], domains: Mapping[str, Domain]
-) -> Iterator[tuple[str, str]]:
+) -> Iterator[tuple[Reason, str]]:
     primary, backup = (_domains_of(jobs, role, domains) for role in ("primary", "backup"))
-    shared = {
+    shared: dict[Reason, tuple[str, set[str], str]] = {
         "SameNode": (policy.same_node, {d.node for d in primary} & {d.node for d in backup}, "node"),
         "SameAz": (policy.same_az, {d.zone for d in primary} & {d.zone for d in backup} - {""}, "zone"),
         "SameCloud": (policy.same_cloud, {d.cloud for d in primary} & {d.cloud for d in backup} - {""}, "cloud"),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.fleet.reader import FleetReader
@@ -33,7 +33,7 @@ from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.values import changed
 from rmctl.store.cluster.servers import Server
 
-EXITED = "Exited"
+EXITED: Final = "Exited"
 """The reason of a job that serves a port, and has exited with code 0."""
 SCHEDULED_PHASES = ("scheduled", "starting", "running", "stopping")
 """Phases in which a job is assigned to a node."""

@@ -12,6 +12,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain, DrainCounts, DrainPhase, DrainStatus, StayingReservation
 from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.reasons import DrainReason
 from rmctl.resources.records.event import Event
 
 MAX_NAMES_LISTED = 3
@@ -54,7 +55,7 @@ def with_conditions(drain: Drain, status: DrainStatus, view: DrainView, problem:
     ready = _ready(drain, status, view, problem)
     drain_conditions = [ready]
     if status.phase in ("partial", "failed") and not status.cancelled:
-        reason = "Partial" if status.phase == "partial" else "TerminateFailed"
+        reason: DrainReason = "Partial" if status.phase == "partial" else "TerminateFailed"
         remaining = f"; remaining: {_describe_remaining(status, view)}" if status.phase == "partial" else ""
         drain_conditions.append(
             condition("Stalled", True, reason, f"{ready.message}{remaining}. {_remedy(drain, status)}")

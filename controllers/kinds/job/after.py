@@ -24,6 +24,7 @@ from rmctl.resources.kinds.job_dependencies import EntryKey
 from rmctl.resources.kinds.job_references import reference_of
 from rmctl.resources.labels import HAS_DEPENDENCIES
 from rmctl.resources.names import Ref, bundle_of
+from rmctl.resources.reasons import Reason
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 from rmctl.store.db.transaction import Tx
@@ -85,7 +86,7 @@ def wait(builder: DecisionBuilder, node: str | None = None, *, cite: Event | Non
     )
 
 
-def _find_stall(builder: DecisionBuilder) -> tuple[str, str] | None:
+def _find_stall(builder: DecisionBuilder) -> tuple[Reason, str] | None:
     """Return the Stalled reason and message if a dependency cannot be met without an operator."""
     job = builder.job
     for other in builder.view.dependencies:

@@ -23,6 +23,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Clock, Job, JobSpec, JobStatus, Run, Verdict
 from rmctl.resources.kinds.job_entry import Schedule
+from rmctl.resources.reasons import JobReason
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import exit_status
 from rmctl.resources.values import changed
@@ -409,7 +410,7 @@ def _between_runs(cron_status: Clock, next_run: str) -> Condition:
     return condition("Ready", True, "Scheduled", f"{next_run}{took}")
 
 
-def _reason(run: Run) -> str:
+def _reason(run: Run) -> JobReason:
     return "RunMissed" if run.outcome == "missed" else "RunFailed"
 
 

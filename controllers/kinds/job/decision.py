@@ -36,6 +36,7 @@ from rmctl.resources.kinds.job import (
 )
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import JobReason, Reason
 from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import exit_status
@@ -49,7 +50,7 @@ RETRY_SECONDS = 30.0
 """How often a job that needs capacity retries. Time windows, refusals and plugins change without a write."""
 LARGE_BACKLOG = 1000
 """Above this backlog size, each job retries less often, so that the pool's total retry rate stays constant."""
-READY_REASONS: Mapping[WaitReason, str] = {
+READY_REASONS: Mapping[WaitReason, JobReason] = {
     "BundleBroken": "Broken",
     "DataLost": "DataLost",
     "Gang": "WaitingForGang",
@@ -159,7 +160,7 @@ class DecisionBuilder(Builder[JobStatus]):
         *on: Ref,
         until: float | None = None,
         node: str | None = None,
-        stalled: tuple[str, str] | None = None,
+        stalled: tuple[Reason, str] | None = None,
         cite: Event | None = None,
     ) -> DecisionBuilder:
         """Report that a wait keeps the job from starting. `node` is the node on which it holds capacity."""
@@ -203,8 +204,8 @@ class DecisionBuilder(Builder[JobStatus]):
         ready: Condition,
         *,
         placed_on: str | None = None,
-        unschedulable: tuple[str, str] | None = None,
-        stalled: tuple[str, str] | None = None,
+        unschedulable: tuple[Reason, str] | None = None,
+        stalled: tuple[Reason, str] | None = None,
         next_reconcile: float | None = None,
         needs_capacity: bool = False,
         finalizers: tuple[str, ...] | None = None,
@@ -250,7 +251,7 @@ def is_draining_node(builder: DecisionBuilder, node: str) -> bool:
     return fleet_node is not None and DRAINING in fleet_node.no_schedule and not builder.status.resuming
 
 
-def _unschedulable(placed_on: str | None, refusal: tuple[str, str] | None) -> Condition | None:
+def _unschedulable(placed_on: str | None, refusal: tuple[Reason, str] | None) -> Condition | None:
     if refusal is not None:
         return condition("Unschedulable", True, *refusal)
     return None if placed_on is None else condition("Unschedulable", False, "Placed", placed_on)
@@ -276,5 +277,5 @@ def _crash_looping(
             recovers_at = until if now < until <= now + 2 * limit else None  # the node's clock may be far ahead
         looping = recovers_at is not None
     exit_ = "" if last is None else f", most recently: {exit_status(last.code, last.signal)}"
-    reason = "RepeatedExit" if looping else "Running"
+    reason: Reason = "RepeatedExit" if looping else "Running"
     return condition("CrashLooping", looping, reason, f"{failures} consecutive failures{exit_}"), recovers_at

@@ -17,10 +17,11 @@ from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources.commands import quoted
-from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.conditions import Condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job, PendingStop
 from rmctl.resources.kinds.job_references import first_port, reference_of
+from rmctl.resources.model import updated
 from rmctl.resources.names import job_display_name, job_ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
@@ -165,7 +166,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
 def _with_clause(ready: Condition, clause: str) -> Condition:
     if ready.type != "Ready" or ready.status == "Unknown":
         return ready
-    return condition("Ready", ready.status == "True", ready.reason, f"{ready.message}; {clause}")
+    return updated(ready, message=f"{ready.message}; {clause}")
 
 
 def _explain(stop: PendingStop) -> str:

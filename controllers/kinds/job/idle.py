@@ -9,6 +9,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import COMPLETED, condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import JobSpec, Verdict
+from rmctl.resources.reasons import JobReason
 
 
 def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
@@ -63,8 +64,8 @@ def _completed(builder: DecisionBuilder) -> DecisionBuilder:
     if not _is_server(builder.job.spec):
         return builder.report(condition("Ready", True, COMPLETED, f"completed: {exit_}"))
     problem = messages.server_exited(builder.job, exit_)
-    stalled = ("Exited", f"{problem}. {messages.keep_running(builder.job)}")
-    return builder.blocked_by("Exited", problem).report(condition("Ready", False, "Exited", problem), stalled=stalled)
+    ready, advice = condition("Ready", False, "Exited", problem), f"{problem}. {messages.keep_running(builder.job)}"
+    return builder.blocked_by("Exited", problem).report(ready, stalled=("Exited", advice))
 
 
 def _is_server(spec: JobSpec) -> bool:
@@ -99,7 +100,7 @@ def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
     waiting = builder.without_instance()
     waiting = waiting.releasing_allocations() if refused else waiting.keeping_allocations()
     looping = builder.status.consecutive_failures > 1
-    reason = "Starting" if refused else "CrashLooping" if looping else "Recovering"
+    reason: JobReason = "Starting" if refused else "CrashLooping" if looping else "Recovering"
     state, cause = messages.waiting_for_start(builder.job, builder.status)
     waiting, ready = waiting.blocked_by(reason, cause), condition("Ready", False, reason, f"{state}: {cause}")
     backoff = waiting.with_status(phase="backoff", waiting_since=None)

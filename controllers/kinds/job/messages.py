@@ -13,6 +13,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.job import Job, JobStatus, LastExit, Refusal, Verdict
+from rmctl.resources.reasons import JobReason
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import exit_status
 
@@ -85,7 +86,7 @@ def missing_program(job: Job, refusals: Sequence[Refusal]) -> str:
     return f"{describe_refusals(refusals)}. {remedy}, then run `{retry_command(job)}` to retry immediately"
 
 
-def cause_of(refusals: Sequence[Refusal]) -> str:
+def cause_of(refusals: Sequence[Refusal]) -> JobReason:
     """Return the condition reason for a job that no node can start."""
     if not refusals or not all(refusal.image or refusal.unshared for refusal in refusals):
         return "NoProgram"

@@ -44,6 +44,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.reasons import Reason
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SKIPPED
@@ -72,7 +73,7 @@ class Failure(NamedTuple):
     """Why a job is unschedulable. `code` is for the event, and `reason` for the condition."""
 
     code: str
-    reason: str
+    reason: Reason
     problem: str
     stuck: bool = False
     """True if the failure will not resolve over time, or when other jobs finish."""

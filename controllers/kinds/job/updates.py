@@ -36,6 +36,7 @@ from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.pool_queue import Nomination
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import JobReason
 from rmctl.resources.records.effect import CANCELLED, NO_PROGRAM, NOT_CONNECTED, PULL_REFUSED, UNSUPPORTED, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.images import short_reference
@@ -51,7 +52,7 @@ STALLED_REASONS: tuple[DeferralReason, ...] = (
 )
 """Deferral reasons that need operator action."""
 FIRST_VERSION_WITH_CHECK = "0.3.0"
-READY_REASON: dict[DeferralReason, str] = {"Pulling": "Starting", "Moving": "Stopping"}
+READY_REASON: dict[DeferralReason, JobReason] = {"Pulling": "Starting", "Moving": "Stopping"}
 REPLACEMENT_GOALS: dict[Strategy, str] = {
     "stopThenStart": "be prepared",
     "overlap": "be ready",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.agent_driver import PULL
@@ -13,7 +14,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 from rmctl.resources.records.event import Event
 
-PREFETCHED = "ImagesPrefetched"
+PREFETCHED: Final = "ImagesPrefetched"
 MAX_CONCURRENT_PULLS = 2
 """Maximum concurrent pulls per node. Pulls that are waiting for a retry do not count."""
 PULL_RETRY_SECONDS = 3600.0

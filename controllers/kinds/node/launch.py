@@ -21,6 +21,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.node import MachineStatus, Node, NodePhase, Terminate
 from rmctl.resources.kinds.pool import PoolSpec, Tier
+from rmctl.resources.reasons import NodeReason
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, LaunchBackoff
 from rmctl.resources.values import changed
@@ -180,5 +181,5 @@ def _with_problem(status: MachineStatus, problem: str) -> MachineStatus:
     return status if status.problem else status.model_copy(update={"problem": problem})
 
 
-def _not_ready(reason: str, message: str) -> Condition:
+def _not_ready(reason: NodeReason, message: str) -> Condition:
     return condition("Ready", False, reason, message)

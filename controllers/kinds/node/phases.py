@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Final
 
 from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION
 from rmctl.controllers.fleet.node_loss import Silence, is_machine_ending
@@ -16,6 +17,7 @@ from rmctl.resources.instants import instant, rfc3339
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.node import Node, NodePhase
 from rmctl.resources.kinds.pool import Brake, Disconnect, PoolSpec
+from rmctl.resources.reasons import Reason
 from rmctl.resources.records.agent_report import DatabaseMismatch, NodeFacts
 from rmctl.resources.values import changed
 from rmctl.store.capacity import unheard
@@ -32,8 +34,8 @@ DETECTION_SLACK_SECONDS = 2.0
 """A timeout detected within this margin is backdated to its expiry. Otherwise the detection time is used."""
 ROUNDING_SECONDS = 0.01
 """Stored times are rounded, and the nodes of a cohort must all arrive at the same deadline."""
-INTERRUPTED = "Interrupted"
-INTERRUPTIONS = {"spot-interruption": "SpotInterruption", "rebalance": "Rebalance"}
+INTERRUPTED: Final = "Interrupted"
+INTERRUPTIONS: dict[str, Reason] = {"spot-interruption": "SpotInterruption", "rebalance": "Rebalance"}
 MISMATCHES: dict[DatabaseMismatch, str] = {
     "StaleDatabase": (
         "is not connected: its agent has switched to a restored copy of this server's database. "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 from rmctl.controllers.fleet.changes import Block, Unblock
 from rmctl.controllers.kinds.node.machine import is_managed
@@ -15,7 +16,7 @@ from rmctl.resources.records.allocation import DRAINING
 
 Reason = tuple[str, str]
 """A reason, as the placer reports it, and its source. The source is empty if this controller set the reason."""
-DRAINED = "Drained"
+DRAINED: Final = "Drained"
 MANAGED_REASONS = ("unreachable", "terminating", "unhealthy", "not ready", "dedicated")
 """Reasons whose rows this controller manages. A cordon's row is written together with the spec instead."""
 

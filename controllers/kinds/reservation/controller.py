@@ -46,6 +46,7 @@ from rmctl.resources.kinds.reservation import (
     ref_within,
 )
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import Reason
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.progress import QUEUED
@@ -353,7 +354,7 @@ def _wait(
     resource: Reservation,
     view: ReservationView,
     now: float,
-    reason: str,
+    reason: Reason,
     message: str,
     victims: Sequence[Preemptible] = (),
 ) -> Decision:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import revision_of, table_entry
@@ -23,13 +24,14 @@ from rmctl.resources.kinds.route import Route, RouteStatus
 from rmctl.resources.labels import ROUTE_LABEL
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_ref
+from rmctl.resources.reasons import RouteReason, is_ready_reason
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.event import Event
 from rmctl.store import listing
 from rmctl.store.db.transaction import Tx
 
 EXPIRY_WARNING_SECONDS = 14 * 24 * HOUR
-FAILED = "CertificateFailed"
+FAILED: Final = "CertificateFailed"
 
 
 def _routes_of_proxy(tx: Tx, proxy: Job | NodeService) -> Sequence[Ref]:
@@ -73,7 +75,7 @@ class RouteController:
         in_use = spec.backends if is_confirmed else tuple(dict.fromkeys((*spec.backends, *before.in_use)))
         status = RouteStatus(certificate=certificate, issuance=step and step.issuance, in_use=in_use, edges=edges)
         reason, message = _state(resource, status, view, now)
-        ready = condition("Ready", reason in ("Serving", "Ended"), reason, message)
+        ready = condition("Ready", is_ready_reason("route", reason), reason, message)
         failed = _failure(resource, status, now)
         expiry = () if certificate is None else (_warn_at(certificate), certificate.not_after)
         next_check = next_after(now, (step and step.next_check, *expiry))
@@ -88,7 +90,7 @@ class RouteController:
         )
 
 
-def _state(route: Route, status: RouteStatus, view: RouteView, now: float) -> tuple[str, str]:
+def _state(route: Route, status: RouteStatus, view: RouteView, now: float) -> tuple[RouteReason, str]:
     """Return the reason and the message of the Ready condition."""
     spec, certificate = route.spec, status.certificate
     if spec.has_ended:

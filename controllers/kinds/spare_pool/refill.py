@@ -9,6 +9,7 @@ from rmctl.placement import Provision
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import Tier
 from rmctl.resources.kinds.spare_pool import SparePool, SparePoolStatus
+from rmctl.resources.reasons import Reason
 from rmctl.resources.records.machine import LaunchRequest
 
 MAX_CONCURRENT_LAUNCHES = 10
@@ -18,7 +19,7 @@ MAX_CONCURRENT_LAUNCHES = 10
 class LaunchObstacle:
     """The reason why some spares cannot be launched. `until` is the time at which it clears automatically."""
 
-    reason: str
+    reason: Reason
     message: str
     until: float | None = None
 

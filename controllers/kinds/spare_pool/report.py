@@ -9,6 +9,7 @@ from rmctl.controllers.kinds.spare_pool.spares import ObservedSpare
 from rmctl.controllers.messages import counted
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.kinds.spare_pool import SpareNode, SparePool, SparePoolStatus
+from rmctl.resources.reasons import SparePoolReason
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import LaunchRequest
 
@@ -49,7 +50,7 @@ def conditions(resource: SparePool, status: SparePoolStatus, obstacle: LaunchObs
             yield condition("Underflow", False, "AtTarget", counts)
     else:
         backs_off = obstacle is not None and not obstacle.stalled
-        reason = "BackingOff" if backs_off else "Underflow" if obstacle is not None else "Provisioning"
+        reason: SparePoolReason = "BackingOff" if backs_off else "Underflow" if obstacle is not None else "Provisioning"
         yield condition("Ready", False, reason, message)
         yield condition("Underflow", True, reason if obstacle is None else obstacle.reason, counts)
     if obstacle is not None and obstacle.stalled:

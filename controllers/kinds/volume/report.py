@@ -13,6 +13,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.volume import Copy, Operation
 from rmctl.resources.names import job_display_name
+from rmctl.resources.reasons import VolumeReason
 
 HOLDING_PHASES = ("stopping", "copying", "copied")
 NOTICE_SECONDS = 86_400.0
@@ -62,7 +63,7 @@ def _backup_wait(builder: DecisionBuilder) -> str:
     return clearance.describe() if (operation.action, operation.phase) == ("backup", "filled") else ""
 
 
-def _state(builder: DecisionBuilder) -> tuple[str, str]:
+def _state(builder: DecisionBuilder) -> tuple[VolumeReason, str]:
     status, current = builder.status, builder.status.current
     if status.unclaimed:
         return "Unclaimed", _unclaimed(builder)

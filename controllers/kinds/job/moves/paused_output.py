@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED
 from rmctl.resources.commands import Name, quoted
@@ -9,7 +11,7 @@ from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Move
 from rmctl.resources.names import Ref
 
-REASON = "OutputPaused"
+REASON: Final = "OutputPaused"
 
 
 def report(builder: DecisionBuilder, node: str) -> DecisionBuilder | None:

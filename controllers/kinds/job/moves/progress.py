@@ -39,6 +39,7 @@ from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.job import FailedReplacement, LastExit, Move, MovePhase
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import Reason
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 from rmctl.resources.records.machine import are_planned
@@ -123,7 +124,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
         return builder.requeue_at(next_after(builder.now, [closes_at]))
     destination = f" to {move.target_node}" if move.target_node else ""
     detail = f": {move.reason}" if move.reason else ""
-    reason = "Interrupted" if move.source_node in builder.view.interrupted else "Migrating"
+    reason: Reason = "Interrupted" if move.source_node in builder.view.interrupted else "Migrating"
     initiator = "its update" if move.is_replacement else f"migration/{move.migration}"
     moving = condition("Moving", True, reason, f"is moving{destination}, in phase {move.phase} of {initiator}{detail}")
     progress = (
