@@ -14,6 +14,7 @@ from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.fleet.waiters import Waiters
 from rmctl.controllers.scheduling.backlog import Backlog, Pending
 from rmctl.controllers.scheduling.conversions import claim_of, node_devices_of, spare_of
+from rmctl.controllers.scheduling.preemption import became_victim
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.placement import Amounts, FleetView, NodeDevices, NodeView
 from rmctl.placement.filters import DEDICATED, accepts_some_tenant
@@ -221,6 +222,8 @@ class Fleet:
                     self._revision = max(self._revision, resource.resource_version)
                     self._on_written(resource)
                     self.waiters.written(resource, before)
+                    if isinstance(resource, Job) and isinstance(before, Job) and became_victim(before, resource):
+                        self._offer_capacity(resource.spec.pool)
                 case ResourceDeleted(resource=resource, revision=revision):
                     self._revision = max(self._revision, revision)
                     self._on_deleted(resource)
@@ -261,11 +264,15 @@ class Fleet:
         for allocation in released:  # last, so that it also applies to jobs that just became pending
             self.backlog(allocation.pool).unblock(allocation)
 
+    def _offer_capacity(self, pool: str) -> None:
+        """Let the pool's pending jobs, and its running jobs that need another node, try again."""
+        self.waiters.wake(Ref("pool", pool))
+        self.backlog(pool).unblock()
+
     def _on_reported(self, facts: NodeFacts) -> None:
         node = self.nodes.by_name.get(facts.node)
         if node is not None and facts.node in self._unconnected:
-            self.waiters.wake(Ref("pool", node.spec.pool))
-            self.backlog(node.spec.pool).unblock()
+            self._offer_capacity(node.spec.pool)
         self._facts[facts.node] = facts
         self._unconnected.discard(facts.node)
         self._refresh_node(facts.node)

@@ -111,6 +111,19 @@ def schedule_preempting(
     return trial.schedule(asks, provisioner, seed=seed)
 
 
+def became_victim(before: Job, job: Job) -> bool:
+    """Return True if a write has exposed a running job to more preemptors, as the end of its protection does."""
+    if job.status.preemption is None or before.status.phase != "running":
+        return False
+    priority = job.spec.priority + 1
+    was_exposed = before.status.preemption is not None and _gives_way(before, priority)
+    return _gives_way(job, priority) and not was_exposed
+
+
+def _gives_way(job: Job, priority: int) -> bool:
+    return may_preempt(job, priority) and not was_paused(job)
+
+
 def _candidates(request: Request, fleet: FleetView, turn: Turn) -> Iterator[Victim]:
     entries: dict[object, dict[str, Job]] = {}
     for owner, job in turn.preemptible.items():
@@ -118,9 +131,9 @@ def _candidates(request: Request, fleet: FleetView, turn: Turn) -> Iterator[Vict
         entries.setdefault((job.owner, job.spec.role, job.spec.entry) if is_member else owner, {})[owner] = job
     chosen = {allocation for nominee in turn.nominees for allocation in nominee.victims}
     for jobs in entries.values():
-        if not request.together.isdisjoint(jobs) or any(map(was_paused, jobs.values())):
+        if not request.together.isdisjoint(jobs):
             continue
-        if not all(may_preempt(job, turn.contender.priority) for job in jobs.values()):
+        if not all(_gives_way(job, turn.contender.priority) for job in jobs.values()):
             continue
         job, claims = next(iter(jobs.values())), [claim for owner in jobs for claim in fleet.claims_of(owner)]
         is_stopping = job.status.phase == "stopping"

@@ -65,17 +65,21 @@ class PredictionLaws:
             return [replace(job, machine=job.machine and NEW_INSTANCE) for job in run_previews(sandbox, *documents)]
 
         previews = self._predict(read, documents)
-        existing = set(self._nodes())
-        stories.write(self._world, lambda tx: [stories.put(ref, document, tx) for ref, document in documents.items()])
+        world, existing = self._world, set(self._nodes())
+        preemptions = world.counts["preemptions"]
+        stories.write(world, lambda tx: [stories.put(ref, document, tx) for ref, document in documents.items()])
         self._settle()
         jobs = self._jobs()
+        is_race = world.counts["preemptions"] > preemptions + 1
         for preview in previews:
             node = jobs[preview.job].status.node
+            if is_race and node is not None and preview.node is not None:
+                continue  # the order in which the victims exit decides the node
             actual = node if node is None or node in existing else NEW_INSTANCE
             self._expect(
                 f"the node of the new {preview.job}", NEW_INSTANCE if preview.machine else preview.node, actual
             )
-        self._world.counts["predicted applies"] += 1
+        world.counts["predicted applies"] += 1
 
     def _check_drain(self) -> None:
         node, existing = self._pick(*self._nodes()), set(self._nodes())

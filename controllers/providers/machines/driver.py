@@ -46,6 +46,8 @@ SETTLE_SECONDS = 300.0
 TOKEN_TTL_SECONDS = 23 * 3600.0
 """How long providers are guaranteed to honour an idempotency token. OCI promises 24 hours from first use."""
 RETRY_SECONDS = 10.0
+MIN_DELAY_SECONDS = 0.001
+"""A shorter delay may vanish when it is added to a Unix time, and the effect would be retried in a tight loop."""
 MIN_THROTTLE_SECONDS, MAX_THROTTLE_SECONDS = 2.0, 60.0
 MIN_TERMINATION_RETRY_SECONDS, MAX_TERMINATION_RETRY_SECONDS = 5.0, 300.0
 MIN_CHECK_SECONDS, MAX_CHECK_SECONDS = 5.0, 60.0
@@ -387,7 +389,7 @@ class MachineDriver:
         with self._lock:
             remaining = self._backoffs.get(region, ThrottleBackoff()).until - self._environment.monotonic()
         message = f"{self.provider} is throttling requests in {region}"
-        return Deferred(message, remaining, "THROTTLED") if remaining > 0 else None
+        return Deferred(message, remaining, "THROTTLED") if remaining >= MIN_DELAY_SECONDS else None
 
     def _defer(self, region: str, error: CallFailed, message: str) -> Deferred:
         if error.kind != "THROTTLED":

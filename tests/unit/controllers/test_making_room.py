@@ -181,3 +181,14 @@ def test_survival_counts_on_preemption_as_a_real_loss_does(fleet, is_protected, 
         check = SurvivalCheck(FleetReader(tx, copy, 0.0), copy, fleet.get("pool/local"))
         (outcome,) = (check.test(case) for case in check.cases() if case.name == "node/a")
     assert outcome.reason == reason
+
+
+@variants("change", "update", "drain", "migration", "new job")
+def test_a_victim_is_preempted_as_soon_as_its_protection_ends(fleet, change):
+    begin, victims = {**CHANGES, "new job": (lambda fleet: fleet.apply("bundle/new", service(1)), 1)}[change]
+    protect(fleet, "bundle/scav", 20)
+    begin(fleet)
+    fleet.advance(18, step=6)
+    assert stopped_scavengers(fleet) == 0
+    fleet.advance(4)
+    assert stopped_scavengers(fleet) == victims
