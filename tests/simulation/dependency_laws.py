@@ -12,8 +12,8 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
-from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.laws import Laws
+from tests.simulation.readiness_laws import ready_instance
 from tests.simulation.versions import has_version
 
 if TYPE_CHECKING:

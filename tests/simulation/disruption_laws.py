@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from rmctl.controllers.providers.agent_commands import StartJob
-from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, digest_of
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, Permit
@@ -22,6 +21,7 @@ from rmctl.store.db.transaction import Tx
 from tests.simulation import surplus_laws
 from tests.simulation.lab_api import CALLERS
 from tests.simulation.machine import CONFIG_FILE, lacks_image_or_secret
+from tests.simulation.readiness_laws import ready_instance
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -31,14 +31,6 @@ DEFAULT_PERMIT_SECONDS = 600.0
 LASTING_DEFERRALS = frozenset(
     {"LastReady", "NoFit", "FilesRefused", "ReplacementFailed", "WaitingForJob", "DependencyFailed"}
 )
-
-
-def ready_instance(job: Job | None) -> str | None:
-    """Return the instance that the job's status reports as ready, even if it runs an older spec."""
-    if job is None or job.status.phase != "running":
-        return None
-    ready = conditions.find(job.status.conditions, "Ready")
-    return job.status.instance_id if job.status.kept or (ready is not None and ready.status == "True") else None
 
 
 def same_group(job: Job, other: Job) -> bool:
@@ -128,7 +120,8 @@ class DisruptionLaws:
             self._world.fail(f"{prefix} while {in_group} hold one, with maxUnavailable {len(in_group)} or less")
         peers = [other for other in siblings if same_group(job, other) and _is_peer(other, permit)]
         covered = any(ready_instance(peer) and peer.status.disruption is None for peer in peers)
-        if peers and not covered and ready_instance(before) and not self._may_take_last(job, permit, node):
+        is_serving = self._world.readiness.is_serving(before)
+        if peers and not covered and is_serving and not self._may_take_last(job, permit, node):
             self._world.fail(f"{prefix}, but none of {[peer.name for peer in peers]} is ready and undisrupted")
 
     def is_urgent(self, job: Job, permit: Permit, owner: Bundle) -> bool:

@@ -14,9 +14,9 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_references import reference_of
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
-from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.laws import Laws
 from tests.simulation.machine import STATE_FILE, Process
+from tests.simulation.readiness_laws import ready_instance
 from tests.simulation.stop_laws import is_protected
 
 if TYPE_CHECKING:
@@ -48,7 +48,9 @@ class FailoverLaws(Laws):
         match note:
             case ResourceWritten(resource=Bundle() as bundle, before=Bundle() as before):
                 self._bundle_written(before, bundle)
-            case ResourceWritten(resource=Job() as job, before=Job() as before) if ready_instance(before):
+            case ResourceWritten(resource=Job() as job, before=Job() as before) if self.world.readiness.is_serving(
+                before
+            ):
                 held, permit = before.status.disruption, job.status.disruption
                 if permit is not None and (held is None or held.instance != permit.instance):
                     self._planned_in_a_row = 0

@@ -45,13 +45,13 @@ from tests.simulation.profiles import PROVIDER_FAILURES, Profile, a_fast_cloud
 from tests.simulation.queue_laws import QueueLaws
 from tests.simulation.replica_laws import PrivateNetworkLaws
 from tests.simulation.serving_laws import ServingLaws
-from tests.simulation.stop_laws import ReadinessLaws, StopLaws
+from tests.simulation.stop_laws import StopLaws
 from tests.simulation.traffic_laws import TrafficLaws
 
 SIZES = (3, 4, 5, 5, 5)
 """How many groups a seed draws."""
 MIN_MEETINGS_PER_1000 = 20
-COMMON_LAWS: tuple[type[Laws], ...] = (StopLaws, ReadinessLaws, ServingLaws, EndTimeLaws)
+COMMON_LAWS: tuple[type[Laws], ...] = (StopLaws, ServingLaws, EndTimeLaws)
 
 
 @dataclass(frozen=True)

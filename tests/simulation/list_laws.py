@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.proxies import CONFIG
-from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.failover_laws import active_role
 from tests.simulation.machine import READY_LIST, Process
+from tests.simulation.readiness_laws import ready_instance
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

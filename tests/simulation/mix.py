@@ -18,10 +18,10 @@ from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation import features
-from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.features import Feature
 from tests.simulation.machine import Machine, Process, always_exits
 from tests.simulation.moving import Movers
+from tests.simulation.readiness_laws import ready_instance
 from tests.simulation.undoing import CALLER
 from tests.support.builders import a_job_entry
 

@@ -29,8 +29,8 @@ from rmctl.resources.values import changed
 from rmctl.store import changes, resources
 from tests.simulation import stories
 from tests.simulation.agent import HEARTBEAT_SECONDS
-from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.machine import always_exits
+from tests.simulation.readiness_laws import ready_instance
 from tests.support.builders import a_job_entry
 from tests.support.previews import run_previews, sandbox_of
 

@@ -9,8 +9,8 @@ from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.store.notifications import ResourceWritten
-from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.laws import Laws
+from tests.simulation.readiness_laws import ready_instance
 
 if TYPE_CHECKING:
     from tests.simulation.agent import SimAgent

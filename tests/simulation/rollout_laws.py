@@ -20,7 +20,7 @@ from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations, undo_guards
 from tests.simulation.dependency_laws import is_waiting_for_job
-from tests.simulation.disruption_laws import ready_instance, same_group
+from tests.simulation.disruption_laws import same_group
 from tests.simulation.versions import has_version
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class RolloutLaws:
         self._releases.pop(job.uid, None)
         self._first_released_at.setdefault(_group_version(job, version), self._world.scheduler.now)
         self._ready.discard(job.uid)
-        if ready_instance(before) is not None and _is_service(before) and _is_service(job):
+        if self._world.readiness.is_serving(before) and _is_service(before) and _is_service(job):
             self._check_batch(owner, job, version)
             self._releases[job.uid] = Release(version, owner.generation, self._world.scheduler.now)
 

@@ -3,8 +3,6 @@
 1. The server gives up a ready instance only with a permit, or for a cause that waives every rule.
 2. A protected job's instance ends only for a cause that waives protection.
 3. An update gives up the old instance only if the new one can start.
-
-`ReadinessLaws` ties the status to the machines, for the invariants that ask what the server knew.
 """
 
 from __future__ import annotations
@@ -13,15 +11,13 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.kinds.job.instances import wanted
-from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_protection import protection_of
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.store.notifications import ResourceWritten
-from tests.simulation.disruption_laws import ROUNDING_SECONDS, ready_instance
-from tests.simulation.laws import Grace, Laws
+from tests.simulation.disruption_laws import ROUNDING_SECONDS
 from tests.simulation.machine import Process, lacks_image_or_secret
 from tests.simulation.replica_laws import LossAware
 
@@ -31,7 +27,6 @@ if TYPE_CHECKING:
 
 LAST_PHASES = ("cutover", "stoppingSource")
 """A move that has entered one of these may be past its point of no return."""
-STATUS_LAG_SECONDS = 8.0
 
 
 def is_protected(world: World, job: Job) -> bool:
@@ -133,35 +128,3 @@ class StopLaws(LossAware):
         taken = {port for process in staying for port in process.facts.ports}
         has_room = used + milli(needs.required_capacity) <= node.inventory.capacity_milli
         return has_room and taken.isdisjoint(needs.required_host_ports)
-
-
-class ReadinessLaws(Laws):
-    """The status calls an instance ready only after its machine did, and follows the machine within seconds."""
-
-    def __init__(self, world: World) -> None:
-        super().__init__(world)
-        self._started: dict[str, Process] = {}
-        """By instance ID. A machine forgets its processes when it is wiped."""
-        self._stale = Grace(world, STATUS_LAG_SECONDS)
-
-    def forking(self, agent: SimAgent, command: StartJob) -> None:
-        self._started[command.instance] = agent.machine.processes[command.instance]
-        self.world.counts["finite starts"] += command.spec.runs_to_completion
-
-    def notified(self, note: object) -> None:
-        """A cron job is Ready while it is waiting for its next run, and an array once it has a slot."""
-        is_job = isinstance(note, ResourceWritten) and isinstance(note.resource, Job)
-        if is_job and (job := note.resource).spec.tasks is None and not job.spec.is_cron:
-            instance = ready_instance(job)
-            process = self._started.get(instance or "")
-            if instance is not None and (process is None or process.facts.ready_at is None):
-                self.world.fail(f"{job.ref} is called ready, but {instance} has never been ready")
-
-    def check(self) -> None:
-        self._stale.observe(self._disagreements())
-
-    def _disagreements(self) -> Iterator[str]:
-        for job in self.world.watcher.jobs.values():
-            process = self._started.get(ready_instance(job) or "")
-            if process is not None and process.acknowledged is process.facts and not process.is_ready:
-                yield f"{job.ref} is called ready, but its machine has reported {process.facts.id} as not ready"

@@ -10,6 +10,7 @@ from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import job_display_name
+from tests.simulation.readiness_laws import ready_instance
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -28,12 +29,12 @@ def check_deletion(world: World, job: Job) -> None:
     bundle = world.watcher.owners.get(job.owner or "")
     if not isinstance(bundle, Bundle) or bundle.deleting or bundle.spec.update.strategy == "allAtOnce":
         return
-    if not _is_ready(job) or not _is_service(job):
+    if not world.readiness.is_serving(job) or not _is_service(job):
         return
     siblings = [other for other in world.watcher.jobs.values() if other.owner == job.owner and not other.deleting]
     entry = [other for other in siblings if other.spec.entry == job.spec.entry]
     remaining = [other for other in entry if not is_surplus(bundle, other) and _is_service(other)]
-    ready = [other.name for other in entry if _is_ready(other) and other.status.disruption is None]
+    ready = [other.name for other in entry if ready_instance(other) and other.status.disruption is None]
     is_making_room = any(map(_needs_capacity, siblings))
     world.counts["deletions to make room" if is_making_room else "deletions of ready jobs"] += 1
     if len(ready) < len(remaining) - (bundle.spec.update.max_unavailable if is_making_room else 0):
@@ -52,7 +53,7 @@ def leftovers(world: World) -> Iterator[str]:
             continue
         remaining = (other for other in world.watcher.jobs.values() if other.owner == job.owner)
         is_needed = bundle.status.rollout.is_active or any(
-            other.spec.entry == job.spec.entry and not is_surplus(bundle, other) and not _is_ready(other)
+            other.spec.entry == job.spec.entry and not is_surplus(bundle, other) and not ready_instance(other)
             for other in remaining
         )
         if not is_needed or job_display_name(job.name) not in bundle.status.surplus:
@@ -67,11 +68,6 @@ def _is_updating(bundle: Bundle, job: Job) -> bool:
 def _is_service(job: Job) -> bool:
     is_finite = job.spec.runs_to_completion or job.spec.schedule is not None or job.status.phase == "completed"
     return job.spec.active and not is_finite
-
-
-def _is_ready(job: Job) -> bool:
-    ready = conditions.find(job.status.conditions, "Ready")
-    return job.status.phase == "running" and (job.status.kept or (ready is not None and ready.status == "True"))
 
 
 def _needs_capacity(job: Job) -> bool:

@@ -19,11 +19,11 @@ from rmctl.resources.records.proxies import CONFIG
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten
-from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.failover_laws import active_role
 from tests.simulation.laws import Laws
 from tests.simulation.list_laws import ENDPOINT
 from tests.simulation.machine import Process
+from tests.simulation.readiness_laws import ready_instance
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

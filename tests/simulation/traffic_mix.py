@@ -18,11 +18,11 @@ from rmctl.resources.kinds.failover import Role, SwitchRequest
 from rmctl.resources.names import Ref
 from rmctl.store.db.transaction import Tx
 from tests.simulation import features, stories
-from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.failover_laws import active_role
 from tests.simulation.features import Feature, register
 from tests.simulation.machine import READY_LIST, STATE_FILE, always_exits
 from tests.simulation.mix import BUNDLE, Mix
+from tests.simulation.readiness_laws import ready_instance
 from tests.simulation.vrrp import IP
 from tests.support.builders import a_bundle, a_job_entry
 

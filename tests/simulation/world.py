@@ -41,6 +41,7 @@ from tests.simulation.machines import Machines
 from tests.simulation.mix import Mix
 from tests.simulation.prediction_laws import PredictionLaws
 from tests.simulation.profiles import PROFILES, Profile
+from tests.simulation.readiness_laws import ReadinessLaws
 from tests.simulation.rented import Rented
 from tests.simulation.scheduler import Scheduler
 from tests.simulation.server import SimServer
@@ -113,7 +114,8 @@ class World:
         feature_laws = LAB_LAWS if self.profile.lab else feature_laws
         feature_laws = (ImprovementLaws, EndTimeLaws) if self.profile.improvement else feature_laws
         feature_laws = groups.laws_of(self.groups) if self.groups else feature_laws
-        self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws]
+        self.readiness = ReadinessLaws(self)
+        self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws, self.readiness]
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
 
