@@ -137,7 +137,7 @@ GROUPS = (
         [*_own(cloud_features.TRAITS, cloud_features), *_own(improvement_mix.TRAITS, improvement_mix)],
         _own(improvement_mix.ACTIONS, improvement_mix),
         core=("busy_machines", "movable_web"),
-        opening=improvement_mix.new_machine_settings,
+        opening=improvement_mix.outdate_every_tier,
         mix=improvement_mix.ImprovementMix,
         laws=(ImprovementLaws,),
         settings={**_CLOUD, "improvement": True},

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 REASONS = get_args(Reason)
+OPENING_SECONDS = 10
 WEIGHTS = {"count": 0.3, "backup": 0.12}
 """These traits multiply the instances, and so the cost of a run."""
 TRAITS = [replace(trait, weight=WEIGHTS.get(trait.name, trait.weight)) for trait in cloud_features.TRAITS]
@@ -249,6 +250,17 @@ def new_machine_settings(mix: ImprovementMix) -> None:
     machine = mix.pick_tier()["machine"]
     machine["labels"] = {**machine.get("labels", {}), "version": str(mix.next_version())}
     mix.update_pool(tiers=mix.pool["tiers"])
+
+
+def outdate_every_tier(mix: ImprovementMix) -> None:
+    """Give the planner work, and let it begin before other features keep it from acting."""
+    for tier in mix.tiers:
+        tier["machine"]["labels"] = {**tier["machine"].get("labels", {}), "version": str(mix.next_version())}
+    mix.disruption["improve"] = sorted({"outdated", *mix.disruption["improve"]})
+    mix.update_pool(tiers=mix.pool["tiers"], disruption=mix.disruption)
+    for _ in range(OPENING_SECONDS):
+        if mix.laws.action is None:
+            mix.world.scheduler.sleep(1.0)
 
 
 @register(ACTIONS, 8)

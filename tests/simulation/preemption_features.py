@@ -39,7 +39,7 @@ def fill_the_fleet(mix: Mix) -> None:
         _submit(mix, "filler", max(milli, 100) / 1000, preemptible=True, parameters={})
         world.scheduler.sleep(0.5)
     world.scheduler.sleep(2.0)
-    if mix.pick(True, True, False):
+    if world.machines.cloud is not None or mix.pick(True, True, False):
         urgent_job(mix)
 
 
@@ -50,7 +50,12 @@ def _submit(mix: Mix, name: str, vcpu: float, **fields: object) -> None:
 
 @register(ACTIONS, 4)
 def urgent_job(mix: Mix) -> None:
-    _submit(mix, "urgent", mix.pick(1, 2), runToCompletion=True, parameters={"exits": 6, "code": 0})
+    """An elastic pool launches an instance rather than preempt, so there the job is pinned to a filler's node."""
+    filler = None if mix.world.machines.cloud is None else mix.pick_process(entry="filler")
+    vcpu, pin = mix.pick(1, 2), {}
+    if filler is not None:
+        vcpu, pin = filler[1].command.capacity_milli / 1000, {"node": filler[0].name}
+    _submit(mix, "urgent", vcpu, runToCompletion=True, parameters={"exits": 6, "code": 0}, **pin)
 
 
 @register(ACTIONS, 3)

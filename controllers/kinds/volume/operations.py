@@ -16,7 +16,7 @@ from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.volume import Action, Backup, Copy, Operation, OperationPhase
+from rmctl.resources.kinds.volume import Action, Backup, Copy, Operation, OperationPhase, Volume
 from rmctl.resources.model import updated
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.copies import Snapshot
@@ -210,7 +210,7 @@ def _await_clearance(builder: DecisionBuilder, operation: Operation, clearance: 
 
 def _describe_overridden_protection(builder: DecisionBuilder, operation: Operation) -> str:
     for job in builder.view.users:
-        if job.status.protection is not None and is_serving(job):
+        if job.status.protection is not None and is_serving(job) and not job.deleting:
             protected = f"{job_display_name(job.name)} is protected until {rfc3339(job.status.protection.until)}"
             return f"{protected}, but was stopped for the {operation.action}"
     return ""
@@ -281,13 +281,19 @@ def _await_users(builder: DecisionBuilder, operation: Operation) -> DecisionBuil
     if source is None:
         removing = (copy for copy in builder.status.copies if copy.remove_if == "sealed")
         return builder if any(builder.site(copy).connected for copy in removing) else _finish(builder, operation)
-    late = next((job for job in builder.view.users if not _has_settled(job, operation)), None)
+    owners = (job for job in builder.view.users if _may_use(job, builder.volume))
+    late = next((job for job in owners if not _has_settled(job, operation)), None)
     if late is None:
         return builder.with_copy(source.entering("removing", builder.now), remove_if="sealed")
     deadline = (operation.switched_at or 0) + READY_TIMEOUT_SECONDS
     if builder.now < deadline and late.status.verdict is None:
         return changed(builder, waiting=f"waiting for {late.ref} to be ready").requeue_at(deadline)
     return _fail(builder, operation, f"{late.ref} has not become ready on {operation.node}; both copies are kept")
+
+
+def _may_use(job: Job, volume: Volume) -> bool:
+    """A bundle that was deleted and applied again gets an empty copy, for which it waits until the move has ended."""
+    return any(volume.is_for(job.claim_on(mount)) for mount, name in job.spec.volumes.items() if name == volume.name)
 
 
 def _has_settled(job: Job, operation: Operation) -> bool:

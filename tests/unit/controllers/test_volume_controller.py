@@ -405,6 +405,18 @@ def test_a_move_keeps_its_source_if_the_job_does_not_become_ready(fleet: Elastic
     assert copies(fleet) == [("a", "retired"), ("b", "current")]
 
 
+def test_a_move_does_not_wait_for_a_new_bundle_that_cannot_use_its_data(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet, persistent=False)
+    fleet.copy_result = lambda _, command: Deferred("still copying", 1.0) if is_last_pass(command.request) else None
+    move = run(fleet, "move")
+    fleet.delete(SHOP)
+    shop(fleet, persistent=False)
+    fleet.copy_result = lambda *_: None
+    fleet.advance(10)
+    assert fleet.get(PG).status.find_operation(move.id).phase == "done"
+    assert (fleet.condition(DB)[0], mounted(fleet).writes) == ("Running", frozenset())
+
+
 def test_a_restored_server_does_not_remove_the_copy_of_a_move_that_has_finished(fleet: ElasticFleet) -> None:
     shop_with_data(fleet)
     fleet.copy_result = lambda _, command: Deferred("copying", 1) if getattr(command.request, "final", False) else None
