@@ -104,6 +104,11 @@ class LabMix(Mix):
         jobs += 2 * [job for job in jobs if job.status.phase == "running"]
         return self.pick(*jobs) if jobs else None
 
+    def job_of(self, process: Process) -> Job | None:
+        """Return the process's job, unless another group's workload has submitted it."""
+        job = self.world.watcher.jobs.get(process.facts.uid)
+        return job if job is not None and job.project in CALLERS else None
+
     def overseer(self, job: Job) -> Caller:
         return self.pick(CALLERS[job.project], CALLERS[job.project], OPERATOR)
 
@@ -211,7 +216,7 @@ def late_extensions(mix: LabMix) -> None:
             for process in [process for node in mix.world.nodes for process in node.machine.alive()]:
                 began = process.began if process.slot is None else process.slot.began
                 left = began + (process.limit or 0) - mix.world.scheduler.monotonic
-                if 0 < left <= 1 and (job := mix.world.watcher.jobs.get(process.facts.uid)) is not None:
+                if 0 < left <= 1 and (job := mix.job_of(process)) is not None:
                     mix.world.outside.spawn("extend", partial(extend, job, left - mix.pick(0.0005, 0.04, 0.4)))
 
     mix.world.outside.spawn("extensions", watch)
@@ -272,7 +277,7 @@ def change_time_limit(mix: LabMix) -> None:
 def race_with_end(mix: LabMix) -> None:
     """Send a request just before or after a process exits or times out."""
     running = mix.pick_process(entry="run")
-    job = None if running is None else mix.world.watcher.jobs.get(running[1].facts.uid)
+    job = None if running is None else mix.job_of(running[1])
     if running is None or job is None or running[1].slot is not None:
         return
     process = running[1]
@@ -289,7 +294,7 @@ def request_while_cut_off(mix: LabMix) -> None:
     if not running:
         return
     process = min(running, key=lambda each: each.began + (each.limit or 30))
-    agent, job = mix.world.node(process.facts.node), mix.world.watcher.jobs.get(process.facts.uid)
+    agent, job = mix.world.node(process.facts.node), mix.job_of(process)
     fail, recover = mix.pick((agent.link.cut, agent.link.restore), (agent.kill, lambda: agent.up or agent.start()))
     fail()
     mix.world.disturb()
