@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
+from itertools import filterfalse
 
+from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.watching import Deadline, Topic, WatchChange, watch_all
+from rmctl.cli.client.watching import Topic, WatchChange, follow
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.formats import emit_json, label
 from rmctl.cli.output.tables import GAP
@@ -63,7 +65,7 @@ def watch_resources(
         raise UsageError(f"-w supports -o json, name and wide, not {output_format.partition('=')[0]}")
     names = {target.name for target in targets if target.name}
     kinds = {target.kind.name: target.kind for target in targets}
-    unsynced = set(kinds)
+    unlisted = set(kinds)
     tables = output_format in ("", "wide")
     if output_format == "wide":
         query = {**query, "includeObject": "Object"}
@@ -76,17 +78,15 @@ def watch_resources(
         return already_finished or is_unrequested or (problems and not change.summary.health.is_unready)
 
     topics = [Topic(kind, query, targets[0].project, tables=tables) for kind in kinds.values()]
-    for change in watch_all(session, topics, Deadline(None)):
-        if change.type == "SYNCED":
-            unsynced.discard(change.kind)
-            if not unsynced and tables:
-                columns.flush_initial_rows()
-        elif is_hidden(change):
-            continue
-        elif tables:
-            _add_row(change, session.now(), columns, printed, layout)
-        else:
-            _print_document(change, output_format)
+    for update in follow(session, topics, Deadline(None)):
+        for change in filterfalse(is_hidden, update.changes):
+            if tables:
+                _add_row(change, session.now(), columns, printed, layout)
+            else:
+                _print_document(change, output_format)
+        unlisted.discard(update.topic.kind.name)
+        if tables and not unlisted:
+            columns.flush_initial_rows()
     return 0
 
 

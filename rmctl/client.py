@@ -15,19 +15,19 @@ from rmctl.cli.client import control, copying, one_offs, paths
 from rmctl.cli.client.fetching import fetch, find_job
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE
+from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.stream import open_stream
 from rmctl.cli.client.targets import Target, target_named
 from rmctl.cli.client.tasks import describe_result
 from rmctl.cli.client.uploads import Sent
-from rmctl.cli.client.watching import Deadline
 from rmctl.cli.errors import CliError as Error
 from rmctl.cli.errors import UsageError
 from rmctl.cli.flags import Flags
 from rmctl.cli.manifests.documents import MAX_SPEC_BYTES
 from rmctl.cli.manifests.one_off import JOB_NAME, Array, OneOff, parse_gpus
 from rmctl.cli.output.terminal import print_info, warn
-from rmctl.cli.views.wire import Document, ready, spec, status
+from rmctl.cli.views.wire import Document, ready, spec, status, uid_of
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.streams import Channel, Exec
 
@@ -108,10 +108,11 @@ class Client:
         """Return a job that was started earlier, by this class or by `rmctl run`."""
         bundle = target_named(BUNDLE, name.removeprefix(f"{BUNDLE.name}/"))
         with Session(self._flags) as session:
-            entries = spec(fetch(session, bundle))["jobs"]
+            document = fetch(session, bundle)
+        entries = spec(document)["jobs"]
         if [entry["jobName"] for entry in entries] != [JOB_NAME]:
             raise UsageError(f"{bundle} is not a one-off command")
-        return Job(bundle.name, self._flags, is_array="tasks" in entries[0])
+        return Job(bundle.name, self._flags, is_array="tasks" in entries[0], uid=uid_of(document))
 
     def exec(
         self,
@@ -163,18 +164,18 @@ class Client:
     def _start(self, run: OneOff, params: Sequence[Mapping[str, Parameter]] = ()) -> Job:
         with Session(self._flags) as session:
             bundle = one_offs.submit(session, run, _report_ignored)
-        return Job(bundle.name, self._flags, is_array=run.array is not None, params=params)
+        return Job(bundle.name, self._flags, is_array=run.array is not None, params=params, uid=bundle.uid)
 
 
 class Job:
     """A submitted command, gang or array. It keeps running if this process exits."""
 
     def __init__(
-        self, name: str, flags: Flags, *, is_array: bool, params: Sequence[Mapping[str, Parameter]] = ()
+        self, name: str, flags: Flags, *, is_array: bool, params: Sequence[Mapping[str, Parameter]] = (), uid: str = ""
     ) -> None:
         self.name = name
         """The name of its bundle."""
-        self._bundle = target_named(BUNDLE, name)
+        self._bundle = target_named(BUNDLE, name)._replace(uid=uid)
         self._flags = flags
         self._is_array = is_array
         self._params = params
@@ -185,7 +186,7 @@ class Job:
     def wait(self, timeout: float | None = None) -> Result:
         """Wait until the job has ended, or no node can start it. Failures are returned, not raised.
 
-        Raises TimeoutError after `timeout` seconds, and leaves the job running.
+        Raises TimeoutError after `timeout` seconds, and leaves the job running. Raises Error if the job is deleted.
         """
         with Session(self._flags) as session:
             try:

@@ -5,14 +5,16 @@ Acting on one member of a gang acts on all of them. Each function raises ApiStat
 
 from __future__ import annotations
 
-import time
+from contextlib import closing, suppress
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.fetching import fetch, fetch_all
+from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.http import STRATEGIC_PATCH
 from rmctl.cli.client.kinds import BUNDLE
+from rmctl.cli.client.outages import ActionDeadline
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.watching import Gone, Topic, follow
 from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.views.wire import Document, is_status_stale, spec, status
 from rmctl.resources.defaults import EXTEND_MANAGER
@@ -22,7 +24,6 @@ from rmctl.resources.names import entry_name
 from rmctl.resources.records.progress import ENDED_PHASES
 
 CONFIRM_SECONDS = 10.0
-POLL_SECONDS = 0.1
 
 
 def cancel(session: Session, job: Target, *, task: int | None = None, attempt: int | None = None) -> bool:
@@ -65,19 +66,23 @@ def set_time_limit(session: Session, job: Target, seconds: float) -> None:
     body = {"spec": {"jobs": [{"jobName": entry_name(fields), "timeLimitSeconds": seconds}]}}
     bundle = paths.item(Target(BUNDLE, fields["bundle"]), job.project or session.project)
     session.client.send("PATCH", bundle, body, query={"fieldManager": EXTEND_MANAGER}, content_type=STRATEGIC_PATCH)
-    deadline = time.monotonic() + CONFIRM_SECONDS
-    while obstacle := _find_obstacle(_list_affected(session, job, fields), seconds):
-        if time.monotonic() >= deadline:
-            problem = f"the time limit of {format_duration(seconds)} is stored, but is not in force for {job}"
-            raise CliError(f"{problem}: {obstacle}", hint=session.command("describe", job))
-        time.sleep(POLL_SECONDS)
+    topic = Topic(job.kind, {"labelSelector": f"{BUNDLE_LABEL}={fields['bundle']}"}, job.project)
+    with suppress(TimeoutError), closing(follow(session, [topic], ActionDeadline(CONFIRM_SECONDS))) as updates:
+        for update in updates:
+            obstacle = _find_obstacle(_select_affected(job.pinned_to(document), update.documents), seconds)
+            if not obstacle:
+                return
+    problem = f"the time limit of {format_duration(seconds)} is stored, but is not in force for {job}"
+    raise CliError(f"{problem}: {obstacle}", hint=session.command("describe", job))
 
 
-def _list_affected(session: Session, job: Target, fields: Document) -> list[Document]:
+def _select_affected(job: Target, jobs: list[Document]) -> list[Document]:
     """Return the job, and the other jobs of its entry that have not ended. One rank that times out ends a gang."""
-    jobs = fetch_all(session, job.kind, {"labelSelector": f"{BUNDLE_LABEL}={fields['bundle']}"}, job.project).items
-    peers = (other for other in jobs if entry_name(spec(other)) == entry_name(fields))
-    return [other for other in peers if other["metadata"]["name"] == job.name or not _has_ended(other)]
+    document = next(filter(job.matches, jobs), None)
+    if document is None:
+        raise Gone(job)
+    peers = (other for other in jobs if entry_name(spec(other)) == entry_name(spec(document)))
+    return [other for other in peers if other is document or not _has_ended(other)]
 
 
 def _find_obstacle(jobs: list[Document], seconds: float) -> str:

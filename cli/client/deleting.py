@@ -11,6 +11,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.errors import CORRUPT, ApiStatusError
 from rmctl.cli.output.terminal import warn
+from rmctl.cli.views.wire import uid_of
 from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
 
 NOT_FOUND, CONFLICT, SERVER_ERROR = 404, 409, 500
@@ -18,13 +19,13 @@ NOT_FOUND, CONFLICT, SERVER_ERROR = 404, 409, 500
 
 def request_deletions(
     session: Session, targets: Sequence[Target], uid: str, *, dry_run: bool
-) -> list[ApiStatusError | None]:
-    """Return None for each target whose deletion was accepted, or else its not-found or conflict error.
+) -> list[Target | ApiStatusError]:
+    """Return each target with its UID if its deletion was accepted, or else its not-found or conflict error.
 
     Any other error is raised, after the preceding targets have been deleted. A rejected batch deletes nothing, so it
     is repeated as single requests, which also work on older servers. `uid` is a precondition for a single target.
     """
-    results: list[ApiStatusError | None] = []
+    results: list[Target | ApiStatusError] = []
     try:
         while len(targets) - len(results) > 1:
             batch = targets[len(results) : len(results) + MAX_DELETIONS_PER_REQUEST]
@@ -50,23 +51,29 @@ def _post_batch(session: Session, targets: Sequence[Target], *, dry_run: bool) -
     return list(session.client.send("POST", paths.BATCH_DELETE, {"resources": entries, "dryRun": dry_run})["items"])
 
 
-def _delete_batch(session: Session, targets: Sequence[Target], *, dry_run: bool) -> list[ApiStatusError | None]:
+def _delete_batch(session: Session, targets: Sequence[Target], *, dry_run: bool) -> list[Target | ApiStatusError]:
     items = _post_batch(session, targets, dry_run=dry_run)
     for text in dict.fromkeys(text for item in items for text in item.get("warnings", ())):
         warn(text)
-    return [error_from_status(item["error"]["code"], item["error"]) if "error" in item else None for item in items]
+    results: list[Target | ApiStatusError] = []
+    for target, item in zip(targets, items, strict=True):
+        if "error" in item:
+            results.append(error_from_status(item["error"]["code"], item["error"]))
+        else:
+            results.append(target._replace(uid=item.get("uid", "")))
+    return results
 
 
-def _delete_one(session: Session, target: Target, uid: str, *, dry_run: bool) -> ApiStatusError | None:
+def _delete_one(session: Session, target: Target, uid: str, *, dry_run: bool) -> Target | ApiStatusError:
     body: dict[str, Any] = {"kind": "DeleteOptions", "apiVersion": "v1"}
     if uid:
         body["preconditions"] = {"uid": uid}
     if dry_run:
         body["dryRun"] = ["All"]
     try:
-        session.client.send("DELETE", paths.item(target, target.project or session.project), body)
+        response = session.client.send("DELETE", paths.item(target, target.project or session.project), body)
     except ApiStatusError as error:
         if error.code not in (NOT_FOUND, CONFLICT):
             raise
         return error
-    return None
+    return target._replace(uid=uid_of(response) or response.get("details", {}).get("uid", ""))

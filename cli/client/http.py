@@ -94,6 +94,10 @@ class ServerFacts:
     is_older = False
     knows_member = False
     """Whether the token has the role `member`."""
+    has_responded = False
+    """Whether a request has succeeded. Until then, a failure may mean a wrong address, and is not retried."""
+    is_down = False
+    """Whether a waiting command has reported an outage, and not yet its end."""
 
     def predates(self, release: str) -> bool:
         """Return False if no response has named the server's version yet."""
@@ -147,6 +151,7 @@ class Client:
         # Once keepalives have started, the status line has been sent, so a later failure is reported in the body.
         if KEEPALIVE_MARK_HEADER in response.headers and document.get("status") == "Failure":
             raise error_from_status(int(document["code"]), document)
+        self.server.has_responded = True
         return document
 
     def text(self, path: str, query: Mapping[str, str] | None = None) -> str:
@@ -210,6 +215,7 @@ class Client:
             response = self._request_on_new(connection, "GET", _target(path, query), None, "application/json")
             if response.status >= 400:
                 raise _error_of(response, self._parse_object(self._read_body(response)))
+            self.server.has_responded = True
             if headers is not None:
                 headers.update({name.lower(): text for name, text in response.headers.items()})
             with response:

@@ -4,9 +4,18 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Generator, Mapping
+from http import HTTPStatus
 from io import BytesIO
+from itertools import chain
 
+from rmctl.cli import messages
+from rmctl.cli.client.outages import Outage
 from rmctl.cli.client.session import Session
+from rmctl.cli.errors import ApiStatusError, Unreachable
+from rmctl.cli.output.terminal import warn
+
+CURSORS_HEADER = "rmctl-log-cursors"
+END = b"end"
 
 
 def stream_output(
@@ -14,11 +23,17 @@ def stream_output(
 ) -> Generator[bytes | int, None, None]:
     """Yield blocks of complete lines, and for each gap the number of missing bytes (0 if unknown).
 
-    The server marks gaps with a random token that a job cannot forge. Raises Unreachable.
+    The server marks gaps with a random token that a job cannot forge. Raises Unreachable. Output that is
+    followed until the job is deleted outlasts an outage.
     """
     token = secrets.token_hex(16)
     mark = f"{token} ".encode()
-    for block in session.client.stream_blocks(path, {**query, "gapMark": token}, headers=headers):
+    query = {**query, "gapMark": token}
+    if "follow" in query and "untilEnd" not in query:
+        blocks = _follow_blocks(session, path, query, headers)
+    else:
+        blocks = session.client.stream_blocks(path, query, headers=headers)
+    for block in blocks:
         for part in BytesIO(block) if mark in block else (block,):
             text, separator, count = part.partition(mark)
             if not separator:
@@ -27,3 +42,60 @@ def stream_output(
                 yield len(text) + int(count)  # the truncated line counts as missing too
             else:
                 yield 0
+
+
+def _follow_blocks(
+    session: Session, path: str, query: Mapping[str, str], headers: dict[str, str]
+) -> Generator[bytes, None, None]:
+    """Regroup the chunks into blocks of complete lines."""
+    partial: list[bytes] = []
+    for chunk in _follow_chunks(session, path, query, headers):
+        lines, newline, rest = chunk.rpartition(b"\n")
+        if newline:
+            yield b"".join((*partial, lines, newline))
+            partial.clear()
+        partial.append(rest)
+    if any(partial):
+        yield b"".join(partial)
+
+
+def _follow_chunks(
+    session: Session, path: str, query: Mapping[str, str], headers: dict[str, str]
+) -> Generator[bytes, None, None]:
+    """Yield each chunk once the cursor after it has arrived, and resume from that cursor after an outage.
+
+    An older server sends no cursors, so its stream cannot be resumed.
+    """
+    token, outage = secrets.token_hex(16), Outage(session)
+    mark, query = f"{token} ".encode(), {**query, "cursorMark": token}
+    while True:
+        with outage.tolerated():
+            received: dict[str, str] = {}
+            blocks = session.client.stream_blocks(path, query, headers=received)
+            try:
+                first = next(blocks, b"")
+            except ApiStatusError as error:
+                if error.code != HTTPStatus.NOT_FOUND or not outage.is_ongoing:
+                    raise
+                outage.end()
+                warn(f"{error.message}; its output during the outage is not available")
+                return
+            if "cursor" not in query:
+                headers.update(received)
+            if CURSORS_HEADER not in received:
+                break
+            unconfirmed: list[bytes] = []
+            for block in chain([first], blocks):
+                text, *marked = block.split(mark)
+                unconfirmed.append(text)
+                for cursor, _, following in (piece.partition(b"\n") for piece in marked):
+                    outage.end()
+                    yield b"".join(unconfirmed)
+                    if cursor == END:
+                        return
+                    query["cursor"], unconfirmed = cursor.decode(), [following]
+            raise Unreachable(messages.LOST.format(address=session.address, why="the server is stopping"))
+    if "cursor" in query:
+        raise Unreachable(f"the server at {session.address} is too old to resume the output")
+    outage.end()
+    yield from chain([first], blocks)

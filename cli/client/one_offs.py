@@ -3,26 +3,28 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from contextlib import closing, suppress
+from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import BUNDLE, JOB, NODE, POOL
+from rmctl.cli.client.outages import Deadline, retry
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, target_named
 from rmctl.cli.client.tasks import task_pages
 from rmctl.cli.client.uploads import Sent, upload_missing
 from rmctl.cli.client.version_skew import omit_optional_fields
 from rmctl.cli.client.waiting import BUNDLE_LABEL, stalled_condition
-from rmctl.cli.client.watching import Deadline, Topic, watch
+from rmctl.cli.client.watching import Gone, Topic, follow
 from rmctl.cli.errors import ApiStatusError, CliError, UsageError
 from rmctl.cli.manifests.file_inlining import LocalBlob
 from rmctl.cli.manifests.one_off import GANG_PORTS, JOB_NAME, OneOff, Resolved, bundle_of
 from rmctl.cli.output.terminal import warn
-from rmctl.cli.views.wire import Document, is_status_stale, metadata, name, spec, status
+from rmctl.cli.views.wire import Document, is_status_stale, metadata, name, spec, status, uid_of
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.records.blobs import ROOT
 from rmctl.resources.records.progress import ENDED_PHASES
@@ -46,28 +48,26 @@ def submit(session: Session, run: OneOff, report: Callable[[Sent], None], *, is_
     digest = "" if archive is None else archive.digest
     document = bundle_of(run, Resolved(bundle.name, pool, secrets.choice(GANG_PORTS), digest, after, uids))
 
-    def post(**query: str) -> None:
+    def post(**query: str) -> Document:
         try:
-            session.client.send("POST", paths.collection(BUNDLE, session.project), document, query=query)
+            return session.client.send("POST", paths.collection(BUNDLE, session.project), document, query=query)
         except ApiStatusError as error:
             if omit_optional_fields(spec(document)["jobs"][0], error):
-                post(**query)
-                return
+                return post(**query)
             if error.reason == "AlreadyExists":
                 hint = f"choose another name, or delete it and its output: {session.command('delete', bundle)}"
                 error.hint = hint
             elif any(cause.field == "spec.jobs[0].afterUids" for cause in error.causes):
                 warn("the server is too old to tie --after to one bundle, so a new bundle with that name also counts")
                 del spec(document)["jobs"][0]["afterUids"]
-                post(**query)
-                return
+                return post(**query)
             raise
 
     if archive is not None:
         blob = LocalBlob(spec(document)["jobs"][0]["files"][ROOT], archive)
         for sent in upload_missing(session.client, [(session.project, blob)], lambda: post(dryRun="All")):
             report(sent)
-    post()
+    bundle = bundle.pinned_to(post())
     if after or not is_attached:
         _warn_if_unschedulable(session, bundle, document)
     return bundle
@@ -128,7 +128,7 @@ def await_end(
 ) -> list[Document]:
     """Wait until each of the command's jobs has finished or is stalled, and return them in rank order.
 
-    `report` is called for each change. Raises TimeoutError, and ApiStatusError if the bundle is deleted.
+    `report` is called for each change. Raises TimeoutError, and Gone if the bundle is deleted.
     """
     return await_jobs(session, bundle, deadline, _has_ended, report)
 
@@ -140,20 +140,50 @@ def await_jobs(
     is_done: Callable[[Document], bool],
     report: Callable[[Document], None] = lambda _job: None,
 ) -> list[Document]:
-    entry = spec(fetch(session, bundle))["jobs"][0]
+    document = _fetch_bundle(session, bundle, deadline)
+    entry = spec(document)["jobs"][0]
     names = [job_of(bundle, rank).name for rank in range(entry.get("count", 1) if entry.get("gang") else 1)]
     jobs: dict[str, Document] = {}
-    with closing(watch(session, Topic(JOB, {"labelSelector": f"{BUNDLE_LABEL}={bundle.name}"}), deadline)) as changes:
+    with closing(follow_jobs(session, bundle.pinned_to(document), names, deadline)) as states:
         while not all(job in jobs and is_done(jobs[job]) for job in names):
-            change = next(changes)
-            if change.type == "SYNCED":
-                fetch(session, bundle)  # it may have been deleted while the server was unreachable
-            elif name(change.document) in names:  # a resumed watch may also report other jobs as deleted
-                if change.type == "DELETED":
-                    raise ApiStatusError(404, "NotFound", f"{bundle} was deleted")
-                jobs[name(change.document)] = change.document
-                report(change.document)
+            state = next(states)
+            jobs[name(state)] = state
+            report(state)
     return [jobs[job] for job in names]
+
+
+def follow_jobs(
+    session: Session, bundle: Target, names: Collection[str], deadline: Deadline
+) -> Generator[Document, None, None]:
+    """Yield each state of a bundle's jobs with these names, which may not exist yet. Raises Gone and TimeoutError."""
+    topic = Topic(JOB, {"labelSelector": f"{BUNDLE_LABEL}={bundle.name}"})
+    with closing(follow(session, [topic], deadline)) as updates:
+        for update in updates:
+            changes = [each for each in update.changes if name(each.document) in names and owns(bundle, each.document)]
+            if update.is_list and not changes:  # only the bundle tells whether its jobs are gone or yet to come
+                _fetch_bundle(session, bundle, deadline)
+            for change in changes:
+                if change.type == "DELETED":
+                    raise Gone(bundle)
+                yield change.document
+
+
+def _fetch_bundle(session: Session, bundle: Target, deadline: Deadline) -> Document:
+    """Raises ApiStatusError if the bundle does not exist, which is Gone if it did."""
+    try:
+        document = retry(session, lambda: fetch(session, bundle), deadline)
+    except ApiStatusError as error:
+        if error.code == HTTPStatus.NOT_FOUND and bundle.uid:
+            raise Gone(bundle) from None
+        raise
+    if bundle.uid not in ("", uid_of(document)):
+        raise Gone(bundle)
+    return document
+
+
+def owns(bundle: Target, job: Document) -> bool:
+    """Return False for a job of another bundle that had, or now has, the same name."""
+    return not bundle.uid or any(owner["uid"] == bundle.uid for owner in metadata(job).get("ownerReferences", ()))
 
 
 def _has_ended(job: Document) -> bool:

@@ -114,6 +114,14 @@ class Session:
         credentials = {key: os.environ.get(name) or getattr(context, key) for key, name in CREDENTIAL_ENV_VARS.items()}
         return Client(self.address, ClientCredentials(**credentials))
 
+    def for_thread(self) -> Session:
+        """Return a session with its own connection, which shares this one's warnings and knowledge of the server."""
+        session = Session(self.flags)
+        session.context, session.address = self.context, self.address
+        session.client.printed_warnings = self.client.printed_warnings
+        session.client.server = self.client.server
+        return session
+
     def _may_use_context_credentials(self) -> bool:
         """Return True if the context's credentials may be sent to the server.
 

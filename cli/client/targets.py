@@ -9,6 +9,7 @@ from typing import NamedTuple
 from rmctl.cli import messages
 from rmctl.cli.client.kinds import BUNDLE, JOB, KINDS, NODE, VOLUME, KindName, find_kind, is_newer_kind
 from rmctl.cli.errors import UnknownKind, UsageError
+from rmctl.cli.views.wire import Document, metadata, uid_of
 from rmctl.resources.names import (
     ROLES,
     VOLUME_RULE,
@@ -38,6 +39,14 @@ class Target(NamedTuple):
     name: str = ""
     project: str = ""
     key: str = ""
+    uid: str = ""
+    """If set, a wait ignores any other resource with this name."""
+
+    def pinned_to(self, document: Document) -> Target:
+        return self._replace(uid=uid_of(document))
+
+    def matches(self, document: Document) -> bool:
+        return metadata(document).get("name") == self.name and self.uid in ("", uid_of(document))
 
     def __str__(self) -> str:
         return display_ref(self.kind.name, self.key or self.name) if self.name else self.kind.plural

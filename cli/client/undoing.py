@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.outages import retry
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.watching import Outage
-from rmctl.cli.errors import CliError, Stalled, Unreachable
+from rmctl.cli.errors import CliError, Stalled
 from rmctl.cli.output.terminal import print_info, safe, warn
 from rmctl.cli.views.changes import interrupted_lines
 from rmctl.cli.views.wire import Document
@@ -56,21 +56,14 @@ def _await_settled(session: Session, guard_id: str, unsettled: Sequence[str]) ->
 
     The server's timeout is suspended while a rollout is waiting for a permit, so it can outlast the client's.
     """
-    outage, reported = Outage(session), ""
-    outage.end()
+    reported = ""
     while True:
-        try:
-            guard = session.client.get(f"{paths.UNDO}/guards/{guard_id}")
-        except Unreachable as error:
-            session.client.close()
-            outage.report(error)
-        else:
-            outage.end()
-            if guard.get("state") not in unsettled:
-                return guard
-            if guard.get("suspended") and guard.get("message") != reported:
-                reported = str(guard.get("message"))
-                print_info(safe(f"the timeout is suspended: {reported}"))
+        guard = retry(session, lambda: session.client.get(f"{paths.UNDO}/guards/{guard_id}"))
+        if guard.get("state") not in unsettled:
+            return guard
+        if guard.get("suspended") and guard.get("message") != reported:
+            reported = str(guard.get("message"))
+            print_info(safe(f"the timeout is suspended: {reported}"))
         time.sleep(POLL_SECONDS)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 
 import typer
@@ -11,9 +11,10 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import BUNDLE, VOLUME
+from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.watching import Deadline, Topic, watch
+from rmctl.cli.client.watching import Gone, follow_one
 from rmctl.cli.errors import ApiStatusError, CliError, Stalled, UsageError
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.progress import LiveProgress, open_progress, transfer_bar
@@ -114,7 +115,7 @@ def follow(
     session: Session, volume: Target, started: Document, until: Callable[[Document, Document], bool] | None = None
 ) -> tuple[Document, Document]:
     """Show progress until the operation ends or `until` holds. Return the volume and the operation."""
-    with open_progress() as progress, closing(_states(session, volume)) as states:
+    with open_progress() as progress, closing(follow_one(session, volume, Deadline(None))) as states:
         try:
             for document in states:
                 known = (status(document).get("operation"), *status(document).get("finished", ()))
@@ -129,19 +130,13 @@ def follow(
                 has_bar = isinstance(progress, LiveProgress)
                 bar = f"  {transfer_bar(done, sized.get('sizeBytes') or 0)}" if done and has_bar else ""
                 progress.update(str(volume), message + bar, message)
+        except Gone as error:
+            raise Stalled(error.message) from None
         except KeyboardInterrupt:
             abort = session.command("volume abort", volume)
             print_info(f"rmctl: stopped watching; the {started['action']} continues unless you run `{abort}`")
             raise
     raise Stalled(f"{volume} no longer lists this {started['action']}", hint=session.command("why", volume))
-
-
-def _states(session: Session, volume: Target) -> Generator[Document, None, None]:
-    topic = Topic(VOLUME, {"fieldSelector": f"metadata.name={volume.name}"}, volume.project)
-    with closing(watch(session, topic, Deadline(None))) as changes:
-        for change in changes:
-            if change.type != "SYNCED":
-                yield {} if change.type == "DELETED" else change.document
 
 
 def finish(session: Session, volume: Target, started: Document, *, warns: bool = True) -> Document:

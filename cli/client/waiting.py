@@ -8,9 +8,10 @@ from dataclasses import dataclass
 
 from rmctl.cli import messages
 from rmctl.cli.client.kinds import BUNDLE, JOB
+from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.watching import Deadline, Topic, WatchChange, watch_all
+from rmctl.cli.client.watching import Topic, Update, WatchChange, follow
 from rmctl.cli.errors import ApiStatusError, CliError, Stalled, TimedOut, UsageError
 from rmctl.cli.output.progress import LineProgress, Progress, open_progress
 from rmctl.cli.output.terminal import print_info, warn
@@ -79,9 +80,9 @@ def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds:
     tracker = WaitTracker(targets, goal, session.project, progress, session.scope_message)
     tracker.is_limited = session.client.is_limited
     try:
-        with progress, closing(watch_all(session, tracker.topics(), Deadline(seconds))) as changes:
-            for change in changes:
-                tracker.observe(change)
+        with progress, closing(follow(session, tracker.topics(), Deadline(seconds))) as updates:
+            for update in updates:
+                tracker.update(update)
                 if not tracker.pending:
                     break
     except TimeoutError:
@@ -106,7 +107,6 @@ class WaitTracker:
         self.default_project = default_project
         self.pending = {self._key(target): target for target in targets}
         self.latest: dict[tuple[str, str, str], Document] = {}
-        self.listed: set[tuple[str, str, str]] = set()
         self.reached: list[Document] = []
         self.blocking_jobs: dict[tuple[str, str, str], Document] = {}
         self.is_limited = False
@@ -137,11 +137,18 @@ class WaitTracker:
             if kind == BUNDLE.name
         ]
 
+    def update(self, update: Update) -> None:
+        """Raises Stalled if a target is stalled, and ApiStatusError if it does not exist."""
+        for change in update.changes:
+            if self.pending:
+                self.observe(change)
+        if update.is_list:
+            kind, project = update.topic.kind.name, update.topic.project or self.default_project
+            for key in list(self.pending):
+                if key[0] == kind and key[1] in ("", project) and key[1:] not in update.current:
+                    self._deleted(key)
+
     def observe(self, change: WatchChange) -> None:
-        """Process a watch event. Raises Stalled if a target is stalled, and ApiStatusError if it does not exist."""
-        if change.type == "SYNCED":
-            self._synced(change.kind, change.project or self.default_project)
-            return
         document = change.document
         key = (change.kind, namespace(document), str(metadata(document).get("name")))
         if key not in self.pending:
@@ -152,9 +159,7 @@ class WaitTracker:
                 self.blocking_jobs.pop(key, None)
                 self.progress.clear(title(document))
             return
-        if change.type == "LISTED":
-            self.listed.add(key)
-        if change.type == "DELETED":
+        if change.type == "DELETED" or not self.pending[key].matches(document):
             self._deleted(key)
             return
         self.latest[key] = document
@@ -164,14 +169,6 @@ class WaitTracker:
         else:
             self._raise_if_stalled(document)
 
-    def _synced(self, kind: str, project: str) -> None:
-        """Handle the end of a topic's initial list. Other projects' lists of that kind may still be incomplete."""
-        expected = [key for key in self.pending if key[0] == kind and key[1] in ("", project)]
-        for key in expected:
-            if key not in self.listed:
-                self._deleted(key)
-        self.listed.difference_update(expected)
-
     def _deleted(self, key: tuple[str, str, str]) -> None:
         target = self.pending[key]
         if isinstance(self.goal, DeletedGoal):
@@ -180,8 +177,9 @@ class WaitTracker:
         if isinstance(self.goal, CreatedGoal):
             return
         scope = f" in project {key[1]}" if key[1] else ""
-        outcome = "was deleted" if key in self.latest else f"not found{scope}"
-        may_appear = target.kind.name == JOB.name and key not in self.latest
+        has_existed = key in self.latest or bool(target.uid)
+        outcome = "was deleted" if has_existed else f"not found{scope}"
+        may_appear = target.kind.name == JOB.name and not has_existed
         hint = command("wait", str(target), "--for=create", project=key[1]) if may_appear else ""
         raise ApiStatusError(
             404, "NotFound", f'{target.kind.name} "{str(target).partition("/")[2]}" {outcome}', hint=hint

@@ -1,12 +1,13 @@
-"""List-and-watch with a deadline, recovering from lost connections and change log compaction."""
+"""`follow`: the list-and-watch loop of every command that waits."""
 
 from __future__ import annotations
 
 import json
 import threading
 import time
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing
+from http import HTTPStatus
 from queue import SimpleQueue
 from typing import NamedTuple
 
@@ -14,30 +15,12 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import table_client
 from rmctl.cli.client.http import Client
 from rmctl.cli.client.kinds import KindName
+from rmctl.cli.client.outages import RETRY_SECONDS, Deadline, Outage
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import ApiStatusError, Unreachable
-from rmctl.cli.output.terminal import print_info
+from rmctl.cli.client.targets import Target
+from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.views.summary import Summary, read_table
-from rmctl.cli.views.wire import Document
-
-EXPIRED = 410
-RETRY_SECONDS = 0.5
-MAX_OUTAGE_SECONDS = 60.0
-EMPTY_SUMMARY = Summary({}, "Unknown", "-")
-
-
-class WatchChange(NamedTuple):
-    """A watch event. `type` is ADDED, MODIFIED, DELETED, LISTED (an item of the initial list) or SYNCED (its end)."""
-
-    type: str
-    kind: str
-    summary: Summary = EMPTY_SUMMARY
-    project: str = ""
-    """The topic's project. Set only for SYNCED."""
-
-    @property
-    def document(self) -> Document:
-        return self.summary.document
+from rmctl.cli.views.wire import Document, project_and_name, uid_of
 
 
 class Topic(NamedTuple):
@@ -52,39 +35,112 @@ class Topic(NamedTuple):
     """Request server-side summaries. Documents are then complete only if the query has `includeObject=Object`."""
 
 
-class Deadline:
-    """A deadline on the monotonic clock, `seconds` from now. None means no deadline."""
+class WatchChange(NamedTuple):
+    """A change to one resource. `type` is ADDED, MODIFIED, DELETED or LISTED (an item of a list)."""
 
-    def __init__(self, seconds: float | None) -> None:
-        self._end = None if seconds is None else time.monotonic() + seconds
-        self._cancelled = False
+    type: str
+    kind: str
+    summary: Summary
 
-    def cancel(self) -> None:
-        """Expire the deadline immediately."""
-        self._cancelled = True
-
-    def remaining_seconds(self) -> float | None:
-        """Return the remaining seconds (always positive), or None if there is no deadline. Raises TimeoutError."""
-        if self._cancelled:
-            raise TimeoutError
-        if self._end is None:
-            return None
-        remaining = self._end - time.monotonic()
-        if remaining <= 0:
-            raise TimeoutError
-        return remaining
+    @property
+    def document(self) -> Document:
+        return self.summary.document
 
 
-def watch_all(session: Session, topics: Sequence[Topic], deadline: Deadline) -> Generator[WatchChange, None, None]:
-    """Merge the changes of several topics. With more than one topic, each gets its own thread and connection."""
+class Update(NamedTuple):
+    """A list of a topic, or one change to it."""
+
+    topic: Topic
+    changes: Sequence[WatchChange]
+    is_list: bool
+    current: Mapping[tuple[str, str], Summary]
+    """Everything that the topic now contains, by project and name. It is valid until the next update."""
+
+    @property
+    def documents(self) -> list[Document]:
+        return [summary.document for summary in self.current.values()]
+
+
+class Gone(ApiStatusError):
+    """An awaited resource was deleted. Another one may have its name by now."""
+
+    def __init__(self, target: Target) -> None:
+        super().__init__(HTTPStatus.NOT_FOUND.value, "NotFound", f"{target} was deleted")
+
+
+class _Response(NamedTuple):
+    """A list or a watch event. `position` is that of its topic."""
+
+    position: int
+    type: str
+    summaries: Sequence[Summary]
+
+
+def follow(session: Session, topics: Sequence[Topic], deadline: Deadline) -> Generator[Update, None, None]:
+    """Yield a list of each topic, and then each change.
+
+    Lists again after an outage or a log compaction. A resource that has disappeared in the meantime, or whose name has
+    been reused, is reported as DELETED. Raises TimeoutError at the deadline, and Unreachable if the server has never
+    responded or stays down.
+    """
+    states: list[dict[tuple[str, str], Summary]] = [{} for _ in topics]
+    with closing(_watch_all(session, topics, deadline)) as responses:
+        for response in responses:
+            topic, current = topics[response.position], states[response.position]
+            changes = [WatchChange(type_, topic.kind.name, summary) for type_, summary in _apply(response, current)]
+            yield Update(topic, changes, response.type == "LISTED", current)
+
+
+def follow_one(session: Session, target: Target, deadline: Deadline) -> Generator[Document, None, None]:
+    """Yield a resource's current state, and then each later one. Raises Gone, and whatever `follow` raises."""
+    topic = Topic(target.kind, {"fieldSelector": f"metadata.name={target.name}"}, target.project)
+    with closing(follow(session, [topic], deadline)) as updates:
+        for update in updates:
+            document = next(filter(target.matches, update.documents), None)
+            if document is None:
+                raise Gone(target)
+            target = target.pinned_to(document)
+            yield document
+
+
+def _apply(response: _Response, current: dict[tuple[str, str], Summary]) -> Iterator[tuple[str, Summary]]:
+    """Update `current`, and yield the changes, including the deletions that the response only implies."""
+    received = {project_and_name(summary.document): summary for summary in response.summaries}
+    if response.type == "LISTED":
+        for key in sorted(current.keys() - received.keys()):
+            yield "DELETED", current.pop(key)
+    for key, summary in received.items():
+        is_namesake = key in current and uid_of(current[key].document) != uid_of(summary.document)
+        if response.type != "DELETED":
+            if is_namesake:
+                yield "DELETED", current[key]
+            current[key] = summary
+        elif is_namesake:
+            continue
+        else:
+            current.pop(key, None)
+        yield response.type, summary
+
+
+def _watch_all(session: Session, topics: Sequence[Topic], deadline: Deadline) -> Generator[_Response, None, None]:
+    """With more than one topic, each gets its own thread and connection."""
     if len(topics) == 1:
-        yield from watch(session, topics[0], deadline)
+        yield from _watch(session, 0, topics[0], deadline)
         return
-    queue: SimpleQueue[WatchChange | Exception] = SimpleQueue()
-    for topic in topics:
-        topic_session = Session(session.flags)
-        topic_session.client.printed_warnings = session.client.printed_warnings
-        threading.Thread(target=_enqueue, args=(topic_session, topic, deadline, queue), daemon=True).start()
+    queue: SimpleQueue[_Response | Exception] = SimpleQueue()
+
+    def enqueue(own_session: Session, position: int, topic: Topic) -> None:
+        try:
+            with closing(own_session.client):
+                for response in _watch(own_session, position, topic, deadline):
+                    queue.put(response)
+                    deadline.remaining_seconds()
+        except Exception as error:  # noqa: BLE001 (the main thread raises it)
+            if not topic.optional:
+                queue.put(error)
+
+    for position, topic in enumerate(topics):
+        threading.Thread(target=enqueue, args=(session.for_thread(), position, topic), daemon=True).start()
     try:
         while True:
             item = queue.get()
@@ -95,96 +151,45 @@ def watch_all(session: Session, topics: Sequence[Topic], deadline: Deadline) -> 
         deadline.cancel()
 
 
-def _enqueue(session: Session, topic: Topic, deadline: Deadline, queue: SimpleQueue[WatchChange | Exception]) -> None:
-    try:
-        for change in watch(session, topic, deadline):
-            queue.put(change)
-            deadline.remaining_seconds()
-    except (Unreachable, ApiStatusError, TimeoutError) as error:
-        if not topic.optional:
-            queue.put(error)
-    finally:
-        session.client.close()
+def _watch(session: Session, position: int, topic: Topic, deadline: Deadline) -> Generator[_Response, None, None]:
+    def read(type_: str, body: Document) -> _Response:
+        summaries = read_table(body, topic.kind.name)
+        return _Response(position, type_, [summary.scoped(session.scope_message) for summary in summaries])
 
-
-def watch(session: Session, topic: Topic, deadline: Deadline) -> Generator[WatchChange, None, None]:
-    """Yield every object of a topic, then each change.
-
-    Lists again after a lost connection or a log compaction, so the latest state is never missed. Raises TimeoutError
-    at the deadline, and Unreachable if the first request fails or the server stays down.
-    """
-    kind = topic.kind
-    path = paths.collection(kind, topic.project or session.project)
-    outage = Outage(session)
-    with closing(table_client(session) if topic.tables else session.client) as client:
-        while True:
-            try:
-                response = client.get(path, topic.query)
+    path = paths.collection(topic.kind, topic.project or session.project)
+    outage = Outage(session, deadline)
+    while True:
+        try:
+            with outage.tolerated(), closing(table_client(session) if topic.tables else session.client) as client:
+                listed = client.get(path, topic.query)
                 outage.end()
-                yield from _read_changes(session, "LISTED", topic, response)
-                yield WatchChange("SYNCED", kind.name, project=topic.project)
-                revision = str((response.get("metadata") or {}).get("resourceVersion", ""))
-                yield from _stream(session, client, path, topic, revision, deadline)
-            except Unreachable as error:
-                client.close()
-                deadline.remaining_seconds()
-                outage.report(error)
-                time.sleep(RETRY_SECONDS)
-            except ApiStatusError as error:
-                if error.code != EXPIRED:
-                    raise
-
-
-class Outage:
-    """Tracks how long the server has been unreachable.
-
-    If `report` is true, the start and end of each outage are printed on stderr.
-    """
-
-    def __init__(self, session: Session, *, report: bool = True) -> None:
-        self._session = session
-        self._print = print_info if report else lambda _text: None
-        self._has_responded = False
-        self._since: float | None = None
-
-    def end(self) -> None:
-        self._has_responded = True
-        if self._since is not None:
-            self._print(f"rmctl: {self._session.address} is reachable again")
-            self._since = None
-
-    def report(self, error: Unreachable) -> None:
-        """Record a failure. Re-raises `error` if the server has never responded, or has been down for too long."""
-        now = time.monotonic()
-        if not self._has_responded or (self._since is not None and now - self._since > MAX_OUTAGE_SECONDS):
-            raise error
-        if self._since is None:
-            self._since = now
-            self._print(f"rmctl: {error.message}; retrying")
+                yield read("LISTED", listed)
+                for type_, body in _stream(client, path, topic, _revision_of(listed), deadline):
+                    yield read(type_, body)
+        except ApiStatusError as error:
+            if error.code != HTTPStatus.GONE:
+                raise
 
 
 def _stream(
-    session: Session, client: Client, path: str, topic: Topic, revision: str, deadline: Deadline
-) -> Generator[WatchChange, None, None]:
+    client: Client, path: str, topic: Topic, revision: str, deadline: Deadline
+) -> Generator[tuple[str, Document], None, None]:
     query = {**topic.query, "watch": "1", "resourceVersion": revision, "allowWatchBookmarks": "true"}
     while True:
         is_empty = True
         for line in client.stream(path, query, left=deadline.remaining_seconds):
-            is_empty = False
             event = json.loads(line)
             document = event.get("object") or {}
             if event.get("type") == "ERROR":
                 code, reason = int(document.get("code") or 500), str(document.get("reason") or "")
                 raise ApiStatusError(code, reason, str(document.get("message") or ""))
-            version = (document.get("metadata") or {}).get("resourceVersion")
-            query["resourceVersion"] = str(version or query["resourceVersion"])
-            if event.get("type") != "BOOKMARK":
-                yield from _read_changes(session, str(event.get("type")), topic, document)
+            query["resourceVersion"] = _revision_of(document) or query["resourceVersion"]
+            if event.get("type") in ("ADDED", "MODIFIED", "DELETED"):
+                is_empty = False
+                yield event["type"], document
         if is_empty:
             time.sleep(RETRY_SECONDS)
 
 
-def _read_changes(session: Session, type_: str, topic: Topic, response: Document) -> Generator[WatchChange, None, None]:
-    """Yield a change for each resource in the response, which is a list, a single object, or a Table of either."""
-    for summary in read_table(response, topic.kind.name):
-        yield WatchChange(type_, topic.kind.name, summary.scoped(session.scope_message))
+def _revision_of(document: Document) -> str:
+    return str((document.get("metadata") or {}).get("resourceVersion") or "")

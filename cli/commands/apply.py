@@ -305,7 +305,7 @@ def _retained_field_lines(item: Item) -> Iterator[str]:
 
 def _target(session: Session, item: Item) -> Target:
     kind, project, key = session.kind(str(item["kind"])), item.get("project"), item.get("key")
-    return Target(kind, str(item["name"]), str(project or ""), str(key or ""))
+    return Target(kind, str(item["name"]), str(project or ""), str(key or "")).pinned_to(item.get("object") or {})
 
 
 def _next_after_apply(session: Session, items: Sequence[Item]) -> str:

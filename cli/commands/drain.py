@@ -12,11 +12,12 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import DRAIN, NODE
+from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.patching import MANAGER
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, nodes, parse_job_reference
 from rmctl.cli.client.waiting import READY, stalled_condition
-from rmctl.cli.client.watching import Deadline, Topic, WatchChange, watch_all
+from rmctl.cli.client.watching import Topic, follow
 from rmctl.cli.errors import UNSCHEDULABLE, Stalled, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit, emit_all
@@ -24,7 +25,7 @@ from rmctl.cli.output.progress import Progress, open_progress
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
 from rmctl.cli.views.previews import refuse_incomplete
-from rmctl.cli.views.wire import Document, metadata, ready, status
+from rmctl.cli.views.wire import Document, metadata, ready, status, uid_of
 from rmctl.controllers.messages import counted
 from rmctl.resources.names import JobKey
 
@@ -290,21 +291,18 @@ def _follow(session: Session, uids: Mapping[str, str], *, live: bool) -> list[Do
     """Print each job's progress until all the drains have finished, and return their final states."""
     pending, finished = dict(uids), dict[str, Document]()
     progress = open_progress(live=live)
-    with progress, closing(watch_all(session, [Topic(DRAIN)], Deadline(None))) as changes:
-        for change in changes:
-            uid = str(metadata(change.document).get("uid", "")) if change.type != "SYNCED" else ""
-            if uid not in pending:
-                continue
-            if change.type == "DELETED":
-                raise Stalled(
-                    f"drain/{pending[uid]} was deleted; node/{pending[uid]} stays cordoned until you uncordon it"
-                )
-            _report(progress, change)
-            if _is_finished(change.document):
-                finished[uid] = change.document
-                progress.finish(f"drain/{pending.pop(uid)}", ready(change.document).message)
-            if not pending:
-                break
+    with progress, closing(follow(session, [Topic(DRAIN)], Deadline(None))) as updates:
+        while pending:
+            update = next(updates)
+            existing = set(map(uid_of, update.documents))
+            for uid, node in pending.items():
+                if uid not in existing:
+                    raise Stalled(f"drain/{node} was deleted; node/{node} stays cordoned until you uncordon it")
+            for document in (change.document for change in update.changes if uid_of(change.document) in pending):
+                _report(progress, document)
+                if _is_finished(document):
+                    finished[uid_of(document)] = document
+                    progress.finish(f"drain/{pending.pop(uid_of(document))}", ready(document).message)
     return [finished[uid] for uid in uids]
 
 
@@ -312,8 +310,7 @@ def _is_finished(drain: Document) -> bool:
     return READY.reached(drain) or bool(stalled_condition(drain))
 
 
-def _report(progress: Progress, change: WatchChange) -> None:
-    document = change.document
+def _report(progress: Progress, document: Document) -> None:
     for job in status(document).get("jobs") or ():
         state = "left" if job["status"] == "moved" else job["status"]  # it may have completed, or been deleted
         line = job["reason"] if job.get("obstacle") in SELF_EXPLANATORY else f"{state}: {job['reason']}"

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import json
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Any
 
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.outages import Outage
 from rmctl.cli.client.projects import all_projects_with_name_error, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, single_target
-from rmctl.cli.client.watching import RETRY_SECONDS, Outage
-from rmctl.cli.errors import Unreachable
 from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import on_terminal, out_lines, print_info
@@ -122,10 +120,8 @@ def stream_events(
     """
     query = {**_query(session, target, limit, project), "watch": "1", **({"resourceVersion": after} if after else {})}
     outage = Outage(session, report=report)
-    if after:
-        outage.end()
     while True:
-        try:
+        with outage.tolerated():
             for line in session.client.stream(paths.EVENTS, query):
                 outage.end()
                 change = json.loads(line)
@@ -135,9 +131,6 @@ def stream_events(
                     break
                 query["resourceVersion"] = str((event.get("metadata") or {}).get("resourceVersion") or "")
                 yield event
-        except Unreachable as error:
-            outage.report(error)
-            time.sleep(RETRY_SECONDS)
 
 
 def _query(session: Session, target: Target | None, limit: int, project: str = "") -> dict[str, str]:

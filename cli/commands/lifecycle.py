@@ -172,6 +172,7 @@ def restart(
     if not targets:
         return 0
     documents = [patch(session, target, changes) for target, changes in requests.items()]
+    targets = [target.pinned_to(document) for target, document in zip(targets, documents, strict=True)]
     cron_jobs = [target for target, document in zip(targets, documents, strict=True) if spec(document).get("schedule")]
     awaited = [target for target in targets if target not in cron_jobs]
     cron_documents = [document for document in documents if spec(document).get("schedule")]

@@ -171,8 +171,7 @@ def _print_selected(
         raise UsageError(f"-f follows at most {MAX_FOLLOWED} jobs, but {len(keys)} match {selector}")
     chunks: Queue[str | Exception | None] = Queue(MAX_FOLLOWED)
 
-    def follow_job(key: JobKey) -> None:
-        job_session = Session(session.flags)  # each stream needs its own connection
+    def follow_job(job_session: Session, key: JobKey) -> None:
         try:
             with closing(job_session.client):
                 _print_job(job_session, key, query, tail, _with_prefix(key.display_name, chunks.put), follow=True)
@@ -182,7 +181,7 @@ def _print_selected(
             chunks.put(None)
 
     for key in keys:
-        Thread(target=follow_job, args=(key,), daemon=True).start()
+        Thread(target=follow_job, args=(session.for_thread(), key), daemon=True).start()
     for _ in keys:
         while (chunk := chunks.get()) is not None:
             if isinstance(chunk, Exception):

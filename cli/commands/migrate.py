@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Iterator
-from contextlib import closing
 from typing import Annotated, Any, Literal
 
 import typer
@@ -13,10 +12,11 @@ import typer
 from rmctl.cli.client import paths, volumes
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.kinds import MIGRATION, VOLUME
+from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.patching import MANAGER, patch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs, nodes, volume_target
-from rmctl.cli.client.watching import Deadline, Topic, watch
+from rmctl.cli.client.watching import follow_one
 from rmctl.cli.errors import INTERRUPTED, ApiStatusError, Stalled, UnschedulableError, UsageError
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, print_info, safe, warn
@@ -146,7 +146,7 @@ def _follow(session: Session, target: Target, output_format: str) -> int:
     """Print each phase as it begins, then the outcome. Raises UnschedulableError or Stalled."""
     printed: set[tuple[str, str]] = set()
     try:
-        for migration in _watch_migration(session, target):
+        for migration in follow_one(session, target, Deadline(None)):
             for line in _new_lines(migration, printed):
                 print_info(line)
             if status(migration).get("outcome"):
@@ -174,19 +174,6 @@ def _follow(session: Session, target: Target, output_format: str) -> int:
 def _duration(migration_status: Document) -> str:
     times = [parse_timestamp(phase.get("startedAt")) for phase in migration_status.get("phases") or ()]
     return f" in {format_duration(times[-1] - times[0])}" if times and times[0] and times[-1] else ""
-
-
-def _watch_migration(session: Session, target: Target) -> Iterator[Document]:
-    """Yield the migration's current state and every later change. Raises ApiStatusError if it is deleted."""
-    topic = Topic(MIGRATION, {"fieldSelector": f"metadata.name={target.name}"})
-    seen = False
-    with closing(watch(session, topic, Deadline(None))) as changes:
-        for change in changes:
-            if change.type == "DELETED" or (change.type == "SYNCED" and not seen):
-                raise ApiStatusError(404, "NotFound", f'migration "{target.name}" was deleted')
-            if change.type != "SYNCED":
-                seen = True
-                yield change.document
 
 
 def _new_lines(migration: Document, printed: set[tuple[str, str]]) -> Iterator[str]:
@@ -257,8 +244,8 @@ def abort(
         raise UsageError("--reason must not be empty")
     target = _resolve_migration(session, name)
     _raise_unless_abortable(session, fetch(session, target))
-    patch(session, target, {"abort": {"reason": reason}})
-    for migration in _watch_migration(session, target):
+    target = target.pinned_to(patch(session, target, {"abort": {"reason": reason}}))
+    for migration in follow_one(session, target, Deadline(None)):
         if status(migration).get("outcome") == "aborted":
             break
         _raise_unless_abortable(session, migration)

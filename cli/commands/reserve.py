@@ -116,7 +116,7 @@ def reserve(
     (item,) = session.client.send("POST", paths.BATCH, {"fieldManager": MANAGER, "documents": [document]})["items"]
     if item.get("outcome") == "configured":
         print_info(f"{target} already existed and was updated")
-    await_goal(session, [target], PLACEMENT_DECIDED, timeout_seconds)
+    await_goal(session, [target.pinned_to(item.get("object") or {})], PLACEMENT_DECIDED, timeout_seconds)
     return _print_outcome(session, target)
 
 

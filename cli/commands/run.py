@@ -17,13 +17,13 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, find_job
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.job_settings import copy_settings
-from rmctl.cli.client.kinds import JOB
-from rmctl.cli.client.one_offs import await_end, delete, job_of, submit
+from rmctl.cli.client.one_offs import await_end, delete, follow_jobs, job_of, owns, submit
+from rmctl.cli.client.outages import RETRY_SECONDS, Deadline, Outage
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.tunnels import forwarding_if_possible, parse_forward
 from rmctl.cli.client.waiting import BLOCKING_REASONS, stalled_condition
-from rmctl.cli.client.watching import RETRY_SECONDS, Deadline, Outage, Topic, watch
+from rmctl.cli.client.watching import Gone
 from rmctl.cli.commands.exec import require_terminal, run_in_job
 from rmctl.cli.commands.run_array import follow_array, parse_array, stop_if_it_has_results
 from rmctl.cli.commands.run_fetch import check_paths, fetch_after, with_time_to_fetch
@@ -203,7 +203,7 @@ def run(
         print_info(f"Next: {_next_step(session, one_off, bundle)}")
         return 0
     try:
-        _await_start(session, job_of(bundle), timeout_seconds)
+        _await_start(session, bundle, timeout_seconds)
     except (KeyboardInterrupt, Stalled, TimedOut):
         _cancel(session, one_off, bundle)
         raise
@@ -324,23 +324,33 @@ def _follow(session: Session, one_off: OneOff, bundle: Target) -> int:
 def _print_output(session: Session, bundle: Target, output: OutputPrinter) -> Document:
     """Print the output of the command, or of rank 0, and return its job once it has finished."""
     job, outage, output_deadline = job_of(bundle), Outage(session), None
-    outage.end()
+
+    def fetch_job() -> Document:
+        document = fetch(session, job)
+        if not owns(bundle, document):
+            raise Gone(bundle)
+        return document
+
     while True:
-        try:
-            output.follow()
-            document = fetch(session, job)
-            outage.end()
+        with outage.tolerated():
+            if outage.is_ongoing:
+                fetch_job()  # the output of a new job with the same name must not be printed
+                outage.end()
+            try:
+                output.follow()
+                document = fetch_job()
+            except Unreachable as error:
+                if output.printed <= MAX_REPLAY_BYTES:
+                    raise
+                lost = error
+                break
             if status(document).get("phase") in ENDED_PHASES:
                 output_deadline = output_deadline or Deadline(OUTPUT_TIMEOUT_SECONDS)
                 if _is_complete(output, output_deadline):
                     output.print_stored_end()
                     return document
-        except Unreachable as error:
-            if output.printed > MAX_REPLAY_BYTES:
-                hint = f"the command is still running: {session.command('logs', bundle.name, '-f')}"
-                raise Unreachable(error.message, hint=hint) from None
-            outage.report(error)
-        time.sleep(RETRY_SECONDS)
+            time.sleep(RETRY_SECONDS)
+    raise Unreachable(lost.message, hint=f"the command is still running: {session.command('logs', bundle.name, '-f')}")
 
 
 def _deciding_rank(session: Session, bundle: Target) -> Document:
@@ -355,21 +365,15 @@ def _deciding_rank(session: Session, bundle: Target) -> Document:
     return job
 
 
-def _await_start(session: Session, job: Target, timeout_seconds: float | None) -> None:
+def _await_start(session: Session, bundle: Target, timeout_seconds: float | None) -> None:
     """Wait for the command to start, reporting delays. Raises TimedOut, or Stalled if no node can start it."""
-    progress, explanation, previous = LineProgress(), "", None
+    job, progress, explanation, previous = job_of(bundle), LineProgress(), "", None
     try:
-        for change in watch(
-            session, Topic(JOB, {"fieldSelector": f"metadata.name={job.name}"}), Deadline(timeout_seconds)
-        ):
-            if change.type == "SYNCED":
-                continue
-            if change.type == "DELETED":
-                raise ApiStatusError(404, "NotFound", f"{job} was deleted")
-            state, cause = ready(change.document), blocker(change.document)
-            if status(change.document).get("phase") in STARTED:
+        for document in follow_jobs(session, bundle, [job.name], Deadline(timeout_seconds)):
+            state, cause = ready(document), blocker(document)
+            if status(document).get("phase") in STARTED:
                 return
-            if stall := stalled_condition(change.document):
+            if stall := stalled_condition(document):
                 raise Stalled(str((cause or stall).get("message")))
             explanation, reason = state.message, cause.get("reason")
             # A delay is reported once, since its message changes with the progress of an image pull.

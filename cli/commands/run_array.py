@@ -10,12 +10,12 @@ from itertools import islice
 from rmctl.cli.client.fetching import fetch_all
 from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.one_offs import await_end, job_of, list_tasks
+from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.patching import patch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.tasks import describe_result
 from rmctl.cli.client.waiting import BUNDLE_LABEL
-from rmctl.cli.client.watching import Deadline
 from rmctl.cli.errors import CliError, Stalled, UsageError
 from rmctl.cli.manifests.one_off import Array
 from rmctl.cli.output.progress import LiveProgress, open_progress

@@ -204,7 +204,7 @@ def _has_exited(session: Session, error: Unreachable, pid: object) -> bool:
 
 
 def _await_exit(session: Session, timeout: float, pid: object) -> None:
-    from rmctl.cli.client.watching import Deadline
+    from rmctl.cli.client.outages import Deadline
 
     deadline = Deadline(timeout)
     while True:

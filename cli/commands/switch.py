@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-import time
 from typing import Annotated
 
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.fetching import fetch
+from rmctl.cli.client.outages import ActionDeadline
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import bundle_or_targets
+from rmctl.cli.client.watching import follow_one
 from rmctl.cli.errors import Stalled, TimedOut, UsageError
 from rmctl.cli.output.formats import emit_all
 from rmctl.cli.output.terminal import out, warn
 from rmctl.resources.names import ROLES
 
-POLLS, POLL_SECONDS = 100, 0.1
+CONFIRM_SECONDS = 10.0
 
 
 def switch(
@@ -37,12 +37,11 @@ def switch(
     result = session.client.send(
         "POST", f"{paths.item(target, target.project or session.project)}/switch", {"to": to, "force": force}
     )
-    for _ in range(POLLS):
-        if not (active := fetch(session, target)["status"]["active"]).get("request"):
-            break
-        time.sleep(POLL_SECONDS)
-    else:
-        raise TimedOut(f"{target} has not acted on the request yet; see {session.command('why', target)}")
+    try:
+        states = (bundle["status"]["active"] for bundle in follow_one(session, target, ActionDeadline(CONFIRM_SECONDS)))
+        active = next(state for state in states if not state.get("request"))
+    except TimeoutError:
+        raise TimedOut(f"{target} has not acted on the request yet; see {session.command('why', target)}") from None
     if active["role"] != to:
         raise Stalled(
             f"{target} stays on the {active['role']} replica: {active.get('standbyProblem') or active['message']}"

@@ -12,10 +12,11 @@ from typing import NamedTuple
 from rmctl.cli.client import paths, timed_output
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import JOB
+from rmctl.cli.client.outages import is_outage
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.timed_output import Line, Period, split_lines
-from rmctl.cli.errors import ApiStatusError, UsageError
+from rmctl.cli.errors import ApiStatusError, CliError, UsageError
 from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.logs import TAIL_BYTES, gap_warning, report_earlier_attempt, report_omissions, write_log
 from rmctl.resources.names import JobKey
@@ -45,9 +46,19 @@ def print_timed(session: Session, list_jobs: Callable[[], Mapping[str, JobKey]],
     batches: Iterable[list[Line]]
     if request.follow:
         whole = request._replace(tail=None, query={**FROM_THE_START, **request.query})
-        batches = timed_output.follow(
-            lambda: {uid: _read(session, key, request if uid in first else whole) for uid, key in list_jobs().items()}
-        )
+
+        def list_streams() -> dict[str, Iterator[Line]]:
+            try:
+                jobs = list_jobs()
+            except CliError as error:
+                if not is_outage(error):
+                    raise
+                jobs = first  # the streams report the outage, and decide when to give up
+            return {
+                uid: _read(session.for_thread(), key, request if uid in first else whole) for uid, key in jobs.items()
+            }
+
+        batches = timed_output.follow(list_streams)
     else:
         lines = merge(*(_read(session, key, request) for key in first.values()), key=lambda line: line.order)
         batches = iter(lambda: list(islice(lines, LINES_PER_WRITE)), [])

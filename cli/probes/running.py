@@ -13,17 +13,19 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE, JOB, NODE
-from rmctl.cli.client.one_offs import delete
+from rmctl.cli.client.one_offs import delete, follow_jobs
+from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.volumes import confirm
-from rmctl.cli.client.waiting import BUNDLE_LABEL, stalled_condition
-from rmctl.cli.client.watching import Deadline, Topic, watch
+from rmctl.cli.client.waiting import stalled_condition
+from rmctl.cli.client.watching import Gone, follow_one
 from rmctl.cli.diagnosis import Finding
 from rmctl.cli.errors import ApiStatusError, CliError, UsageError
 from rmctl.cli.output.terminal import print_info
 from rmctl.cli.probes.checks import SHELL_IMAGE, Probe, plan_probes
 from rmctl.cli.views.wire import Document, blocker, is_condition_true, ready, spec, status
+from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.quantities import format_price
 from rmctl.resources.records.progress import ENDED_PHASES
 
@@ -110,14 +112,12 @@ def _explain_failure(session: Session, job: Document) -> str:
 
 
 def _await_termination(session: Session, node: Target) -> Finding:
-    topic = Topic(NODE, {"fieldSelector": f"metadata.name={node.name}"})
-    with suppress(TimeoutError), closing(watch(session, topic, Deadline(TERMINATE_SECONDS))) as changes:
-        exists = False
-        for change in changes:
-            exists = exists if change.type == "SYNCED" else change.type != "DELETED"
-            if not exists or (change.type != "SYNCED" and status(change.document).get("phase") == "terminated"):
-                return Finding("ok", "terminate", f"{node.name} is terminated")
-    return Finding("FAIL", "terminate", f"{node.name} may still be running; see `{session.command('why', node)}`")
+    try:
+        with suppress(Gone), closing(follow_one(session, node, Deadline(TERMINATE_SECONDS))) as states:
+            next(state for state in states if status(state).get("phase") == "terminated")
+    except TimeoutError:
+        return Finding("FAIL", "terminate", f"{node.name} may still be running; see `{session.command('why', node)}`")
+    return Finding("ok", "terminate", f"{node.name} is terminated")
 
 
 class _Bundle:
@@ -135,18 +135,21 @@ class _Bundle:
     def add(self, entries: Sequence[Document]) -> None:
         self._entries += entries
         body = {"documents": [self.document(self._entries)], "project": self._session.project}
-        self._session.client.send("POST", paths.BATCH, body)
+        (item,) = self._session.client.send("POST", paths.BATCH, body)["items"]
+        self._target = self._target.pinned_to(item["object"])
 
     def wait(self, names: Sequence[str], is_done: Callable[[Document], bool], seconds: float) -> dict[str, Document]:
         """Return the jobs by entry name once they are all done, or as they are after the timeout."""
         jobs: dict[str, Document] = {name: {} for name in names}
-        topic = Topic(JOB, {"labelSelector": f"{BUNDLE_LABEL}={self._target.name}"})
-        with suppress(TimeoutError), closing(watch(self._session, topic, Deadline(seconds))) as changes:
-            while not all(is_done(jobs[name]) for name in names):
-                if (change := next(changes)).type == "DELETED":
-                    raise CliError(f"{self._target} was deleted before its probes had finished")
-                if change.type != "SYNCED":
-                    jobs[spec(change.document)["jobName"]] = change.document
+        wanted = [JobKey(self._target.name, ROLES[0], name).wire for name in names]
+        states = follow_jobs(self._session, self._target, wanted, Deadline(seconds))
+        try:
+            with suppress(TimeoutError), closing(states):
+                while not all(map(is_done, jobs.values())):
+                    job = next(states)
+                    jobs[spec(job)["jobName"]] = job
+        except Gone:
+            raise CliError(f"{self._target} was deleted before its probes had finished") from None
         return jobs
 
     def output(self, job: Document) -> str:

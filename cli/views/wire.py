@@ -49,6 +49,10 @@ def name(document: Document) -> str:
     return str(metadata(document).get("name", ""))
 
 
+def uid_of(document: Document) -> str:
+    return str(metadata(document).get("uid", ""))
+
+
 def namespace(document: Document) -> str:
     return str(metadata(document).get("namespace", ""))
 

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
+from rmctl.api.http.resources.log_cursors import Cursor, Part
 from rmctl.api.http.services import Services
 from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.canonical_json import Document
@@ -15,6 +16,8 @@ from rmctl.resources.records.task_rows import TaskRow
 
 MAX_CONCURRENT_READS = 16
 READ_TIMEOUT_SECONDS = 10.0
+RECONNECT_READS = 60
+"""How often a resumed reader tries its node, which may still be reconnecting to a restarted server."""
 
 
 @dataclass(frozen=True)
@@ -92,6 +95,17 @@ class OutputReader:
         self._gap_mark = gap_mark
         self._line_open = False
         self._command = replace(command, instance=source.instance)
+        self._cursor: Cursor | None = None
+        self._reconnect_reads = 0
+
+    @property
+    def is_awaiting_node(self) -> bool:
+        """True while it is too early to give up the output after a cursor, although the node has not responded."""
+        return self._reconnect_reads > 0
+
+    def resume(self, cursor: Cursor) -> None:
+        self._command = replace(self._command, position=cursor.position)
+        self._line_open, self._reconnect_reads = cursor.is_line_open, RECONNECT_READS
 
     def end_line(self) -> bytes:
         """Return the newline that the output so far lacks, if any, so that other text can follow it."""
@@ -104,13 +118,26 @@ class OutputReader:
 
     async def to_end(self) -> AsyncGenerator[bytes, None]:
         """Yield chunks up to the current end of the output. The next call resumes there. Raises OutputUnavailable."""
+        async for part in self.to_end_with_cursors():
+            if isinstance(part, bytes):
+                yield part
+
+    async def to_end_with_cursors(self) -> AsyncGenerator[Part, None]:
+        source = self.source
         while True:
-            response = await self._output.read(self.source.node, self._command)
+            self._reconnect_reads -= 1
+            response = await self._output.read(source.node, self._command)
+            self._reconnect_reads = 0
             self._command = replace(self._command, position=response["position"])
             if response["removed"]:
                 yield gap(response["removed"], self._gap_mark, line_open=self._line_open)
             if response["data"]:
                 self.has_read, self._line_open = True, not response["data"].endswith(b"\n")
                 yield response["data"]
+            place = (source.instance, source.node, source.attempt, source.began, response["position"])
+            cursor = Cursor(self._command.job_uid, *place, self._line_open)
+            if cursor != self._cursor:
+                self._cursor = cursor
+                yield cursor
             if response["atEnd"]:
                 return

@@ -18,8 +18,10 @@ from starlette.routing import Route
 from rmctl.api.http import keepalive, queries
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import Problem, bad_request
+from rmctl.api.http.resources import log_cursors
 from rmctl.api.http.resources.agent_log_reader import NodeOutput, OutputReader, OutputUnavailable, Source, gap
 from rmctl.api.http.resources.endpoints import ROOT
+from rmctl.api.http.resources.log_cursors import Cursor, Part
 from rmctl.api.http.resources.task_logs import TaskOutput, find_task_log
 from rmctl.api.http.resources.tasks import job_in_path
 from rmctl.api.http.services import Services
@@ -57,6 +59,10 @@ class LogOptions:
     """A client-chosen gap marker. It is followed by the number of missing bytes (0 if unknown) and a newline."""
     timestamps: bool = False
     """Whether to include per-line timestamps. They are available from nodes, but not from the stored tail."""
+    cursor_mark: str = ""
+    """A client-chosen marker, which asks for the cursors of `log_cursors` in followed output."""
+    cursor: Cursor | None = None
+    """Where to resume following. It replaces the options that select the start."""
 
 
 @dataclass(frozen=True)
@@ -102,19 +108,30 @@ class LogRoutes:
         """Serve a job's log, or with `task` that of one of its tasks. See `read_query` for the other parameters."""
         ref, options = job_in_path(request), read_query(request.query_params, self._now())
         interval = keepalive.requested_interval(request) if options.follow else None
+
+        def respond(parts: AsyncGenerator[Part, None], headers: Mapping[str, str]) -> Response:
+            if options.cursor_mark:
+                headers = {**headers, log_cursors.HEADER: "true"}
+            encoded = log_cursors.encode(parts, options.cursor_mark, lambda: self._hub.closed)
+            return keepalive.stream(encoded, interval, TEXT, headers)
+
         if (index := queries.number(request.query_params, "task")) is not None:
-            return keepalive.stream(await self._task_log(ref, index, options), interval, TEXT, {})
+            return respond(await self._task_log(ref, index, options), {})
         job_info = await self._threads.read(lambda tx: _find(tx, ref, options.attempt))
         command = ReadOutput(
             "", ref.project, ref.name, job_info.uid, since=options.since, timestamps=options.timestamps
         )
+        if options.cursor is not None:
+            _check_same_job(ref, job_info.uid, options.cursor)
+            return respond(self._resume(command, job_info, options.cursor, options), {})
         queried_nodes = job_info.nodes[:1] if options.attempt is None else job_info.nodes
         sources, missing = await self._output.find(command, queried_nodes)
         selected = select_sources(sources, options.attempt, job_info.running)
         if not selected and isinstance(options.attempt, int) and not missing:
             attempts = ", ".join(str(source.attempt) for source in sources) or "none"
             raise Problem(404, "NotFound", f"{ref}: no output for attempt {options.attempt}; available: {attempts}")
-        if selected or (options.follow and (queried_nodes or options.timestamps) and not missing):
+        awaits_first_start = options.cursor_mark and job_info.tail is None
+        if selected or (options.follow and (queried_nodes or options.timestamps or awaits_first_start) and not missing):
             headers = {
                 **_source_headers(selected, options),
                 **_current_header(job_info, selected[-1].instance if selected else None, options),
@@ -123,7 +140,7 @@ class LogRoutes:
             }
             if options.attempt is None and options.since and has_earlier(sources, job_info.nodes, options.since):
                 headers["Rmctl-Log-Earlier"] = "true"
-            return keepalive.stream(self._stream(command, job_info, selected, options), interval, TEXT, headers)
+            return respond(self._stream(command, job_info, selected, options), headers)
         headers = _tail_headers(job_info.tail) | ({"Rmctl-Log-Stored": ",".join(missing)} if missing else {})
         headers |= _current_header(job_info, job_info.tail.instance if job_info.tail else None, options)
         headers |= {"Rmctl-Log-Untimed": "true"} if options.timestamps else {}
@@ -137,21 +154,22 @@ class LogRoutes:
             elif text:
                 headers["Rmctl-Log-Untimed"] = "true"
         if options.follow:
-            return keepalive.stream(self._follow_stored(job_info, text, options), interval, TEXT, headers)
+            return respond(self._follow_stored(job_info.uid, job_info.tail, text, options), headers)
         return Response(text, media_type=TEXT, headers=headers)
 
-    async def _task_log(self, ref: Ref, index: int, options: LogOptions) -> AsyncGenerator[bytes, None]:
+    async def _task_log(self, ref: Ref, index: int, options: LogOptions) -> AsyncGenerator[Part, None]:
         log = await self._threads.read(lambda tx: find_task_log(tx, ref, index, options.attempt))
         command = ReadOutput("", ref.project, ref.name, log.uid, since=options.since, timestamps=options.timestamps)
         command = replace(command, last_lines=options.last_lines, last_bytes=options.last_bytes)
         if options.follow:
-            return self._task_output.follow(log, command, options.gap_mark, POLL_SECONDS)
+            _check_same_job(ref, log.uid, options.cursor)
+            return self._task_output.follow(log, command, options.gap_mark, POLL_SECONDS, options.cursor)
         attempts = [(row, _apply_tail_limit(stored, options)) for row, stored in log.attempts]
         return self._task_output.read(log._replace(attempts=attempts), command, options.gap_mark)
 
     async def _stream(
         self, command: ReadOutput, job_info: JobLogInfo, sources: list[Source], options: LogOptions
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[Part, None]:
         command = replace(command, last_lines=options.last_lines, last_bytes=options.last_bytes)
         reader: OutputReader | None = None
         for source in sources:
@@ -159,26 +177,48 @@ class LogRoutes:
                 yield (reader.end_line() if reader else b"") + _title(source, job_info, options)
             reader = OutputReader(self._output, source, command, options.gap_mark)
             try:
-                async for data in reader.to_end():
-                    yield data
+                async for part in reader.to_end_with_cursors():
+                    yield part
             except OutputUnavailable:
                 if options.follow and source is sources[-1]:
                     break  # resumes from here once the node responds
-                notice = f"[rmctl: {source.node} is not responding; its output is incomplete]\n"
-                yield reader.end_line() + notice.encode()
+                yield reader.end_line() + _incomplete_notice(source)
         if options.follow:
             command = replace(command, since=0.0, last_lines=None, last_bytes=None)
-            async for data in self._follow(command, job_info, reader, options):
-                yield data
+            async for part in self._follow(command, job_info, reader, options):
+                yield part
+
+    async def _resume(
+        self, command: ReadOutput, job_info: JobLogInfo, cursor: Cursor, options: LogOptions
+    ) -> AsyncGenerator[Part, None]:
+        yield cursor
+        if cursor.stored is not None:
+            tails = await self._threads.read(lambda tx: nodes.list_log_tails(tx, job_info.uid))
+            tail = next((tail for tail in tails if tail.instance == cursor.instance), None)
+            text = tail.text if tail else b""
+            offset = log_cursors.find_offset(cursor.stored, text)
+            unread = _stored_gap(options) + text.partition(b"\n")[2] if offset is None else text[offset:]
+            parts = self._follow_stored(job_info.uid, tail, unread, options)
+        else:
+            reader = None
+            if cursor.instance:
+                source = Source(cursor.node, cursor.instance, cursor.attempt, cursor.began, 0.0, 0)
+                reader = OutputReader(self._output, source, command, options.gap_mark)
+                reader.resume(cursor)
+            parts = self._follow(command, job_info, reader, options)
+        async for part in parts:
+            yield part
 
     async def _follow(
         self, command: ReadOutput, job_info: JobLogInfo, reader: OutputReader | None, options: LogOptions
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[Part, None]:
         """Stream new output from the current instance and its successors, until the job is deleted.
 
         If the node becomes unreachable, wait for it and resume from the same position.
         """
         has_warned = False
+        if reader is None:
+            yield Cursor(job_info.uid)
         with self._hub.stream() as changed:
             while not self._hub.closed:
                 changed.clear()
@@ -189,48 +229,83 @@ class LogRoutes:
                 written = False
                 with suppress(OutputUnavailable):
                     if reader is not None:
-                        async for data in reader.to_end():
-                            written = True
-                            yield data
-                if written:
+                        async for part in reader.to_end_with_cursors():
+                            written = written or isinstance(part, bytes)
+                            yield part
+                if written or (reader is not None and reader.is_awaiting_node):
                     continue
                 latest = await self._hub.read(self._threads, lambda tx: _find_newest(tx, job_info.uid))
                 if latest is None:
                     return
-                sources: list[Source] = []
-                if reader is None or latest.instance != reader.source.instance:
-                    sources, missing = await self._output.find(command, latest.nodes[:1])
-                    if missing and options.timestamps and reader is None and latest.instance and not has_warned:
+                successor, missing = await self._find_successor(command, latest, reader)
+                if missing and reader is None and latest.instance:
+                    if options.timestamps and not has_warned:
                         has_warned = True
                         yield f"[rmctl: {missing[0]} is not returning output with timestamps]\n".encode()
-                if sources and (reader is None or sources[-1].began > reader.source.began):
-                    if options.timestamps and reader is not None:
-                        yield reader.end_line() + _title(sources[-1], job_info, options)
-                    reader = OutputReader(self._output, sources[-1], command, options.gap_mark)
+                        yield Cursor(job_info.uid)
+                    elif options.cursor_mark and not options.timestamps and options.cursor is None:
+                        break
+                if successor is not None:
+                    if reader is not None:
+                        async for part in self._finish(reader, successor, job_info, options):
+                            yield part
+                    reader = OutputReader(self._output, successor, command, options.gap_mark)
                 elif ended:
                     return
+            else:
+                return
+        async for part in self._follow_stored(job_info.uid, None, b"", options):  # the agent may be too old to read
+            yield part
+
+    async def _find_successor(
+        self, command: ReadOutput, latest: LatestInstance, reader: OutputReader | None
+    ) -> tuple[Source | None, list[str]]:
+        """Return the next instance with output, and the nodes that did not respond."""
+        if reader is not None and latest.instance == reader.source.instance:
+            return None, []
+        sources, missing = await self._output.find(command, latest.nodes[:1])
+        if reader is not None:
+            if any(source.began > reader.source.began for source in sources):  # it may have moved more than once
+                sources += (await self._output.find(command, latest.nodes[1:]))[0]
+            sources = [source for source in sources if source.began > reader.source.began]
+        return min(sources, key=lambda source: source.began, default=None), missing
+
+    async def _finish(
+        self, reader: OutputReader, successor: Source, job_info: JobLogInfo, options: LogOptions
+    ) -> AsyncGenerator[Part, None]:
+        """Yield what an instance wrote between the last read and its end, and the heading of its successor."""
+        try:
+            async for part in reader.to_end_with_cursors():
+                yield part
+        except OutputUnavailable:
+            if options.cursor is not None:
+                yield reader.end_line() + _incomplete_notice(reader.source)
+        if options.timestamps:
+            yield reader.end_line() + _title(successor, job_info, options)
 
     async def _follow_stored(
-        self, job_info: JobLogInfo, text: bytes, options: LogOptions
-    ) -> AsyncGenerator[bytes, None]:
-        """Like `_follow`, but poll the stored 64 KiB tail. Used for nodes whose agents cannot return output."""
-        last = job_info.tail
-        gap_notice = gap(0, options.gap_mark, line_open=False) if options.gap_mark else GAP_NOTICE
+        self, uid: str, last: LogTail | None, text: bytes, options: LogOptions
+    ) -> AsyncGenerator[Part, None]:
+        """Like `_follow`, but poll the stored 64 KiB tail. Used for nodes whose agents cannot return output.
+
+        `text` is the part of `last` that is still to be sent.
+        """
+        gap_notice = _stored_gap(options)
         yield text
+        yield log_cursors.after_tail(uid, last)
         with self._hub.stream() as changed:
             while not self._hub.closed:
                 changed.clear()
                 await changed_within(changed, POLL_SECONDS)
-                ended = options.until_end and await self._hub.read(
-                    self._threads, lambda tx: _has_ended(tx, job_info.uid)
-                )
-                exists, tail = await self._hub.read(self._threads, lambda tx: _current(tx, job_info.uid))
+                ended = options.until_end and await self._hub.read(self._threads, lambda tx: _has_ended(tx, uid))
+                exists, tail = await self._hub.read(self._threads, lambda tx: _current(tx, uid))
                 if tail is not None and (last is None or tail.text != last.text or tail.instance != last.instance):
                     same = last is not None and tail.instance == last.instance
                     before = last.text if same and last else b""
                     if tail.truncated and not before:
                         yield gap_notice
                     yield new_output(before, tail.text, gap_notice)
+                    yield log_cursors.after_tail(uid, tail)
                     last = tail
                 if not exists or ended:
                     return
@@ -240,7 +315,7 @@ def read_query(query: Mapping[str, str], now: float) -> LogOptions:
     """Parse the query parameters of a log request. Raises a 400 problem.
 
     The parameters are: one of `attempt`, `previous` or `all`; `sinceSeconds` or `sinceTime`; `tailLines` or
-    `tailBytes`; `follow`; `untilEnd`; `gapMark`; and `timestamps`.
+    `tailBytes`; `follow`; `untilEnd`; `gapMark`; `timestamps`; and with `follow`, `cursorMark` and `cursor`.
     """
     number, previous, everything = (
         queries.number(query, "attempt"),
@@ -262,16 +337,35 @@ def read_query(query: Mapping[str, str], now: float) -> LogOptions:
         queries.flag(query, "follow"),
     )
     until_end = queries.flag(query, "untilEnd")
+    follow = follow and not previous
+    cursor = log_cursors.parse(query["cursor"]) if follow and "cursor" in query else None
+    if cursor is not None:
+        since, lines, size = 0.0, None, None
     return LogOptions(
         "all" if everything else "previous" if previous else number,
         since,
         lines,
         size,
-        follow and not previous,
+        follow,
         until_end,
         query.get("gapMark", ""),
         queries.flag(query, "timestamps"),
+        query.get("cursorMark", "") if follow else "",
+        cursor,
     )
+
+
+def _check_same_job(ref: Ref, uid: str, cursor: Cursor | None) -> None:
+    if cursor is not None and cursor.uid != uid:
+        raise Problem(404, "NotFound", f"{ref} was deleted and created again")
+
+
+def _incomplete_notice(source: Source) -> bytes:
+    return f"[rmctl: {source.node} is not responding; its output is incomplete]\n".encode()
+
+
+def _stored_gap(options: LogOptions) -> bytes:
+    return gap(0, options.gap_mark, line_open=False) if options.gap_mark else GAP_NOTICE
 
 
 def select_sources(sources: list[Source], attempt: int | str | None, running: str | None) -> list[Source]:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources.agent_log_reader import NodeOutput, OutputReader, OutputUnavailable, Source
+from rmctl.api.http.resources.log_cursors import Cursor, Part
 from rmctl.api.http.resources.tasks import get_array
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.controllers.providers.agent_commands import ReadOutput
@@ -86,10 +87,14 @@ class TaskOutput:
                 yield stored
 
     async def follow(
-        self, log: TaskLog, command: ReadOutput, gap_mark: str, poll_seconds: float
-    ) -> AsyncGenerator[bytes, None]:
+        self, log: TaskLog, command: ReadOutput, gap_mark: str, poll_seconds: float, cursor: Cursor | None
+    ) -> AsyncGenerator[Part, None]:
         """Yield the output of the selected attempts and of any later ones, until the task has completed or failed."""
         attempt = log.attempts[0][0].attempt if log.attempts else 0
+        if cursor is not None:
+            attempt = cursor.attempt
+        if cursor is not None or not log.attempts:
+            yield cursor or Cursor(log.uid)
         reader = None
         with self._hub.stream() as changed:
             while not self._hub.closed:
@@ -101,13 +106,21 @@ class TaskOutput:
                     if reader is None or reader.source != _source(log.uid, row):
                         reader = self._reader(row, command, gap_mark)
                         command = replace(command, since=0.0, last_lines=None, last_bytes=None)
+                        if cursor is not None and (cursor.attempt, cursor.instance) == (
+                            row.attempt,
+                            reader.source.instance,
+                        ):
+                            reader.resume(cursor)
                     reader.restrict_to(row)
                     with suppress(OutputUnavailable):
-                        async for data in reader.to_end():
-                            yield data
+                        async for part in reader.to_end_with_cursors():
+                            yield part
+                    if reader.is_awaiting_node:
+                        break
                     attempt = row.attempt + (row.state != "running")
-                if rows and rows[-1].state in ("completed", "failed"):
-                    return
+                else:
+                    if rows and rows[-1].state in ("completed", "failed"):
+                        return
                 await changed_within(changed, poll_seconds)
 
     def _reader(self, row: TaskRow, command: ReadOutput, gap_mark: str) -> OutputReader:

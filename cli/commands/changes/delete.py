@@ -204,10 +204,10 @@ def _request_deletion(
     others = [target for target in targets if target.kind != VOLUME]
     results = list(zip(others, request_deletions(session, others, uid, dry_run=dry_run), strict=True))
     doomed = (target for target in targets if target.kind == VOLUME)
-    results += [(volume, volumes.delete(session, volume, uid, dry_run=dry_run)) for volume in doomed]
-    errors = [(target, error) for target, error in results if error is not None]
+    results += [(volume, volumes.delete(session, volume, uid, dry_run=dry_run) or volume) for volume in doomed]
+    errors = [(target, error) for target, error in results if isinstance(error, ApiStatusError)]
     return (
-        [target for target, error in results if error is None],
+        [result for _, result in results if isinstance(result, Target)],
         [error for _, error in errors if error.code == NOT_FOUND],
         [(target, error) for target, error in errors if error.code == CONFLICT],
     )

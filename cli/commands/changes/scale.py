@@ -69,5 +69,5 @@ def scale(
         refuse_incomplete(response.get("admission", {}))
         return 0 if fits(item) else UNSCHEDULABLE
     if wait:
-        await_ready(session, [bundle], timeout_seconds)
+        await_ready(session, [bundle.pinned_to(item["object"])], timeout_seconds)
     return 0

@@ -72,7 +72,7 @@ def undo(
 
 
 def _target(session: Session, item: dict[str, Any]) -> Target:
-    return Target(session.kind(item["kind"]), item["name"], item.get("project", ""))
+    return Target(session.kind(item["kind"]), item["name"], item.get("project", "")).pinned_to(item.get("object") or {})
 
 
 def _request_entry(session: Session, target: Target, to: int | None) -> dict[str, Any]:

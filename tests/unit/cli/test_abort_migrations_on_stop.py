@@ -51,6 +51,11 @@ def test_a_migration_that_is_not_aborted_in_time_continues(api: FakeApi, session
 
 def test_abort_all_waits_until_every_migration_has_ended(api: FakeApi, session: Session) -> None:
     moving, aborted = a_move("a", "True"), a_move("a", "False", outcome="aborted")
-    api.on(f"GET {ALL_MIGRATIONS}", listed(moving), listed(moving), listed(aborted))
+    api.on(
+        f"GET {ALL_MIGRATIONS}",
+        listed(moving),
+        listed(moving),
+        Response(lines=({"type": "MODIFIED", "object": aborted},)),
+    )
     api.on("PATCH migrations/a", Response(moving))
     assert abort_all(session, "stops") == (1, 0)

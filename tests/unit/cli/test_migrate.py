@@ -29,9 +29,11 @@ def serve_states(api: FakeApi, first: dict[str, Any], *later: dict[str, Any]) ->
     """Serve the migration's first state from the list, and its later states from the watch."""
 
     def reply(request: Request) -> Response:
+        name = request.query["fieldSelector"].partition("=")[2]
+        listed, *changed = (state | {"metadata": state["metadata"] | {"name": name}} for state in (first, *later))
         if "watch" in request.query:
-            return Response(lines=tuple({"type": "MODIFIED", "object": state} for state in later))
-        return Response({"metadata": {"resourceVersion": "7"}, "items": [first]})
+            return Response(lines=tuple({"type": "MODIFIED", "object": state} for state in changed))
+        return Response({"metadata": {"resourceVersion": "7"}, "items": [listed]})
 
     api.on("GET migrations", reply)
     api.on(f"GET migrations/{NAME}", Response(first))
@@ -137,7 +139,7 @@ def test_ctrl_c_reports_that_the_migration_continues(
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(migrate, "watch", interrupted)
+    monkeypatch.setattr(migrate, "follow_one", interrupted)
     result = rmctl("migrate", JOB)
     assert result.code == 130
     assert "the migration continues" in result.err

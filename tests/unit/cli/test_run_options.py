@@ -8,9 +8,7 @@ from typing import Any
 import pytest
 
 from rmctl.agent.jobs.environment import fill
-from rmctl.cli.client.watching import WatchChange
 from rmctl.cli.commands.run_array import progress_bar
-from rmctl.cli.views.summary import summary_from_condition
 from tests.support.cli_objects import a_job, a_node, a_pool
 from tests.support.cli_runs import CliResult, Rmctl
 from tests.support.fake_api import FakeApi, Reply, Request, Response
@@ -239,8 +237,7 @@ def test_a_delayed_start_is_reported_once_and_a_failed_one_every_time(
         a_job("dump/primary/run", ("False", "Starting", text), blocker={"reason": reason, "message": text})
         for reason, text in causes
     )
-    changes = (WatchChange("MODIFIED", "job", summary_from_condition(job)) for job in jobs)
-    monkeypatch.setattr("rmctl.cli.commands.run.watch", lambda *_: changes)
+    monkeypatch.setattr("rmctl.cli.commands.run.follow_jobs", lambda *_: jobs)
     result = run_to_end(api, rmctl, 0, output(""))
     assert result.err.splitlines() == [f"job/dump/primary/run  {text}" for text in ("pulling", "a", "b")]
 

@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 
 from rmctl.cli.client.kinds import BUNDLE, JOB, NODE
+from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.waiting import COMPLETED, READY, CreatedGoal, DeletedGoal, Goal, WaitTracker, goal_for, parse_goal
-from rmctl.cli.client.watching import Deadline, WatchChange
+from rmctl.cli.client.watching import Topic, Update, WatchChange
 from rmctl.cli.errors import Stalled, UsageError
 from rmctl.cli.views.summary import summary_from_condition
 from rmctl.cli.views.wire import name
@@ -80,11 +81,12 @@ def test_only_bundles_and_jobs_complete() -> None:
 
 
 def test_waiting_for_creation_continues_after_an_empty_list() -> None:
-    empty = WatchChange("SYNCED", "bundle")
-    wait = wait_after(CreatedGoal(), empty)
+    wait = wait_after(CreatedGoal())
+    wait.update(Update(Topic(BUNDLE), (), is_list=True, current={}))
     assert str(wait.timeout_error(2)) == "bundle/hello does not exist after 2s"
     created = bundle_change("False", "NoFit", "0 of 1 job running, 1 waiting")
-    assert [name(document) for document in wait_after(CreatedGoal(), empty, created).reached] == ["hello"]
+    wait.observe(created)
+    assert [name(document) for document in wait.reached] == ["hello"]
 
 
 def test_a_bundles_jobs_are_watched_for_progress_only() -> None:
@@ -103,7 +105,7 @@ def test_a_deadline_counts_down() -> None:
 
 def test_syncing_one_project_does_not_resolve_targets_in_another() -> None:
     wait = WaitTracker([Target(BUNDLE, "hello"), Target(BUNDLE, "channel", "shop")], DeletedGoal(), "default")
-    wait.observe(WatchChange("SYNCED", "bundle", project="default"))
+    wait.update(Update(Topic(BUNDLE, project="default"), (), is_list=True, current={}))
     assert [target.name for target in wait.pending.values()] == ["channel"]
 
 

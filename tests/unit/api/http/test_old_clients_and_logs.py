@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 
@@ -57,3 +59,32 @@ def test_a_follower_gets_a_gap_marker_before_truncated_stored_output(served: Api
             lambda tx: resources.replace_status(tx, resources.by_uid(tx, uid), JobStatus(phase="completed"))
         )
         assert response.read() == b"GAP 0\nnine\n"
+
+
+NUMBERS = b"".join(b"%d\n" % number for number in range(1000))
+
+
+@pytest.mark.parametrize(
+    ("name", "later", "expected"),
+    [
+        ("longer", LogTail("", "i1", 1, NUMBERS + b"new\n", False, 2000.0), "new\n"),
+        ("shifted", LogTail("", "i1", 1, NUMBERS[500:] + b"new\n", True, 2000.0), "new\n"),
+        ("overrun", LogTail("", "i1", 1, b"ld\nnew\n", True, 2000.0), "GAP 0\nnew\n"),
+        ("restarted", LogTail("", "i2", 2, b"new\n", False, 2000.0), "new\n"),
+    ],
+)
+def test_stored_output_resumes_at_a_cursor(served: ApiServer, name: str, later: LogTail, expected: str) -> None:
+    uid, log = a_job(served, name)
+    served.store.write(lambda tx: nodes.put_log_tail(tx, LogTail(uid, "i1", 1, NUMBERS, False, 1000.0)))
+    served.store.write(lambda tx: resources.replace_status(tx, resources.by_uid(tx, uid), JobStatus(phase="completed")))
+    query = {"follow": "1", "untilEnd": "1", "gapMark": "GAP", "cursorMark": "AT"}
+    cursor = re.findall(r"AT (.*)\n", served.client.get(log, params=query).text)[-2]
+    served.store.write(lambda tx: nodes.put_log_tail(tx, replace(later, uid=uid)))
+    assert re.sub(r"AT .*\n", "", served.client.get(log, params=query | {"cursor": cursor}).text) == expected
+
+
+@pytest.mark.parametrize(("name", "cursor", "code"), [("a", '["another-uid"]', 404), ("b", "[1]", 400), ("c", "", 400)])
+def test_a_cursor_of_another_job_or_a_malformed_one_is_rejected(
+    served: ApiServer, name: str, cursor: str, code: int
+) -> None:
+    assert served.client.get(a_job(served, name)[1], params={"follow": "1", "cursor": cursor}).status_code == code
