@@ -17,11 +17,14 @@ from rmctl.controllers.workloads.disruption_causes import (
     ALL_RULES,
     CAUSES,
     CIRCUMSTANCES,
+    PREPARING,
     ROLLED_OUT,
+    UNSTARTABLE,
     Cause,
     Circumstance,
     Rule,
 )
+from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.health import assess
@@ -50,6 +53,7 @@ class Request:
     cause: Cause
     overlap: bool = False
     """True if the replacement becomes ready before the old instance stops."""
+    switch_only: bool = False
     forced: bool = False
     near_deadline: bool = False
     committed: bool = False
@@ -107,11 +111,14 @@ class Proceed:
 class Wait:
     reason: Rule
     job: Job
-    """The blocking job, which is still running, protected, unheard, holding a permit, not ready, or taking over."""
+    """The blocking job, which is still running, protected, unheard, outdated, holding a permit, not ready, or taking
+    over."""
 
     @property
     def is_brief(self) -> bool:
-        """Whether the wait ends by itself, once another job has had its turn or the bundle has switched."""
+        """Whether the wait ends by itself, after a preparation, another job's turn or the bundle's switch."""
+        if self.reason == "UpdateBlocked":
+            return _is_preparing_update(self.job)
         return self.reason in ("Busy", "Active")
 
 
@@ -144,6 +151,7 @@ def waived_rules(job: Job, request: Request, budget: Budget) -> frozenset[Rule]:
         "nodeService": job.spec.node_service,
         "overlap": request.overlap,
         "allAtOnce": budget.all_at_once and request.cause in ROLLED_OUT,
+        "switchOnly": request.switch_only,
         "forced": request.forced,
         "nearDeadline": request.near_deadline,
         "committed": request.committed,
@@ -203,6 +211,8 @@ def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget)
         return Wait("NodeSilent", job)
     if not is_serving(job):
         return Proceed(needs_permit=False)
+    if "UpdateBlocked" not in waived and (_is_preparing_update(job) or _would_stay_down(job)):
+        return Wait("UpdateBlocked", job)
     peers = peers_of(job, others, with_stopped=request.stored_as == "move")
     is_last = bool(peers) and not request.overlap and not any(map(is_available, peers))
     if "Busy" not in waived:
@@ -221,6 +231,20 @@ def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget)
 def _is_protected(job: Job) -> bool:
     """A job that is known not to be ready may be disrupted despite its protection, so that it can be fixed."""
     return job.status.protection is not None and (is_serving(job) or is_unheard(job))
+
+
+def _is_preparing_update(job: Job) -> bool:
+    """Return True if the job has yet to find out whether its new spec can run."""
+    status = job.status
+    if status.observed_generation != job.generation:
+        return status.run_fingerprint not in ("", run_fingerprint(job.spec))
+    return status.deferred is not None and status.deferred.reason in PREPARING
+
+
+def _would_stay_down(job: Job) -> bool:
+    """Every start uses the current spec, so any stop applies a pending update."""
+    deferred = job.status.deferred
+    return deferred is not None and (deferred.reason in UNSTARTABLE or bool(deferred.needs))
 
 
 def find_successor(job: Job, others: Sequence[Job]) -> Job | None:
@@ -379,6 +403,11 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
             return f"{name} is protected until {rfc3339(protection.until)}; run {clear} to proceed now"
         case "NodeSilent":
             return f"{wait.job.status.node}, which runs {name}, is not responding and must return or be declared lost"
+        case "UpdateBlocked":
+            if wait.is_brief:
+                return f"{name} is preparing its update, which goes first"
+            why = quoted("why", wait.job.ref)
+            return f"{name} could not start again until its update can proceed or is undone; see {why}"
         case "Busy":
             activity = cause if permit is None else permit.cause
             end = "exit" if activity in ("stop", "deletion") else "be ready again"

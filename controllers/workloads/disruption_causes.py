@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal, NamedTuple, get_args
 
-from rmctl.resources.kinds.job import DisruptionCause
+from rmctl.resources.kinds.job import DeferralReason, DisruptionCause
 
-Rule = Literal["RunningToCompletion", "Protected", "NodeSilent", "Busy", "LastReady", "Active"]
+Rule = Literal["RunningToCompletion", "Protected", "NodeSilent", "UpdateBlocked", "Busy", "LastReady", "Active"]
 """In the order in which they are checked."""
 Cause = Literal[
     "update",
@@ -36,11 +36,27 @@ Cause = Literal[
     "volumeData",
     "notRunning",
 ]
-Circumstance = Literal["nodeService", "overlap", "allAtOnce", "forced", "nearDeadline", "committed"]
+Circumstance = Literal["nodeService", "overlap", "allAtOnce", "switchOnly", "forced", "nearDeadline", "committed"]
 
 NO_RULES: frozenset[Rule] = frozenset()
 ALL_RULES: frozenset[Rule] = frozenset(get_args(Rule))
 PEER_RULES: frozenset[Rule] = frozenset({"Busy", "LastReady", "Active"})
+
+UNSTARTABLE: frozenset[DeferralReason] = frozenset(
+    {
+        "NoFit",
+        "NoImage",
+        "NoProgram",
+        "NoSecret",
+        "ReplacementFailed",
+        "WaitingForJob",
+        "DependencyFailed",
+        "WaitingForNode",
+    }
+)
+"""The deferrals that invoke `UpdateBlocked`: the job keeps its old instance because the new one could not run."""
+PREPARING: frozenset[DeferralReason] = frozenset({"Pulling", "Replacing"})
+"""The deferrals that invoke it briefly, until it is known whether the new instance can run."""
 
 
 class CauseTerms(NamedTuple):
@@ -64,9 +80,13 @@ CAUSES: Mapping[Cause, CauseTerms] = {
     "reload": CauseTerms("reload", frozenset({"Active"}), "a reload"),
     "backup": CauseTerms("restart", frozenset({"LastReady"}), "`rmctl volume backup`, if it stops the job"),
     "volumeMove": CauseTerms("restart", frozenset({"LastReady"}), "a volume move"),
-    "plannedSwitch": CauseTerms("restart", PEER_RULES, "a planned switch, for the other jobs of the active replica"),
-    "stoppedJob": CauseTerms("move", PEER_RULES, "a drain, after `rmctl stop`"),
-    "newSchedule": CauseTerms("update", PEER_RULES, "an update of a cron job, or one that adds a `schedule`"),
+    "plannedSwitch": CauseTerms(
+        "restart", PEER_RULES | {"UpdateBlocked"}, "a planned switch, for the other jobs of the active replica"
+    ),
+    "stoppedJob": CauseTerms("move", PEER_RULES | {"UpdateBlocked"}, "a drain, after `rmctl stop`"),
+    "newSchedule": CauseTerms(
+        "update", PEER_RULES | {"UpdateBlocked"}, "an update of a cron job, or one that adds a `schedule`"
+    ),
     # The peers may be down because they have the old address too. A switch would change addresses again, so two
     # bundles that refer to each other would never stop switching.
     "addresses": CauseTerms("addresses", frozenset({"Protected", "LastReady", "Active"}), "a change of addresses"),
@@ -74,7 +94,9 @@ CAUSES: Mapping[Cause, CauseTerms] = {
     "colocation": CauseTerms(
         "restart", PEER_RULES | {"Protected"}, "joining a co-located job that had to leave the node"
     ),
-    "preemption": CauseTerms("eviction", PEER_RULES | {"RunningToCompletion"}, "preemption of a preemptible job"),
+    "preemption": CauseTerms(
+        "eviction", PEER_RULES | {"RunningToCompletion", "UpdateBlocked"}, "preemption of a preemptible job"
+    ),
     "stop": CauseTerms("stop", ALL_RULES, "`rmctl stop --now`, a cancellation, a requeue, `endDateTime`"),
     "deletion": CauseTerms("deletion", ALL_RULES, "a deletion, a lower `count`"),
     "eviction": CauseTerms(
@@ -85,7 +107,9 @@ CAUSES: Mapping[Cause, CauseTerms] = {
     "nextRun": CauseTerms("schedule", ALL_RULES, "a cron job's next run, with `overlap: replace`"),
     "gang": CauseTerms("restart", ALL_RULES, "a restart of the job's gang"),
     # The switch has passed the gate or could not wait, and clients cannot reconnect until the job has closed.
-    "demotion": CauseTerms("restart", ALL_RULES, "`onDemotion: restart`, once the bundle has switched"),
+    "demotion": CauseTerms(
+        "restart", ALL_RULES - {"UpdateBlocked"}, "`onDemotion: restart`, once the bundle has switched"
+    ),
     "volumeData": CauseTerms("restart", ALL_RULES, "a volume's restore, import, reset or adoption, an unclaimed copy"),
     "notRunning": CauseTerms("restart", ALL_RULES, "giving up an instance that has not started, or has exited"),
 }
@@ -94,9 +118,15 @@ CIRCUMSTANCES: Mapping[Circumstance, CircumstanceTerms] = {
     "nodeService": CircumstanceTerms(frozenset({"LastReady"}), "the job belongs to a node service"),
     "overlap": CircumstanceTerms(frozenset({"LastReady", "Active"}), "the strategy is `overlap` or `handover`"),
     "allAtOnce": CircumstanceTerms(PEER_RULES, "`allAtOnce`, for an update, restart, reload or change of addresses"),
-    "forced": CircumstanceTerms(frozenset({"Protected", "LastReady", "Active"}), "`--force`, an interruption"),
+    "switchOnly": CircumstanceTerms(
+        frozenset({"UpdateBlocked"}), "a drain only switches to the standby, and stops nothing yet"
+    ),
+    "forced": CircumstanceTerms(
+        frozenset({"Protected", "UpdateBlocked", "LastReady", "Active"}), "`--force`, an interruption"
+    ),
     "nearDeadline": CircumstanceTerms(
-        PEER_RULES | {"Protected"}, "a forced drain or an interruption is in the last third of its timeout"
+        PEER_RULES | {"Protected", "UpdateBlocked"},
+        "a forced drain or an interruption is in the last third of its timeout",
     ),
     "committed": CircumstanceTerms(ALL_RULES, "a move has had its turn, or a co-located job has already left"),
 }

@@ -576,6 +576,7 @@ DeferralReason = Literal[
     "RunningToCompletion",
     "Protected",
     "NodeSilent",
+    "UpdateBlocked",
     "NoFit",
     "NoImage",
     "NoProgram",
@@ -635,13 +636,15 @@ class Deferral(Frozen):
     reason: DeferralReason
     """Why it is postponed. `Busy`: another job holds the permit. `LastReady`: no other job of its entry is ready.
     `Active`: its bundle is switching to the standby first. `Protected`: see `protection`.
-    `NodeSilent`: its node is not responding.
+    `NodeSilent`: its node is not responding. `UpdateBlocked`: a job that would stop with it could not start again.
     `RunningToCompletion`: the current run has not finished. `NoFit`, `NoImage`, `NoProgram`, `NoSecret`: the new
     instance would be unable to start. `Pulling`, `Reloading`, `Replacing`, `Moving`: work is in progress.
     `FilesRefused`, `ReplacementFailed`: the change has failed. `WaitingForJob`, `DependencyFailed`: its `after` is not
     met. `WaitingForNode`: an older instance may still be running on a disconnected node."""
     message: str
     """A human-readable explanation, with a suggested fix."""
+    needs: tuple[str, ...] = ()
+    """The other jobs of its bundle that must release their capacity, ports or devices before the new instance fits."""
 
 
 class FailedReplacement(Frozen):

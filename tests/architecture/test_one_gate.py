@@ -59,9 +59,10 @@ def test_every_cause_and_circumstance_is_declared():
     assert (tuple(CAUSES), tuple(CIRCUMSTANCES)) == (get_args(Cause), get_args(Circumstance))
 
 
-def test_only_what_waives_every_rule_stops_a_job_on_a_silent_node():
+def test_only_a_demotion_and_what_waives_every_rule_stop_a_job_on_a_silent_node():
     rows = {**CAUSES, **CIRCUMSTANCES}
-    assert [name for name, terms in rows.items() if "NodeSilent" in terms.waives and terms.waives != ALL_RULES] == []
+    respected = {name: ALL_RULES - terms.waives for name, terms in rows.items() if "NodeSilent" in terms.waives}
+    assert {name: rules for name, rules in respected.items() if rules} == {"demotion": {"UpdateBlocked"}}
 
 
 def test_the_manual_has_the_current_table():

@@ -92,7 +92,7 @@ class TrafficFleet(ElasticFleet):
                 self.ranks[agent.name] = replace(command.rank, held=self.ranks[agent.name].held)
                 self.facts.ranks(agent.name, (self.ranks[agent.name],))
             result = Applied("") if isinstance(command, SetRank) else agent.execute(command)
-            if isinstance(command, StartJob):
+            if isinstance(command, StartJob) and command.instance in agent.instances:
                 agent.report(command.instance, ports=command.spec.requirements.host_ports)
             self._connections.resolve(agent.name, command.effect, result)
 

@@ -134,6 +134,8 @@ def _disruption_obstacle(verdict: Proceed | Wait) -> Obstacle | None:
     """`Busy` is not an obstacle: the move is prepared while another job holds the permit."""
     if isinstance(verdict, Proceed) or verdict.reason == "Busy" or verdict.reason == "Active":  # noqa: PLR1714 - for mypy
         return None
+    if verdict.is_brief:
+        return None
     return Obstacle(verdict.reason, disruption.explain(verdict, "move"), is_clause=True)
 
 

@@ -62,6 +62,8 @@ def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
 
 def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> DecisionBuilder:
     job, node = builder.job, builder.status.node or ""
+    if verdict.reason == "UpdateBlocked" and verdict.job.uid == job.uid:
+        return builder  # the update's own deferral says why, and is what invokes the rule
     drain = builder.view.drains.get(node)
     escalates_at = None if drain is None else disruption.drain_escalates_at(drain)
     on = {verdict.job.ref, job.belongs_to, Ref("drain", node)}
@@ -96,7 +98,14 @@ def as_observed(builder: DecisionBuilder) -> Job:
     ready, started = is_ready(builder), may_have_started(builder.wanted_state)
     phase = "running" if ready else "starting" if started else "pending"
     allocation = builder.wanted_allocation
-    status = updated(builder.status, phase=phase, kept=ready, instance_id=builder.wanted, conditions=())
+    status = updated(
+        builder.status,
+        observed_generation=builder.job.generation,
+        phase=phase,
+        kept=ready,
+        instance_id=builder.wanted,
+        conditions=(),
+    )
     if started and allocation is not None and builder.view.node(allocation.node).silent:
         status = updated(status, node=allocation.node, conditions=(condition("Ready", None, "NodeSilent", ""),))
     return changed(builder.job, status=status)

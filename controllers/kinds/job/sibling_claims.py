@@ -1,12 +1,14 @@
 """Says which siblings will release the capacity, ports and devices that a job's new instance may need.
 
 Two entries can swap ports, so an update plans as if the outdated siblings had stopped. It stops its own instance only
-once those that it depends on are certain to follow: the first to be prepared waits as `Busy`, which the second sees.
+once those that it depends on are certain to follow. A prepared update that has to wait lists them in
+`status.deferred.needs`, from which the others see how the chain ends.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.kinds.job import permits
@@ -21,6 +23,8 @@ class Holdup(NamedTuple):
     """Why a sibling is not certain to release its claim."""
 
     sibling: Job
+    culprit: Job
+    """The sibling, or the job further along its chain that cannot stop."""
     reason: DeferralReason
     message: str
 
@@ -33,7 +37,7 @@ def list_replaced(builder: DecisionBuilder) -> list[Job]:
     view, entry = builder.view, builder.job.spec.entry
 
     def is_restarted(job: Job) -> bool:
-        is_outdated = run_fingerprint(job.spec) != job.status.run_fingerprint and not job.spec.runs_to_completion
+        is_outdated = _is_outdated(job) and not job.spec.runs_to_completion
         return is_outdated and (job.spec.entry != entry or view.budget.all_at_once)
 
     placed = (job for job in view.sibling_jobs if job.status.instance_id is not None and not job.spec.node_service)
@@ -41,20 +45,53 @@ def list_replaced(builder: DecisionBuilder) -> list[Job]:
 
 
 def find_holdup(builder: DecisionBuilder, sibling: Job) -> Holdup | None:
-    """Return None if a job from `list_replaced` will release its claim without anyone's help."""
-    if sibling.deleting:
-        return None
-    name, deferred = job_display_name(sibling.name), sibling.status.deferred
-    needs = f"the new instance needs what {name} holds"
-    others = [builder.job, *(other for other in builder.view.sibling_jobs if other.uid != sibling.uid)]
-    verdict = may_disrupt(sibling, others, Request("update"), builder.view.budget)
+    """Return None if a job from `list_replaced` will release its claim without anyone's help.
+
+    That includes the jobs whose claims it needs in turn. A cycle is no holdup, because any job in it may stop first.
+    """
+    jobs = {job.name: job for job in builder.view.sibling_jobs}
+    chain, seen = [sibling], {sibling.name}
+    for job in chain:
+        if job.deleting or not _is_outdated(job):
+            continue
+        if (obstacle := _find_obstacle(builder, job)) is not None:
+            reason, problem = obstacle
+            message = f"the new instance needs what {job_display_name(sibling.name)} holds"
+            if job is not sibling:
+                message += f", which is waiting for {job_display_name(job.name)}"
+            return Holdup(sibling, job, reason, f"{message}, {problem}")
+        needs = () if job.status.deferred is None else job.status.deferred.needs
+        chain += [jobs[name] for name in needs if name in jobs and name not in seen]
+        seen.update(needs)
+    return None
+
+
+def _is_outdated(job: Job) -> bool:
+    return run_fingerprint(job.spec) != job.status.run_fingerprint
+
+
+def _find_obstacle(builder: DecisionBuilder, job: Job) -> tuple[DeferralReason, str] | None:
+    """Return what keeps an outdated job from stopping, apart from its turn and other jobs' claims."""
+    deferred = job.status.deferred
+    others = [builder.job, *(other for other in builder.view.sibling_jobs if other.uid != job.uid)]
+    verdict = may_disrupt(job, others, Request("update"), builder.view.budget)
     if isinstance(verdict, Wait) and verdict.reason in ("Protected", "NodeSilent"):
-        return Holdup(sibling, verdict.reason, f"{needs}, and {explain(verdict, 'update')}")
-    if deferred is None or sibling.status.observed_generation != sibling.generation:
-        return Holdup(sibling, "Busy", f"{needs}, whose update is being prepared")
-    if deferred.reason in ("Busy", "Active"):
+        return verdict.reason, f"and {explain(verdict, 'update')}"
+    if deferred is None or job.status.observed_generation != job.generation:
+        return "Busy", "whose update is being prepared"
+    if deferred.needs or deferred.reason in ("Busy", "Active"):
         return None
-    return Holdup(sibling, "Busy", f"{needs}, whose update is waiting: {deferred.reason}")
+    return "Busy", f"whose update is waiting: {deferred.reason}"
+
+
+def list_needed(siblings: Sequence[Job], fits_beside: Callable[[Sequence[Job]], bool]) -> list[Job]:
+    """Return the siblings that must stop for the new instance to fit. If there is a choice, earlier ones stay."""
+    needed: list[Job] = []
+    staying = list(siblings)
+    while staying and not fits_beside(staying):
+        first = bisect_left(range(1, len(staying)), True, key=lambda count: not fits_beside(staying[:count]))
+        needed.append(staying.pop(first))
+    return needed
 
 
 def list_followers(builder: DecisionBuilder, node: str, *, lacks_program: bool) -> list[Job]:

@@ -57,7 +57,7 @@ def _find_wait(builder: DecisionBuilder, drain: Drain) -> Wait | None:
         return None
     if _should_await_turn(builder):
         return None
-    verdict = disruption.may_disrupt(job, staying, Request("move"), view.budget)
+    verdict = disruption.may_disrupt(job, staying, Request("move", switch_only=True), view.budget)
     return verdict if isinstance(verdict, Wait) and verdict.reason == "Active" else None
 
 

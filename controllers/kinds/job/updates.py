@@ -7,8 +7,7 @@ missing program or secret, or an unschedulable request therefore causes no downt
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.kinds.job import after, cron, exits, gate, messages, permits, queueing, sibling_claims, stopping
@@ -20,17 +19,16 @@ from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, with_new_run, without_failures
 from rmctl.controllers.kinds.job.scheduling import seed_of
-from rmctl.controllers.kinds.job.sibling_claims import Holdup
 from rmctl.controllers.messages import refused_start
 from rmctl.controllers.scheduling.placement_requests import runner_of
 from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
-from rmctl.controllers.workloads.disruption import Request, Wait
+from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import driver_label
 from rmctl.placement.explain.trace import describe_plan
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, JobSpec, Refusal
+from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Job, JobSpec, Refusal
 from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.pool_queue import Nomination
@@ -92,7 +90,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
             return replacing
         if (blocked := stopping.defer_for_older_instance(builder, request.stored_as)) is not None:
             return blocked
-        builder, node = _prepare_node(builder, request.stored_as, may_stop=not isinstance(verdict, Wait))
+        builder, node = _prepare_node(builder, request.stored_as, verdict)
         if builder.status.deferred is not None:
             return builder
     if isinstance(verdict, Wait):
@@ -201,7 +199,7 @@ def _needs_launch(builder: DecisionBuilder) -> bool:
 
 
 def _prepare_node(
-    builder: DecisionBuilder, cause: DisruptionCause, *, may_stop: bool
+    builder: DecisionBuilder, cause: DisruptionCause, verdict: Proceed | Wait
 ) -> tuple[DecisionBuilder, str | None]:
     """Defer the update until a node can run the new instance. Return that node if the instance should prefer it."""
     pulls, lacking = _current_records(builder, PULL), _program_refusals(builder)
@@ -224,36 +222,53 @@ def _prepare_node(
         builder = builder.blocked_by("NoImage", messages.describe_refusals(refusals))
         return builder.deferring(cause, "NoImage", messages.missing_program(builder.job, refusals)), None
     if problem:
-        return builder.deferring(cause, "NoFit", f"the new instance is unschedulable: {problem}"), None
+        releasing = (job.ref for job in builder.view.sibling_jobs if job.status.phase == "stopping")
+        return builder.deferring(cause, "NoFit", f"the new instance is unschedulable: {problem}", *releasing), None
     has_pulled = any(record.target == node and record.state == "applied" for record in pulls)
     builder, preferred = _ensure_image(builder, cause, node, has_pulled=has_pulled)
     if node is not None and builder.status.deferred is None:
         builder = _ensure_program(builder, cause, node)
-    if may_stop and builder.status.deferred is None and nomination is not None:
+    if isinstance(verdict, Proceed) and builder.status.deferred is None and nomination is not None:
         builder, description = queueing.preempt_for_next_instance(builder, nomination)
         return builder.deferring(cause, "Replacing", f"the new instance is waiting for a node: {description}"), None
-    if may_stop and builder.status.deferred is None:
-        builder = _await_siblings(builder, cause, [*refusals, *lacking], may_launch=node is None)
+    if builder.status.deferred is None and nomination is None and (isinstance(verdict, Proceed) or verdict.is_brief):
+        builder = _await_siblings(builder, cause, verdict, [*refusals, *lacking], may_launch=node is None)
     return builder, node if lacking else preferred
 
 
 def _await_siblings(
-    builder: DecisionBuilder, cause: DisruptionCause, refusals: list[Refusal], *, may_launch: bool
+    builder: DecisionBuilder,
+    cause: DisruptionCause,
+    verdict: Proceed | Wait,
+    refusals: list[Refusal],
+    *,
+    may_launch: bool,
 ) -> DecisionBuilder:
-    """Defer the update if the new instance fits only in the place of siblings that are not certain to stop."""
-    found = (sibling_claims.find_holdup(builder, sibling) for sibling in sibling_claims.list_replaced(builder))
-    holdups = [holdup for holdup in found if holdup is not None]
+    """Defer the update until its turn, and while it fits only in the place of siblings that are not certain to stop."""
+    replaced = sibling_claims.list_replaced(builder)
+    found = (sibling_claims.find_holdup(builder, sibling) for sibling in replaced)
+    holdups = {holdup.sibling.uid: holdup for holdup in found if holdup is not None}
+    if not holdups and isinstance(verdict, Proceed):
+        return builder
 
-    def fits_beside(*staying: Holdup) -> bool:
-        uids = {holdup.sibling.uid for holdup in staying}
-        fit = _find_node(builder, None, refusals, may_launch=may_launch, staying=uids)
+    def fits_beside(staying: Sequence[Job]) -> bool:
+        fit = _find_node(builder, None, refusals, may_launch=may_launch, staying={job.uid for job in staying})
         return not fit.problem and fit.nomination is None
 
-    if not holdups or fits_beside(*holdups):
+    def certainty(job: Job) -> tuple[bool, bool]:
+        holdup = holdups.get(job.uid)
+        return holdup is None, holdup is None or holdup.reason == "Busy"
+
+    needed = sibling_claims.list_needed(sorted(replaced, key=certainty), fits_beside)
+    first = next((holdups[job.uid] for job in needed if job.uid in holdups), None)
+    if isinstance(verdict, Wait):
+        builder = permits.wait(builder, cause, verdict)
+    elif first is not None:
+        awaited = (job.ref for holdup in holdups.values() for job in (holdup.sibling, holdup.culprit))
+        builder = builder.deferring(cause, first.reason, first.message, *awaited)
+    if builder.status.deferred is None or not needed:
         return builder
-    holdups.sort(key=lambda holdup: holdup.reason == "Busy")
-    first = holdups[bisect_left(range(1, len(holdups)), True, key=lambda count: not fits_beside(*holdups[:count]))]
-    return builder.deferring(cause, first.reason, first.message, *(holdup.sibling.ref for holdup in holdups))
+    return builder.with_status(deferred=updated(builder.status.deferred, needs=tuple(job.name for job in needed)))
 
 
 def _refusals(pulls: list[EffectRecord], image: str, now: float) -> list[Refusal]:

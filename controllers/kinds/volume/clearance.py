@@ -14,22 +14,16 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes import Group
 from rmctl.controllers.workloads import disruption
 from rmctl.controllers.workloads.disruption import Budget, Proceed, Request, Wait
-from rmctl.resources.commands import quoted
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
-from rmctl.resources.kinds.job import DeferralReason, Job, Permit
+from rmctl.resources.kinds.job import Job, Permit
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.model import updated
-from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
 from rmctl.store import events, queue, resources
 from rmctl.store.db.transaction import Tx
-
-UNSTARTABLE: frozenset[DeferralReason] = frozenset(
-    {"NoFit", "NoImage", "NoProgram", "NoSecret", "ReplacementFailed", "WaitingForJob", "DependencyFailed"}
-)
-"""The reasons for which a job keeps its old instance because the new one could not run."""
 
 
 @dataclass(frozen=True)
@@ -54,20 +48,13 @@ class Clearance(NamedTuple):
 
     wait: Wait | None = None
     grants: tuple[GrantPermit, ...] = ()
-    unstartable: Job | None = None
-    """A serving job that would stay down, because it would start with an update that cannot run."""
 
     @property
     def is_blocked(self) -> bool:
         """Whether the wait may last indefinitely."""
-        return self.unstartable is not None or (self.wait is not None and not self.wait.is_brief)
+        return self.wait is not None and not self.wait.is_brief
 
     def describe(self) -> str:
-        if (job := self.unstartable) is not None:
-            name = job_display_name(job.name)
-            return (
-                f"{name} could not start again until its update can proceed or is undone; see {quoted('why', job.ref)}"
-            )
         return "" if self.wait is None else disruption.explain(self.wait, "restart")
 
 
@@ -105,15 +92,8 @@ def _ask(jobs: Sequence[Job], request: Request, reader: FleetReader) -> Clearanc
         own_request = request.during(drain, reader.now)
         verdict = disruption.may_disrupt(job, siblings, own_request, budget, together)
         verdicts.append(verdict)
-        if _would_stay_down(job) and not own_request.forced:
-            return Clearance(unstartable=job)
         if isinstance(verdict, Proceed) and verdict.needs_permit and job.status.instance_id is not None:
             permit = disruption.permit_for(job.status.instance_id, own_request, verdict, budget, now)
             grants.append(GrantPermit(job.ref, permit, verdict.leaves_none_ready))
     wait = disruption.first_wait(verdicts)
     return Clearance(grants=tuple(grants)) if wait is None else Clearance(wait)
-
-
-def _would_stay_down(job: Job) -> bool:
-    deferred = job.status.deferred
-    return disruption.is_serving(job) and deferred is not None and deferred.reason in UNSTARTABLE
