@@ -45,7 +45,7 @@ JobReason = (
     | Annotated[Literal["Protected", "RunningToCompletion"], WAITING]
     | Annotated[Literal["CrashLooping", "NoFit", "Recovering", "Broken", "NotReady", "NodeSilent"], BLOCKED]
     | Annotated[Literal["Provisioning", "WaitingForVolume", "WaitingForNode", "LastReady", "NoSecret"], BLOCKED]
-    | Annotated[Literal["RunFailed", "RunMissed"], BLOCKED]
+    | Annotated[Literal["RunFailed", "RunMissed", "UpdateBlocked"], BLOCKED]
     | Annotated[Literal["DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused"], NEEDS_OPERATOR]
     | Annotated[Literal["Exited", "OutputPaused", "ReplacementFailed", "DependencyFailed", "Dropped"], NEEDS_OPERATOR]
     | Annotated[Literal["Completed", "Cancelled"], ENDED]

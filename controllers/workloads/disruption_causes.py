@@ -97,7 +97,9 @@ CAUSES: Mapping[Cause, CauseTerms] = {
     "preemption": CauseTerms(
         "eviction", PEER_RULES | {"RunningToCompletion", "UpdateBlocked"}, "preemption of a preemptible job"
     ),
-    "stop": CauseTerms("stop", ALL_RULES, "`rmctl stop --now`, a cancellation, a requeue, `endDateTime`"),
+    "stop": CauseTerms(
+        "stop", ALL_RULES, "`rmctl stop --now`, a cancellation, a requeue, `endDateTime`, `rmctl restart --all`"
+    ),
     "deletion": CauseTerms("deletion", ALL_RULES, "a deletion, a lower `count`"),
     "eviction": CauseTerms(
         "eviction",
@@ -111,7 +113,9 @@ CAUSES: Mapping[Cause, CauseTerms] = {
         "restart", ALL_RULES - {"UpdateBlocked"}, "`onDemotion: restart`, once the bundle has switched"
     ),
     "volumeData": CauseTerms("restart", ALL_RULES, "a volume's restore, import, reset or adoption, an unclaimed copy"),
-    "notRunning": CauseTerms("restart", ALL_RULES, "giving up an instance that has not started, or has exited"),
+    "notRunning": CauseTerms(
+        "restart", ALL_RULES, "giving up an instance that has not started, has exited, or has rejected its tasks"
+    ),
 }
 
 CIRCUMSTANCES: Mapping[Circumstance, CircumstanceTerms] = {

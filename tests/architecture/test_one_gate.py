@@ -1,4 +1,7 @@
-"""No instance is ended except through `gate.end_instance`, whose table is complete and is the manual's."""
+"""No instance is ended except through `gate.end_instance`, and no slot except through `array.gate.end_slot`.
+
+Their table is complete and is the manual's.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ GUARDED_CALLS = {
     "restart_policy.after_refusal": {f"{JOB}/exits.py", f"{JOB}/array/endings.py"},
     "effects.stop": {f"{JOB}/stopping.py"},
     "acquire": {f"{JOB}/gate.py", f"{JOB}/reloading.py"},
+    "stop_abandoned": {f"{JOB}/array/endings.py"},
 }
 """Functions that advance the attempt, send a stop or take a permit, each with the modules that may call it."""
 
@@ -53,6 +57,17 @@ def test_nothing_reaches_around_the_gate():
             if f".{name}".endswith(f".{guarded}"):
                 callers[guarded].add(path)
     assert callers == GUARDED_CALLS
+
+
+def test_only_the_gate_stops_a_slot():
+    """A command without a batch is a stop. `stop_abandoned` sends one to an instance whose slot has already ended."""
+    stops, states = [], set()
+    for path, name, call in calls("controllers/kinds", "controllers/fleet", "controllers/workloads"):
+        if name == "SlotCommand" and len(call.args) == 1:
+            stops.append(path)
+        if name.endswith("._replace") and path.startswith(JOB) and path != f"{JOB}/array/gate.py":
+            states |= {ast.unparse(keyword.value) for keyword in call.keywords if keyword.arg == "state"}
+    assert (sorted(stops), states) == ([f"{JOB}/array/gate.py", f"{JOB}/array/state.py"], {"'closing'", "'ended'"})
 
 
 def test_every_cause_and_circumstance_is_declared():

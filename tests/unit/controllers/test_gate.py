@@ -287,10 +287,9 @@ class Colocation(Scene):
         super().lift_rule()
 
     def request(self, _cause):
-        status = self.fleet.get(WEB).status
-        self.fleet.agents[status.node].report(
-            status.instance_id, state="ready", ready=True, ready_at=self.fleet.clock.time
-        )
+        fleet, status = self.fleet, self.fleet.get(WEB).status
+        fleet.agents[status.node].report(status.instance_id, state="ready", ready=True, ready_at=fleet.clock.time)
+        fleet.advance(1)
 
 
 class Preemption(Scene):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from rmctl.controllers.kinds.job import effects, time_limit
-from rmctl.controllers.kinds.job.array.endings import stop_slot
+from rmctl.controllers.kinds.job.array import gate
 from rmctl.controllers.kinds.job.array.state import ArrayState
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources.kinds.job_control import Control
 
 
@@ -34,7 +35,7 @@ def follow_requests(array: ArrayState) -> None:
                 signal = effects.signal(array.job, slot.instance, slot.node, request)
                 array.builder = array.builder.adding(effects=(signal,))
             elif array.slots[slot.number].state == "open":
-                stop_slot(array, slot, "stopping")
+                gate.end_slot(array, slot, Request("stop"))
     array.builder = array.builder.with_status(requests=tuple(remaining))
 
 

@@ -6,6 +6,7 @@ from collections import Counter
 
 from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job import launches, preemption, restart_policy
+from rmctl.controllers.kinds.job.array import gate
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.decision import is_draining_node
@@ -14,12 +15,13 @@ from rmctl.controllers.kinds.job.eviction import KILL_GRACE_SECONDS
 from rmctl.controllers.kinds.job.instances import is_lost_with_node
 from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS, SlotRefusal
 from rmctl.controllers.messages import counted
-from rmctl.controllers.providers.slot_commands import START_SLOTS, SlotCommand, instances_of, is_stop, slot_number
+from rmctl.controllers.providers.slot_commands import START_SLOTS, instances_of, is_stop, slot_number
 from rmctl.controllers.runtime.decision import ForgetEffects
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import CANCELLED, STOPPED_FIRST, EffectRecord
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.task_rows import Slot, SlotState
+from rmctl.resources.records.task_rows import Slot
 from rmctl.resources.values import changed
 
 RETRY_SECONDS = RESTART_BACKOFF_SECONDS[0]
@@ -90,7 +92,7 @@ def settle_effects(array: ArrayState) -> None:
                 array.builder = array.builder.requeue_at(retry_at)
                 continue
             for slot in slots:  # its exit reveals whether it had received the batch
-                stop_slot(array, slot, "stopping")
+                gate.end_slot(array, slot, Request("notRunning"))
         settled.append(effect)
     array.builder = array.builder.adding(cancel=cancel, changes=(ForgetEffects(tuple(settled)),) if settled else ())
 
@@ -123,14 +125,15 @@ def interrupt_slots(array: ArrayState) -> None:
     }
     if not (stop_now or array.is_discarding or evicting or reservation_ends):
         return
+    stop = Request("deletion" if job.deleting else "stop")
     for slot in list(array.slots.values()):
         evicted_at = evicting.get(slot.node, reservation_ends.get(slot.instance))
         is_evicted = evicted_at is not None and (slot.node in evicting or evicted_at <= now)
         kill_at = evicting[slot.node] + KILL_GRACE_SECONDS if slot.node in evicting else None
         if slot.state in ("open", "closing") and (is_evicted or stop_now or array.is_discarding):
-            stop_slot(array, slot, "evicting" if is_evicted else "stopping")
+            gate.end_slot(array, slot, Request("eviction") if is_evicted else stop)
         elif slot.state in ("stopping", "evicting") and kill_at is not None and kill_at <= now:
-            stop_slot(array, slot, "killing")
+            gate.end_slot(array, slot, Request("eviction"))
         if array.slots[slot.number].state not in ("killing", "ended", "placed"):
             array.builder = array.builder.requeue_at(kill_at if is_evicted else evicted_at)
 
@@ -141,18 +144,11 @@ def preempt_slots(array: ArrayState) -> None:
     for slot in list(array.slots.values()) if preemptors else ():
         if slot.instance not in preemptors or slot.state not in ("placed", "open", "closing"):
             continue
-        if slot.state == "placed":
-            array.put(slot._replace(state="ended"))
-        else:
-            stop_slot(array, slot, "evicting", warn=True)
-        preempted[preemptors[slot.instance]] += 1
+        if gate.end_slot(array, slot, Request("preemption")):
+            preempted[preemptors[slot.instance]] += 1
     for name, number in sorted(preempted.items()):
         event = Event("JobUpdated", f"had {counted(number, 'slot')} preempted for {name}")
         array.builder = array.builder.adding(events=(event,))
-
-
-def stop_slot(array: ArrayState, slot: Slot, state: SlotState, *, warn: bool = False) -> None:
-    array.send(slot._replace(state=state), SlotCommand(slot.instance, kill=state == "killing", warn=warn))
 
 
 def release_slots(array: ArrayState) -> None:
