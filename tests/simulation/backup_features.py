@@ -34,6 +34,16 @@ def run_on_the_volume(mix: VolumeMix) -> None:
     mix.add_entry("import", image="import:1", container=mounts, runToCompletion=True, parameters=script)
 
 
+def back_up_in_the_end(mix: VolumeMix) -> None:
+    """If faults and other operations have prevented every backup, take one of the fleet that they leave behind."""
+
+    def finale() -> None:
+        if not mix.world.counts["backups"]:
+            mix.begin("backup")
+
+    mix.finales.append(finale)
+
+
 @register(ACTIONS, 10)
 def back_up_all(mix: VolumeMix) -> None:
     """Every volume's `stop` backup is due at the same time, as with the default schedule."""

@@ -129,6 +129,7 @@ GROUPS = (
         [*volume_mix.TRAITS, *backup_features.TRAITS],
         [*(action for action in volume_mix.ACTIONS if "backups" in action.requires), *backup_features.ACTIONS],
         core=("persistent", "backups"),
+        opening=backup_features.back_up_in_the_end,
         **_VOLUMES,
     ),
     Group(
