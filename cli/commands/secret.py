@@ -23,6 +23,7 @@ MAX_BYTES = 64 * 1024
 MIN_MASKED_CHARACTERS = 6
 """Shorter values are not masked in logs, since they also occur in ordinary text."""
 MAX_NAMED_USERS = 3
+MAX_NAMED_HOLDERS = 20
 HEADER = ("SECRET", "KEY", "DIGEST", "AGE", "USED BY")
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="name of the secret")]
@@ -34,7 +35,10 @@ def set_(
     name: Name,
     key: Annotated[str, typer.Argument(metavar="KEY", help="key in the secret")],
 ) -> int:
-    """Store a value, read from stdin or a hidden prompt. A trailing newline is removed."""
+    """Store a value, read from stdin or a hidden prompt. A trailing newline is removed.
+
+    Names the running jobs that still hold an old value, and prints the commands that restart them.
+    """
     session: Session = context.obj
     output_format = session.output("json")
     path = _path(session, name, key)
@@ -48,6 +52,13 @@ def set_(
         warn(f"the value is shorter than {MIN_MASKED_CHARACTERS} characters, so it is not masked in logs")
     if key in ("tls.crt", "tls.key"):
         print_info(f"Routes with certificate: {{secret: {name}}} use it as soon as tls.crt and tls.key match")
+    if old := response.get("oldValueIn"):
+        print_info(f"Still running with an old value: {abridged(old, MAX_NAMED_HOLDERS)}")
+    if unknown := response.get("unknownValueIn"):
+        print_info(f"Running with a value that is not known, and may be old: {abridged(unknown, MAX_NAMED_HOLDERS)}")
+    if old or unknown:
+        _print_advice(session, [response])
+        return 0
     print_info(f"Jobs receive the value on their next start via secretEnv: {{NAME: {{secret: {name}, key: {key}}}}}")
     return 0
 
@@ -66,6 +77,7 @@ def list_(context: typer.Context) -> int:
         return 0
     clock = ReferenceClock(session.now())
     out_lines(table_lines([HEADER, *(_cells(entry, clock) for entry in entries)]))
+    _print_advice(session, entries)
     return 0
 
 
@@ -84,6 +96,12 @@ def delete(
     else:
         out(safe(f"secret/{name} {key + ' ' if key else ''}deleted"))
     return 0
+
+
+def _print_advice(session: Session, entries: list[dict[str, Any]]) -> None:
+    advice = (each for entry in entries for each in entry.get("advice", ()))
+    for text, command in dict.fromkeys((each["text"], each["command"]) for each in advice):
+        print_info(f"{text}: {session.scope_commands(command)}" if command else text)
 
 
 def _path(session: Session, name: str = "", key: str = "") -> str:
@@ -119,6 +137,8 @@ def _decode(data: bytes) -> str:
 
 
 def _cells(entry: dict[str, Any], clock: ReferenceClock) -> tuple[str, ...]:
-    used_by = abridged(entry.get("usedBy") or (), MAX_NAMED_USERS)
+    old = entry.get("oldValueIn", ())
+    others = [job for job in entry.get("usedBy") or () if job not in old]
+    used_by = abridged([*(f"{job} (old value)" for job in old), *others], MAX_NAMED_USERS)
     digest = "value missing" if entry.get("missing") else str(entry.get("digest", ""))
     return (str(entry.get("name")), str(entry.get("key")), digest, clock.age(entry.get("setAt")), used_by or "-")

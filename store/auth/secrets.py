@@ -9,7 +9,7 @@ import hashlib
 import hmac
 import json
 import os
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from threading import Lock
 from typing import NamedTuple
@@ -25,6 +25,9 @@ DIGEST_LENGTH = 12
 INDEX_PREFIX = "secret/"
 MANAGED_PREFIX = "managed-secret/"
 """Marks the keys that an apply has set. Later applies may overwrite them, and they are deleted once they are unused."""
+HISTORY_PREFIX = "secret-history/"
+"""Holds the keyed digests of a key's earlier values, which tell whether a running job has the current one."""
+MAX_HISTORY = 32
 SEALING_KEY = "sealing-key"
 """The `meta` entry that holds the encryption key's ID, if the database contains encrypted values."""
 
@@ -152,16 +155,55 @@ class SecretKey(NamedTuple):
     at: float
 
 
+class History(NamedTuple):
+    """A key's digests, oldest first, each with the Unix time when it was set. A deleted key has no `current` one."""
+
+    changes: tuple[tuple[float, str], ...]
+    current: str | None
+
+    def digests_between(self, earliest: float, latest: float) -> set[str | None]:
+        """Return the digests that the key had in a period. None stands for the time before the history."""
+        first = next((digest for at, digest in reversed(self.changes) if at <= earliest), None)
+        return {first, *(digest for at, digest in self.changes if earliest < at <= latest)}
+
+
+def get_history(tx: Tx, project: str, name: str, key: str) -> History:
+    changes = [(float(at), str(digest)) for at, digest in meta.find(tx, _history_name(project, name, key)) or ()]
+    entry = meta.find(tx, _index_name(project, name, key))
+    if entry is None:
+        return History(tuple(changes), None)
+    if not changes or changes[-1][1] != entry["digest"]:
+        changes.append((float(entry["at"]), str(entry["digest"])))
+    return History(tuple(changes), str(entry["digest"]))
+
+
+def _store_history(tx: Tx, project: str, name: str, key: str, changes: Sequence[tuple[float, str]]) -> None:
+    """The oldest values are merged into one without a digest, which no later value equals."""
+    if len(changes) > MAX_HISTORY:
+        changes = [(changes[0][0], ""), *changes[1 - MAX_HISTORY :]]
+    if changes:
+        meta.put(tx, _history_name(project, name, key), [list(change) for change in changes])
+
+
 def put(tx: Tx, project: str, name: str, key: str, digest: str) -> None:
+    _store_history(tx, project, name, key, get_history(tx, project, name, key).changes)
     meta.put(tx, _index_name(project, name, key), {"digest": digest, "at": tx.now})
     tx.notify(StateChanged(Ref("secret", name, project)))
 
 
-def remove(tx: Tx, project: str, name: str, key: str | None = None) -> int:
-    """Remove one key, or all keys of a secret, from the index. Returns the number removed."""
-    if key is not None:
-        return int(meta.remove(tx, _index_name(project, name, key)))
-    return sum(meta.remove(tx, entry) for entry in meta.list_by_prefix(tx, _index_name(project, name, "")))
+def remove(tx: Tx, project: str, name: str, key: str | None = None, *, held: Collection[str] = ()) -> int:
+    """Remove one key, or all keys of a secret, from the index. Returns the number removed.
+
+    The keys that running jobs have `held` keep their history, in case they are set again.
+    """
+    prefix = _index_name(project, name, "")
+    keys = [entry.removeprefix(prefix) for entry in meta.list_by_prefix(tx, prefix)] if key is None else [key]
+    for each in keys:
+        if each in held:
+            _store_history(tx, project, name, each, get_history(tx, project, name, each).changes)
+        else:
+            meta.remove(tx, _history_name(project, name, each))
+    return sum(meta.remove(tx, prefix + each) for each in keys)
 
 
 def list_all(tx: Tx, project: str | None = None) -> tuple[SecretKey, ...]:
@@ -210,6 +252,10 @@ def list_managed(tx: Tx) -> dict[tuple[str, str, str], float]:
 
 def _managed_name(project: str, name: str, key: str) -> str:
     return f"{MANAGED_PREFIX}{project}/{name}/{key}"
+
+
+def _history_name(project: str, name: str, key: str) -> str:
+    return f"{HISTORY_PREFIX}{project}/{name}/{key}"
 
 
 def _index_name(project: str, name: str, key: str) -> str:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import container_engine
+from tests.support.cli_runs import CliResult
 from tests.support.container_engine import CONTAINER_PROGRAMS, Site
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.waiting import until
@@ -91,6 +92,51 @@ def test_a_new_revision_restarts_only_the_job_that_names_it(shop: Fleet) -> None
     manifest = BUNDLE.replace("REVISION", json.dumps(stored["revision"]))
     (item,) = json.loads(shop.rmctl("apply", "-f", "-", "--dry-run=server", "-o", "json", stdin=manifest).out)["items"]
     assert item["restarts"] == ["shop/primary/db"]
+
+
+ROTATED = """\
+bundleId: rotated
+jobs:
+  - jobName: web
+    count: 3
+    command: [sh, -c, 'echo $WORD; exec sleep 1000']
+    secretEnv: {WORD: {secret: rotated, key: word, mask: false}}
+    readiness: {exec: ["true"], periodSeconds: 0.1}
+    requirements: {requiredCapacity: 0.1}
+"""
+
+
+def test_setting_a_secret_names_its_holders_and_commands_that_work_as_printed(shop: Fleet) -> None:
+    def rmctl(words: str, stdin: str = "") -> CliResult:
+        result = shop.rmctl("-n", "lab", *words.split(), stdin=stdin)
+        assert result.code == 0, result.err
+        return result
+
+    def run_as_printed(line: str) -> None:
+        for command in line.rpartition(": ")[2].split(" && "):
+            assert shop.rmctl(*command.split()[1:]).code == 0
+
+    def words() -> list[str]:
+        return [rmctl(f"logs {job}").out for job in jobs]
+
+    jobs = [f"job/rotated/primary/{name}" for name in ("web", "web-2", "web-3")]
+    rmctl("secret set rotated word", "first word")
+    rmctl("apply -f - --wait", ROTATED)
+    assert shop.rmctl("secret", "set", "rotated", "word", stdin="another project").err.startswith("Jobs receive")
+    rmctl(f"protect {jobs[2]} --for 1h")
+    holders, protected, others = rmctl("secret set rotated word", "second word").err.splitlines()
+    assert holders == f"Still running with an old value: {', '.join(jobs)}"
+    assert protected.startswith(f"{jobs[2]} is protected until ")
+    run_as_printed(others)
+    until(words, lambda found: found == ["second word\n", "second word\n", "first word\n"])
+    assert rmctl("secret list").out.endswith(f"  {jobs[2]} (old value), {jobs[0]}, {jobs[1]}\n")
+    assert "holds an old value of secret rotated, key word" in rmctl(f"why {jobs[2]}").out
+    run_as_printed(protected)
+    until(words, lambda found: found == ["second word\n"] * 3)
+    rmctl("secret delete rotated")
+    assert rmctl("secret set rotated word", "second word").err.startswith("Jobs receive")
+    rmctl("secret delete rotated")
+    assert rmctl("secret set rotated word", "third word").err.splitlines()[0] == holders
 
 
 @pytest.mark.parametrize(

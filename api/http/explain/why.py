@@ -19,6 +19,7 @@ from rmctl.api.http.presenters.report import Report, Section
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.roles import action_paths
 from rmctl.api.http.sandboxes import copy_fleet, explain_instance, preview_drain
+from rmctl.api.http.secret_holders import old_secrets_section
 from rmctl.controllers.messages import counted
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
@@ -66,6 +67,7 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
     sections = (
         *findings.sections,
         *([_conditions(resource, headline)] if presenter.lists_conditions else ()),
+        old_secrets_section(tx, (job for job in (resource, *owned) if isinstance(job, Job))),
         _open_effects(tx, resource.uid),
         _recent_events(tx, resource.uid),
     )

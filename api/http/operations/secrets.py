@@ -13,8 +13,10 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, messages
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
+from rmctl.api.http.explain.visibility import permitted_step
 from rmctl.api.http.problems import Problem, bad_request, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, project_of
+from rmctl.api.http.secret_holders import Holder, advise, find_holders, list_held_keys
 from rmctl.api.http.secret_validation import name_errors, value_problem
 from rmctl.controllers.fleet.traffic import secret_written
 from rmctl.resources.canonical_json import Document
@@ -48,7 +50,11 @@ class SecretRoutes(RouteGroup):
 
         def read(tx: Tx) -> list[Document]:
             users = _jobs_by_secret(tx, project)
-            return [_secret_document(secret, files, users) for secret in secrets.list_all(tx, project)]
+            holders = [each for each in find_holders(tx, resources.list_all(tx, "job", project)) if each.is_certain]
+            return [
+                _secret_document(secret, files, users) | _drift(tx, holders, secret.name, secret.key, request)
+                for secret in secrets.list_all(tx, project)
+            ]
 
         items = await self._threads.read(read)
         return messages.json_response({"kind": "SecretList", "apiVersion": "rmctl/v1", "items": items})
@@ -74,7 +80,11 @@ class SecretRoutes(RouteGroup):
             outcome = "created" if indexed is None else "configured"
             return {"name": name, "key": key, "digest": digest, "revision": digest, "outcome": outcome}
 
-        return messages.json_response(await self._threads.write(write))
+        def read_drift(tx: Tx) -> Document:
+            return _drift(tx, find_holders(tx, resources.list_all(tx, "job", project)), name, key, request)
+
+        result = await self._threads.write(write)
+        return messages.json_response(result | await self._threads.read(read_drift))
 
     async def delete(self, request: Request) -> Response:
         """Delete a secret. Running jobs keep the value they started with, but cannot restart without it."""
@@ -84,7 +94,8 @@ class SecretRoutes(RouteGroup):
 
         def write(tx: Tx) -> tuple[Document, list[str]]:
             stored = {secret.key for secret in secrets.list_all(tx, project) if secret.name == name}
-            deleted = secrets.remove(tx, project, name, key)
+            held = list_held_keys(tx, resources.list_all(tx, "job", project), name)
+            deleted = secrets.remove(tx, project, name, key, held=held)
             if not deleted:
                 raise Problem(404, "NotFound", (f"key {key} of " if key else "") + f'secret "{name}" not found')
             audit.record_server_action(tx, f"deleted secret {project}/{name}" + (f" {key}" if key else ""), by=by)
@@ -141,6 +152,21 @@ def _secret_document(
     if secret.key not in files.keys(secret.project, secret.name):
         document["missing"] = True
     return document
+
+
+def _drift(tx: Tx, holders: list[Holder], name: str, key: str, request: Request) -> Document:
+    """Return the fields about the jobs that hold an old value of a key, or may. Empty fields are omitted."""
+    holders = [holder for holder in holders if (holder.secret, holder.key) == (name, key)]
+    is_limited = messages.caller(request).is_limited
+    fields = {
+        "oldValueIn": [str(holder.job.ref) for holder in holders if holder.is_certain],
+        "unknownValueIn": [str(holder.job.ref) for holder in holders if not holder.is_certain],
+        "advice": [
+            {"text": advice.text, "command": permitted_step(advice.command) if is_limited else advice.command}
+            for advice in advise(tx, holders)
+        ],
+    }
+    return {field: value for field, value in fields.items() if value}
 
 
 def _deletion_warning(project: str, name: str, key: str, users: list[str]) -> str:

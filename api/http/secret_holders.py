@@ -1,0 +1,151 @@
+"""Finds the running jobs that hold an old value of a secret, and says how to give them the current one.
+
+Nothing is recorded per job: an instance holds the value that a key had when its node was sent the start command.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+from rmctl.api.http.presenters.report import Advice, Link, Section
+from rmctl.controllers.providers.agent_driver import PREPARE, START, WRITE
+from rmctl.controllers.workloads.disruption import is_running_to_completion
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import Name, command
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.records.effect import EffectRecord
+from rmctl.store import effects, nodes, resources
+from rmctl.store.auth import secrets
+from rmctl.store.db.transaction import Tx
+
+
+class Holder(NamedTuple):
+    """A job that holds an old value of a key or, unless `is_certain`, a value that cannot be determined."""
+
+    job: Job
+    secret: str
+    key: str
+    is_certain: bool
+
+
+class _Delivery(NamedTuple):
+    """A key whose value was read for an instance at some time from `earliest` to `latest`, in Unix seconds."""
+
+    secret: str
+    key: str
+    earliest: float
+    latest: float
+
+
+def find_holders(tx: Tx, jobs: Iterable[Job]) -> list[Holder]:
+    """Return the holders in the order of the jobs. A deleted key has no current value, and so no old one."""
+    holders = []
+    histories: dict[tuple[str, str, str], secrets.History] = {}
+    for job in jobs:
+        certainty: dict[tuple[str, str], bool] = {}
+        for secret, key, earliest, latest in _list_deliveries(tx, job):
+            if (job.project, secret, key) not in histories:
+                histories[job.project, secret, key] = secrets.get_history(tx, job.project, secret, key)
+            history = histories[job.project, secret, key]
+            possible = history.digests_between(earliest, latest)
+            if history.current is None or possible == {history.current}:
+                continue
+            is_certain = possible.isdisjoint({history.current, None})
+            certainty[secret, key] = is_certain or certainty.get((secret, key), False)
+        holders += [Holder(job, *key, is_certain) for key, is_certain in certainty.items()]
+    return holders
+
+
+def list_held_keys(tx: Tx, jobs: Iterable[Job], secret: str) -> set[str]:
+    return {each.key for job in jobs for each in _list_deliveries(tx, job) if each.secret == secret}
+
+
+def _list_deliveries(tx: Tx, job: Job) -> Iterator[_Delivery]:
+    """A registry login is left out, because only a pull uses it."""
+    if job.spec.tasks is not None:
+        keys = [key for field, key in job.spec.secret_keys() if field != "container.login"]
+        for slot in nodes.list_instances(tx, uid=job.uid) if keys else ():
+            if slot.alive and slot.started_at is not None:
+                yield from (_Delivery(key.secret, key.key, slot.started_at, slot.started_at) for key in keys)
+        return
+    if job.status.instance_id is None or job.status.phase not in ("starting", "running", "stopping"):
+        return
+    sent = [
+        effect
+        for effect in effects.list_of(tx, job.uid)
+        if effect.request.get("instance") == job.status.instance_id and effect.attempts
+    ]
+    writes = sorted((each for each in sent if each.kind == WRITE and each.state == "applied"), key=_read_between)
+    for start in (effect for effect in sent if effect.kind in (START, PREPARE) and effect.state != "rejected"):
+        # The job's spec may have changed since, so the keys come from the command.
+        yield from (_delivery(source, start) for source in start.request["spec"].get("secretEnv", {}).values())
+        files = {path: (file, start) for path, file in start.request["spec"].get("files", {}).items()}
+        for write in writes:
+            for path, file in write.request.get("files", {}).items():
+                if file.get("reload"):
+                    files[path] = (file, write)
+        yield from (_delivery(file, effect) for file, effect in files.values() if file.get("secret"))
+
+
+def _delivery(source: Document, effect: EffectRecord) -> _Delivery:
+    return _Delivery(source["secret"], source["key"], *_read_between(effect))
+
+
+def _read_between(effect: EffectRecord) -> tuple[float, float]:
+    """Each attempt reads the values anew, and the node may have acted on any of them."""
+    last_attempt = effect.started_at or effect.created_at
+    return last_attempt if effect.attempts == 1 else effect.created_at, last_attempt
+
+
+def advise(tx: Tx, holders: Sequence[Holder]) -> list[Advice]:
+    """Return the commands that restart the holders and no other job, and the reasons why some are left out."""
+    advice = []
+    unique = {holder.job.uid: holder.job for holder in holders}
+    for _, group in groupby(sorted(unique.values(), key=lambda job: job.name), key=lambda job: job.belongs_to):
+        restartable = []
+        for job in group:
+            if obstacle := _find_obstacle(job):
+                advice.append(obstacle)
+            else:
+                restartable.append(job)
+        if restartable:
+            advice.append(_advise_restart(tx, restartable))
+    return advice
+
+
+def _find_obstacle(job: Job) -> Advice | None:
+    if job.deleting:
+        return Advice(f"{job.ref} is being deleted", "")
+    if job.spec.tasks is not None:
+        return Advice(f"{job.ref} gives new tasks the current value; running tasks keep theirs until they end", "")
+    if not job.spec.active:
+        text = f"{job.ref} is stopped, and keeps its value until its process exits. To end it now"
+        return Advice(text, command("stop", Name(job.ref), "--now"))
+    if is_running_to_completion(job):
+        return Advice(f"{job.ref} keeps its value until this run ends", "")
+    if job.status.protection is not None:
+        text = f"{job.ref} is protected until {rfc3339(job.status.protection.until)}. To restart it regardless"
+        return Advice(text, command("restart", job.ref))
+    return None
+
+
+def _advise_restart(tx: Tx, jobs: Sequence[Job]) -> Advice:
+    """A restart of several jobs in one command would stop them all at once, so the commands are chained."""
+    first = jobs[0]
+    if len(jobs) == 1:
+        return Advice(f"To restart {first.ref}", command("restart", first.ref))
+    if first.owner is not None and len(resources.children(tx, first.owner)) == len(jobs):
+        return Advice(f"To restart the jobs of {first.belongs_to}", command("restart", first.belongs_to))
+    chain = " && ".join(command("restart", job.ref) for job in jobs)
+    return Advice(f"To restart them in {first.belongs_to}, one at a time", chain)
+
+
+def old_secrets_section(tx: Tx, jobs: Iterable[Job]) -> Section:
+    holders = [holder for holder in find_holders(tx, jobs) if holder.is_certain]
+    rows = (
+        (Link(holder.job.ref), f"holds an old value of secret {holder.secret}, key {holder.key}") for holder in holders
+    )
+    return Section("old-secrets", "Old secret values", (*rows, *advise(tx, holders)))

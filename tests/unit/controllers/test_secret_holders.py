@@ -1,0 +1,166 @@
+"""Which running jobs hold an old value of a secret, and what restarts them."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.api.http.secret_holders import advise, find_holders, list_held_keys
+from rmctl.resources.instants import rfc3339
+from rmctl.store import resources
+from rmctl.store.auth import secrets
+from rmctl.store.db import meta
+from tests.support.array_fleet import array_fleet
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.cloud_stage import clouds_in
+from tests.support.disruptions import protect
+from tests.support.elastic_fleet import DRIVERS, Driver
+
+KEY = ("default", "db", "word")
+SOURCE = {"secret": "db", "key": "word"}
+VARIABLE = {"secretEnv": {"WORD": SOURCE}}
+RELOADED = SOURCE | {"reload": True, "mask": False}
+WEB, WEB_2 = "job/shop/primary/web", "job/shop/primary/web-2"
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory):
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
+
+
+@pytest.fixture
+def fleet(tmp_path, clouds):
+    with array_fleet(tmp_path, clouds) as instance:
+        instance.apply("pool/local", a_pool())
+        instance.join("n1", vcpu=8, drivers=(*DRIVERS, Driver("traffic")))
+        set_secret(instance, "a")
+        yield instance
+
+
+def set_secret(fleet, value):
+    fleet.advance(1)
+    fleet.secrets[KEY] = value
+    fleet.write(lambda tx: secrets.put(tx, *KEY, f"digest-{value}"))
+    fleet.advance(1)
+
+
+def delete_secret(fleet):
+    def write(tx):
+        secrets.remove(tx, *KEY[:2], held=list_held_keys(tx, resources.list_all(tx, "job"), "db"))
+
+    del fleet.secrets[KEY]
+    fleet.write(write)
+
+
+def deploy(fleet, *others, **fields):
+    fleet.apply("bundle/shop", a_bundle(jobs=[a_job_entry("web", **fields), *others]))
+    fleet.advance(3)
+
+
+def holders(fleet):
+    """Map each holder to whether it certainly has an old value."""
+    with fleet.store.read() as tx:
+        return {str(holder.job.ref): holder.is_certain for holder in find_holders(tx, fleet.list("job"))}
+
+
+def advice(fleet):
+    with fleet.store.read() as tx:
+        return advise(tx, find_holders(tx, fleet.list("job")))
+
+
+def restart(fleet, name):
+    fleet.apply(name, {"restartedAt": rfc3339(fleet.clock.now())})
+    fleet.advance(30)
+
+
+@pytest.mark.parametrize("fields", [VARIABLE, {"files": {"word": SOURCE}}], ids=["variable", "file"])
+def test_a_job_holds_an_old_value_until_it_is_restarted(fleet, fields):
+    deploy(fleet, count=2, **fields)
+    set_secret(fleet, "a")
+    assert holders(fleet) == {}
+    set_secret(fleet, "b")
+    assert advice(fleet) == ["To restart the jobs of bundle/shop: rmctl restart bundle/shop"]
+    restart(fleet, WEB)
+    assert holders(fleet) == {WEB_2: True}
+    (section,) = (section for section in fleet.why(WEB_2).sections if section.id == "old-secrets")
+    assert section.rows == (
+        (WEB_2, "holds an old value of secret db, key word"),
+        f"To restart {WEB_2}: rmctl restart {WEB_2}",
+    )
+    set_secret(fleet, "a")
+    assert holders(fleet) == {WEB: True}
+    restart(fleet, "bundle/shop")
+    assert holders(fleet) == {}
+
+
+def test_a_reloaded_file_is_old_until_it_is_written_but_a_variable_stays_old(fleet):
+    def deploy_revision(revision):
+        fields = {"files": {"word": RELOADED | {"revision": revision}}, "reloadSignal": "HUP"}
+        deploy(fleet, a_job_entry("both", **fields, **VARIABLE), **fields)
+
+    deploy_revision("1")
+    set_secret(fleet, "b")
+    assert holders(fleet) == {"job/shop/primary/both": True, WEB: True}
+    deploy_revision("2")
+    fleet.advance(30)
+    assert holders(fleet) == {"job/shop/primary/both": True}
+
+
+@pytest.mark.parametrize(("value", "expected"), [("a", {}), ("b", {WEB: True})])
+def test_a_secret_that_is_deleted_and_set_again_is_compared_with_the_held_value(fleet, value, expected):
+    deploy(fleet, **VARIABLE)
+    delete_secret(fleet)
+    assert holders(fleet) == {}
+    set_secret(fleet, value)
+    assert holders(fleet) == expected
+
+
+def test_a_secret_that_no_job_holds_leaves_nothing_behind(fleet):
+    set_secret(fleet, "b")
+    delete_secret(fleet)
+    with fleet.store.read() as tx:
+        assert meta.list_by_prefix(tx, "secret") == {}
+
+
+def test_a_value_that_an_earlier_release_replaced_is_unknown(fleet):
+    deploy(fleet, **VARIABLE)
+    fleet.write(lambda tx: meta.put(tx, "secret/default/db/word", {"digest": "digest-a", "at": tx.now}))
+    assert holders(fleet) == {WEB: False}
+    assert "old-secrets" not in [section.id for section in fleet.why(WEB).sections]
+
+
+def test_a_job_stays_marked_when_its_value_has_left_the_history(fleet, monkeypatch):
+    monkeypatch.setattr(secrets, "MAX_HISTORY", 2)
+    deploy(fleet, **VARIABLE)
+    for value in "bcde":
+        set_secret(fleet, value)
+    assert holders(fleet) == {WEB: True}
+
+
+def test_a_protected_job_holds_a_secret_that_its_new_spec_no_longer_names(fleet):
+    deploy(fleet, **VARIABLE)
+    protect(fleet, WEB)
+    deploy(fleet)
+    set_secret(fleet, "b")
+    until = rfc3339(fleet.get(WEB).status.protection.until)
+    assert advice(fleet) == [f"{WEB} is protected until {until}. To restart it regardless: rmctl restart {WEB}"]
+
+
+def test_the_advice_restarts_no_other_job_and_interrupts_no_run(fleet):
+    others = (
+        a_job_entry("db"),
+        a_job_entry("once", runToCompletion=True, **VARIABLE),
+        a_job_entry("idle", **VARIABLE),
+        a_job_entry("tasks", tasks={"total": 1}, **VARIABLE),
+    )
+    fleet.hold_tasks()
+    deploy(fleet, *others, count=2, **VARIABLE)
+    idle = "shop/primary/idle"
+    fleet.apply(f"job/{idle}", {"active": False})
+    set_secret(fleet, "b")
+    assert advice(fleet) == [
+        f"job/{idle} is stopped, and keeps its value until its process exits. To end it now: rmctl stop {idle} --now",
+        "job/shop/primary/once keeps its value until this run ends",
+        "job/shop/primary/tasks gives new tasks the current value; running tasks keep theirs until they end",
+        f"To restart them in bundle/shop, one at a time: rmctl restart {WEB} && rmctl restart {WEB_2}",
+    ]
