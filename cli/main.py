@@ -126,17 +126,14 @@ def _run(args: list[str]) -> int:
 
 
 def _unknown_verb(verb: str) -> Exception:
-    from difflib import get_close_matches
-
     from rmctl.cli import equivalents
     from rmctl.cli.command_table import VERBS
     from rmctl.cli.errors import UsageError
+    from rmctl.resources.suggestions import closest, did_you_mean
 
     if verb in equivalents.VERBS:
         return UsageError(f'unknown verb "{verb}"', hint=equivalents.VERBS[verb])
-    matches = get_close_matches(verb, VERBS, n=1)
-    suggestion = f" (did you mean {matches[0]}?)" if matches else ""
-    return UsageError(f'unknown verb "{verb}"{suggestion}', hint="rmctl --help")
+    return UsageError(f'unknown verb "{verb}"{did_you_mean(closest(verb, VERBS))}', hint="rmctl --help")
 
 
 def _report_unhandled(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:

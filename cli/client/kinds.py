@@ -51,15 +51,14 @@ def resolve_kind(word: str, client: Client) -> KindName:
     resolved = custom or built_in or find_kind(word.lower().removeprefix(BUILT_IN_PREFIX))
     if resolved is not None:
         return resolved
-    from difflib import get_close_matches
-
     from rmctl.cli import equivalents
+    from rmctl.resources.suggestions import closest
 
     lower = word.lower()
     if lower in equivalents.KINDS:
         raise UnknownKind(word, hint=equivalents.KINDS[lower])
     names = [name for kind in (*KINDS, *served) for name in (kind.name, kind.plural)]
-    raise UnknownKind(word, next(iter(get_close_matches(lower, names, n=1, cutoff=TYPO_SIMILARITY)), ""))
+    raise UnknownKind(word, closest(lower, names, TYPO_SIMILARITY) or "")
 
 
 def discover_kinds(client: Client) -> list[KindName]:

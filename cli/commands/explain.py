@@ -80,10 +80,9 @@ def _field(schemas: SchemaSet, schema: Schema, step: str, path: str) -> tuple[Sc
     value_schema = inner.get("additionalProperties")
     if isinstance(value_schema, dict) and not fields:
         return schemas.resolved(value_schema), f"{inner_path}.{step}"
-    from difflib import get_close_matches
+    from rmctl.resources.suggestions import closest, did_you_mean
 
-    matches = get_close_matches(step, fields, n=1)
-    suggestion = f" (did you mean {matches[0]}?)" if matches else ""
+    suggestion = did_you_mean(closest(step, fields))
     known = f"fields: {', '.join(fields)}" if fields else f"{inner_path} has no fields"
     raise UsageError(f'{inner_path} has no field "{safe(step)}"{suggestion}', hint=known)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -10,6 +9,7 @@ from enum import Enum, auto
 from rmctl.cli.compose.findings import Finding, error, warning
 from rmctl.cli.compose.nodes import Mapping, Scalar, plain
 from rmctl.cli.compose.translation.setting import Setting
+from rmctl.resources.suggestions import closest, did_you_mean
 
 
 class Accepted(Enum):
@@ -206,10 +206,8 @@ def check_keys(parent: Setting, table: Table = TOP_LEVEL) -> Iterator[Finding]:
             case Unsupported(remedy, defaults) if _has_effect(setting, defaults):
                 yield error(*where, f"not supported; {remedy}")
             case None if not setting.key.startswith("x-"):
-                similar = difflib.get_close_matches(setting.key, table, n=1)
-                yield error(
-                    *where, f"unknown key (did you mean {similar[0]}?)" if similar else "unknown key; remove it"
-                )
+                similar = closest(setting.key, table)
+                yield error(*where, f"unknown key{did_you_mean(similar)}" if similar else "unknown key; remove it")
 
 
 def _has_effect(setting: Setting, defaults: tuple[str | bool, ...]) -> bool:
