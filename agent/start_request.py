@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import math
 import re
 from collections.abc import Iterable, Mapping
@@ -27,6 +28,7 @@ from rmctl.resources.ports import is_host_port
 from rmctl.resources.records.blobs import BLOB_DIGEST
 from rmctl.resources.records.container_options import check_host_name
 from rmctl.resources.records.copies import CopyRef, Mount
+from rmctl.resources.records.effect import DISK_FULL
 from rmctl.resources.records.images import DIGEST, split_mode
 
 SAFE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}", re.ASCII)
@@ -459,6 +461,10 @@ class Deferred:
     detail: str
     retry_after: float
     code: str = ""
+
+    @classmethod
+    def after(cls, error: OSError, detail: str, retry_after: float) -> Deferred:
+        return cls(detail, retry_after, DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else "")
 
 
 FinalOutcome = Applied | Rejected

@@ -841,4 +841,4 @@ async def _to_outcome(work: Awaitable[Outcome | None]) -> Outcome:
     except EngineError as error:
         return Deferred(str(error), RETRY_SECONDS)
     except OSError as error:
-        return Deferred(f"{error.strerror or error}", RETRY_SECONDS)
+        return Deferred.after(error, f"{error.strerror or error}", RETRY_SECONDS)

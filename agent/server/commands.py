@@ -314,7 +314,7 @@ class CommandExecutor:
 
 def _journal_write_failed(error: OSError) -> Deferred:
     log.warning("cannot write the journal", error=str(error))
-    return Deferred("the agent cannot write to its journal", RETRY_SECONDS)
+    return Deferred.after(error, "the agent cannot write to its journal", RETRY_SECONDS)
 
 
 def _image_request(command: wire.Command) -> ImageRequest:

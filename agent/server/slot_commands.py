@@ -108,7 +108,9 @@ class SlotCommands:
         except ValueError as error:  # stopping the slot returns its tasks to the server
             return await self._supervisor.stop(command.instance_id, f"received an invalid batch: {error}", None)
         except OSError as error:
-            return Deferred(f"the agent cannot write to its disk: {error.strerror or error}", RETRY_SECONDS)
+            return Deferred.after(
+                error, f"the agent cannot write to its disk: {error.strerror or error}", RETRY_SECONDS
+            )
         return Applied()
 
 

@@ -12,6 +12,7 @@ from rmctl.controllers.messages import counted, fix_and_restart
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
 from rmctl.controllers.scheduling.placement_requests import request_for
+from rmctl.controllers.workloads.causes import find_culprit
 from rmctl.controllers.workloads.disruption import is_held_by_protection, is_serving
 from rmctl.controllers.workloads.expansion import (
     INSTANCE_FINALIZER,
@@ -38,7 +39,7 @@ from rmctl.controllers.workloads.undone_restart import rewound_jobs, with_restar
 from rmctl.placement import FleetView
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import Document, fingerprint, without
-from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.conditions import Cause, Condition, condition
 from rmctl.resources.instants import latest, whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
@@ -325,6 +326,10 @@ def _with_conditions(
     ready = _ready(service, status, stalled, stopped=stopped, looping=looping is not None, held=held, wait=wait)
     if ready.reason == "RollingOut" and is_held_by_protection(filter(None, nodes.values())):
         ready = condition("Ready", False, "Protected", ready.message)
+    if problem and (template := service.spec.job.template) is not None and template not in view.templates:
+        ready = ready.because_of(Cause.of(Ref("template", template, PROJECT), "Missing"))
+    elif not problem:
+        ready = ready.because_of(find_culprit(filter(None, nodes.values()), status.rollout.halt))
     return status.model_copy(
         update={"conditions": tuple(candidate for candidate in (ready, stalled, looping) if candidate is not None)}
     )

@@ -67,11 +67,13 @@ def _conditions(template: Template, unfinished: Users, paused: Sequence[str]) ->
         if stage_of(user, template) == "halted" and user.status.rollout.halt is not None:
             problem = f"the rollout of {user.ref} has halted: {user.status.rollout.halt.message}"
             advice = describe_halt(problem, user, user.status.rollout.cause, has_held_jobs=False)
-            return condition("Ready", False, "RollingOut", problem), condition("Stalled", True, "RolloutFailed", advice)
+            ready = condition("Ready", False, "RollingOut", problem).because_of(user.ref)
+            return ready, condition("Stalled", True, "RolloutFailed", advice)
     more = f" and {len(unfinished) - 1} more" if len(unfinished) > 1 else ""
     if all(stage_of(user, template) == "protected" for user in unfinished):
         message = f"is waiting for {unfinished[0].ref}{more}: {protection_wait(unfinished[0].status)}"
         return (condition("Ready", False, "Protected", message),)
     promote = quoted("promote", unfinished[0].ref)
     pause = f"; paused after the canary: run {promote} to continue" if paused else ""
-    return (condition("Ready", False, "RollingOut", f"is being rolled out to {unfinished[0].ref}{more}{pause}"),)
+    message = f"is being rolled out to {unfinished[0].ref}{more}{pause}"
+    return (condition("Ready", False, "RollingOut", message).because_of(unfinished[0].ref),)

@@ -11,7 +11,8 @@ from rmctl.resources.names import Ref
 
 DRAINING = "draining"
 """The NoSchedule reason for a node that is being drained. Only node services tolerate it."""
-UNUSABLE = ("unreachable", "no inventory", "terminating", "not ready")
+UNREACHABLE = "unreachable"
+UNUSABLE = (UNREACHABLE, "no inventory", "terminating", "not ready")
 """NoSchedule reasons that rule out all work. Node services run on any other node, even a drained one."""
 
 

@@ -29,6 +29,7 @@ from rmctl.controllers.kinds.bundle.watches import BUNDLE_WATCHES
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks
+from rmctl.controllers.workloads.causes import find_culprit
 from rmctl.controllers.workloads.expansion import JOBS_FINALIZER, ExpectedJob, KeptJob
 from rmctl.controllers.workloads.image_pins import pin_bundle
 from rmctl.controllers.workloads.one_offs import jobs_in_force
@@ -38,14 +39,14 @@ from rmctl.controllers.workloads.template_progress import templates_to_enqueue
 from rmctl.controllers.workloads.undone_restart import rewound_jobs, with_rewound_jobs
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.conditions import Cause, Condition, condition
 from rmctl.resources.instants import earliest, whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle, BundleStatus, JobCounts
 from rmctl.resources.kinds.failover import other_role
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.route import Route
 from rmctl.resources.model import updated
-from rmctl.resources.names import job_display_name
+from rmctl.resources.names import Ref, job_display_name, job_ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.validation import Invalid
@@ -189,7 +190,7 @@ def _status(
     if plan.surplus.jobs:
         ready = ready.model_copy(update={"message": f"{ready.message}; {plan.surplus.describe()}"})
     candidates: tuple[Condition | None, ...] = (
-        ready,
+        ready.because_of(_find_cause(bundle, view, jobs, broken, plan, problem)),
         conditions.complete_condition(ready),
         bundle_status.available_condition(bundle, plan.surplus.standing_in(jobs), missing),
         bundle_status.resilience_condition(bundle, jobs, view.domains),
@@ -212,6 +213,23 @@ def _status(
         restarted_at=latest_restart(bundle),
         adjustment=bundle.status.adjustment,
     )
+
+
+def _find_cause(
+    bundle: Bundle,
+    view: BundleView,
+    jobs: Sequence[Job],
+    broken: bundle_status.Breakage | None,
+    plan: RolloutPlan,
+    problem: str,
+) -> Ref | Cause | None:
+    if broken is not None:
+        return job_ref(broken.status.job, bundle.project)
+    if problem:
+        missing = (entry.template for entry in bundle.spec.jobs if entry.template not in view.templates)
+        name = next(filter(None, missing), None)
+        return None if name is None else Cause.of(Ref("template", name, bundle.project), "Missing")
+    return find_culprit(jobs, plan.rollout.halt if plan.failed else None)
 
 
 def _deleting(bundle: Bundle, view: BundleView) -> Decision:

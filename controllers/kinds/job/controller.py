@@ -9,6 +9,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job import (
     addresses,
     after,
+    causes,
     control,
     cron,
     delisting,
@@ -217,6 +218,7 @@ CONVERGE: tuple[Step, ...] = (
     moves.report,
     updates.report,
     delisting.report,
+    causes.report,
     # After the reports, because it compares the job's final readiness with the stored one.
     permits.settle,
     # After `run_wanted`, which decides whether the job holds capacity, or still needs what is held for it.

@@ -43,7 +43,7 @@ from rmctl.resources.labels import USES_OTHERS, uses_label
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
 from rmctl.resources.records.allocation import DRAINING, Allocation
-from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.effect import DISK_FULL, EffectRecord
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.values import changed
 
@@ -138,6 +138,10 @@ class JobView:
     owner_restarted_at: float | None = None
     missing_secret: str | None = None
     """An error message if the changed spec needs a secret key that does not exist."""
+    absent_secret: str | None = None
+    """A secret that lacks a key that the job needs. Read only if a change or a start may be waiting for it."""
+    full_node: str | None = None
+    """The node that has postponed one of the job's commands because its disk is full."""
     drains: Mapping[str, Drain] = field(default_factory=dict)
     """The drains of the job's nodes."""
     sibling_drains: Mapping[str, Drain] = field(default_factory=dict)
@@ -237,6 +241,9 @@ def observe(job: Job, reader: FleetReader) -> JobView:
     vacated = _vacated_nodes(job, own)
     migrations = reader.migrations(job)
     moves = bool(migrations) or job.status.move is not None
+    if postponed := [record for record in own.effects.values() if record.error and not record.final]:
+        full_node = next((record.target for record in postponed if record.code == DISK_FULL), None)
+        own = changed(own, absent_secret=_find_absent_secret(job, reader), full_node=full_node)
     if any(row.alive for row in own.instances):
         own = _with_owner(job, own, reader, may_start=moves or _is_changing(job))
     return changed(
@@ -343,12 +350,19 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
         for path, where in job.spec.secret_keys()
         if may_start and not reader.has_secret(job.project, where.secret, where.key)
     )
+    problem = next(missing, None)
     return changed(
         view,
         budget=Budget.of(owner),
         owner_restarted_at=None if owner is None else latest_restart(owner),
-        missing_secret=next(missing, None),
+        missing_secret=problem,
+        absent_secret=view.absent_secret if problem is None else _find_absent_secret(job, reader),
     )
+
+
+def _find_absent_secret(job: Job, reader: FleetReader) -> str | None:
+    keys = (where for _, where in job.spec.secret_keys())
+    return next((where.secret for where in keys if not reader.has_secret(job.project, where.secret, where.key)), None)
 
 
 def _observe_instances(job: Job, reader: FleetReader) -> JobView:

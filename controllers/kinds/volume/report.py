@@ -12,7 +12,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.volume import Copy, Operation
-from rmctl.resources.names import job_display_name
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.reasons import VolumeReason
 
 HOLDING_PHASES = ("stopping", "copying", "copied")
@@ -51,8 +51,15 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     ready = condition("Ready", is_ready, state, message)
     if builder.volume.deleting and status.copies:
         ready = condition("Ready", False, "Deleting", deletion.progress(_removal(builder, status.copies[0])))
+    ready = ready.because_of(_find_lost_node(builder))
     builder = builder.with_status(state=state, users=users, conditions=(ready, *filter(None, (_stalled(builder),))))
     return _report_loss(_report_backups(builder))
+
+
+def _find_lost_node(builder: DecisionBuilder) -> Ref | None:
+    copy = builder.status.current
+    site = None if copy is None else builder.site(copy)
+    return Ref("node", site.name) if site is not None and site.exists and site.is_lost else None
 
 
 def _backup_wait(builder: DecisionBuilder) -> str:
@@ -97,10 +104,10 @@ def _loss(builder: DecisionBuilder, copy: Copy) -> str:
 def _remedy(builder: DecisionBuilder) -> str:
     backup, ref = builder.status.last_backup, Name(builder.volume.ref)
     reset = f"{quoted('volume reset', ref)} to start empty"
-    if builder.volume.spec.backup is None:
+    if builder.volume.spec.backup is None or backup is None:
         return reset
-    since = "" if backup is None else f" of {rfc3339(int(backup.at))}"
-    if backup is not None and backup.kind == "dump":
+    since = f" of {rfc3339(int(backup.at))}"
+    if backup.kind == "dump":
         return f"{reset}, and load the dump{since} that {quoted('volume export', ref, '--from', backup.id[:8])} prints"
     return f"{quoted('volume restore', ref)} for the backup{since}, or {reset}"
 

@@ -47,7 +47,8 @@ def choose_target(
             remedy = f"adopt its copy on {target.node}, or run {move}"
             return target._replace(warning=f"its jobs also need {other.ref}, which is on {other.node}: {remedy}")
         if other.is_persistent:
-            remedy = quoted("volume restore" if other.spec.backup else "volume reset", Name(other.ref))
+            has_backup = other.spec.backup is not None and other.status.last_backup is not None
+            remedy = quoted("volume restore" if has_backup else "volume reset", Name(other.ref))
             return target._replace(warning=f"its jobs also need {other.ref}, which is lost: run {remedy}")
     return target
 

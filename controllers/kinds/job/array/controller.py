@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from rmctl.controllers.kinds.job import end_time
+from rmctl.controllers.kinds.job import causes, end_time
 from rmctl.controllers.kinds.job.array import batches, control, endings, failing_nodes, report
 from rmctl.controllers.kinds.job.array import placement as slot_placement
 from rmctl.controllers.kinds.job.array.state import ArrayState
@@ -44,6 +44,7 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     batches.start_slots(array, dispenser)
     control.follow_time_limit(array)
     report.report(array)
+    array.builder = causes.report(array.builder)
     write_at = report.next_write_at(array)
     builder = array.builder.adding(changes=array.ledger.changes(), effects=array.effects())
     decision = builder.requeue_at(None if write_at == math.inf else write_at).decision()
