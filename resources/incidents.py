@@ -74,6 +74,11 @@ class Incident(NamedTuple):
     def since(self) -> float:
         return min((root.since for root in self.roots if root.since), default=0.0)
 
+    def only(self, root: State) -> Incident:
+        """Return the part of the incident that one root has caused."""
+        root_of = {ref: each for ref, each in self.root_of.items() if each.ref == root.ref}
+        return Incident((root,), tuple(effect for effect in self.effects if effect.ref in root_of), root_of)
+
 
 def state_of(resource: Resource[Any, Any], now: float) -> State:
     health, by_type = health_of(resource), {each.type: each for each in resource.status.conditions}

@@ -13,6 +13,7 @@ from starlette.responses import Response
 from rmctl.api.http import messages
 from rmctl.api.http.audit import DeniedRequestLog
 from rmctl.api.http.envelope import printable
+from rmctl.api.http.explain.incidents import IncidentRoutes
 from rmctl.api.http.explain.why import Why
 from rmctl.api.http.guard import guarded
 from rmctl.api.http.kubernetes import access_reviews
@@ -110,6 +111,7 @@ def build(services: Services) -> Starlette:
         *TaskRoutes(services, threads).routes(),
         *UsageRoutes(services, threads).routes(),
         *WorkloadRoutes(services, threads).routes(),
+        *IncidentRoutes(services, threads).routes(),
         *WebhookRoutes(services, threads).routes(),
         *WorkflowRunRoutes(services, threads).routes(),
         *DefinitionRoutes(services, threads).routes(),

@@ -88,6 +88,8 @@ def why(
             continue
         if index:
             out()
+        if report.get("cause"):
+            out(safe(str(report["cause"])))
         out(safe(session.scope_message(str(report.get("sentence") or ""))))
         if report.get("sections"):
             out()

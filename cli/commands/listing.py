@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from rmctl.cli.client.fetching import fetch, fetch_all, fetch_summaries, served_kinds
+from rmctl.cli.client.incidents import Explained, explain_problems
 from rmctl.cli.client.kinds import ALL_KINDS_ALIASES
 from rmctl.cli.client.projects import all_projects_with_name_error, other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
@@ -15,6 +18,7 @@ from rmctl.cli.views.summary import Layout, Summary, not_ready, summary_from_con
 from rmctl.cli.views.wire import Document, namespace, project_and_name, title
 
 EVENTS = ("events", "event", "ev")
+MAX_CAUSES = 5
 MISSING = (2, 0.0, "")
 """Sort key that places resources without the field last."""
 RECORDS = ("effects", "effect", "queue", "runs", "run")
@@ -89,7 +93,7 @@ def list_resources(
         results = _sorted(results, sort_by)
     if output_format in ("", "wide"):
         if results:
-            _print(session, results, layout)
+            _print(session, results, layout, by_cause=problems and not (sort_by or no_headers))
         else:
             print_info(_empty_list_message(session, requested, query, problems=problems, finished=finished))
         if on_terminal() and not (named or all_projects):
@@ -149,13 +153,25 @@ def _sorted(summaries: list[Summary], path: str) -> list[Summary]:
     return sorted(summaries, key=key)
 
 
-def _print(session: Session, summaries: list[Summary], layout: Layout) -> None:
+def _print(session: Session, summaries: list[Summary], layout: Layout, *, by_cause: bool) -> None:
+    summaries, causes, step = explain_problems(session, summaries) if by_cause else Explained(summaries)
+    _print_causes(causes)
     now = session.now()
     rows = [layout.cells(summary, now) for summary in summaries]
     print_table(rows, layout.header if layout.headers else None, status=layout.ready_column)
     if on_terminal() and (unready := not_ready(summaries)):
-        why = session.command("why", title(unready[0]), project=namespace(unready[0]))
+        why = session.scope_commands(step) or session.command("why", title(unready[0]), project=namespace(unready[0]))
         print_info(f"{len(unready)} not ready. Next: {why}")
+
+
+def _print_causes(causes: Sequence[str]) -> None:
+    """Print to standard error, so that standard output remains a table."""
+    for cause in causes[:MAX_CAUSES]:
+        print_info(cause)
+    if (more := len(causes) - MAX_CAUSES) > 0:
+        print_info(f"There {'is 1 more cause' if more == 1 else f'are {more} more causes'}.")
+    if causes:
+        print_info("")
 
 
 def _empty_list_message(

@@ -238,7 +238,7 @@ class FleetReader(Reader):
 
     def problems(self, project: str | None) -> Sequence[Problem]:
         """Return the problems in a project, or in all projects and the server, oldest first."""
-        problems = self._fleet.status_index.read(self._tx).alertable(project)
+        problems = self._fleet.status_index.read(self._tx).alertable_with_roots(project, self.now)
         overdue = scheduled_backups.find_overdue(self._tx) if project is None else None
         return problems if overdue is None else sorted([*problems, overdue], key=lambda problem: problem.since)
 

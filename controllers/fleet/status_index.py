@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from operator import attrgetter
@@ -16,17 +16,19 @@ from sys import intern
 from threading import Lock
 from typing import Any, NamedTuple
 
+from rmctl.controllers.fleet.incident_text import describe
 from rmctl.resources import deletion, health
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.health import UNHEARD, Health
+from rmctl.resources.incidents import Incident, Link, State, find_incidents
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.drain import DrainStatus
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.reasons import UNRECONCILED
 from rmctl.resources.records import progress
 from rmctl.resources.records.messages import on_one_line
-from rmctl.resources.records.problem import POSITIVE_CONDITIONS, Problem
+from rmctl.resources.records.problem import POSITIVE_CONDITIONS, Problem, Root
 from rmctl.store import changes, listing
 from rmctl.store.capacity import unheard
 from rmctl.store.db.transaction import Tx
@@ -66,7 +68,9 @@ class StatusEntry(NamedTuple):
     cause: str
     """The reason part of `message`, without the leading state description if the status stores the two separately."""
     stalled: bool
-    down: bool
+    available: str
+    """The status of the Available condition, if there is one."""
+    caused_by: Link | None
     node: str
     pool: str
     tier: str
@@ -100,10 +104,14 @@ class StatusEntry(NamedTuple):
     @property
     def is_settled(self) -> bool:
         busy = self.pending or self.moving or self.waiting_since is not None
-        return self.ready == "True" and not (busy or self.down or self.alertable)
+        return self.ready == "True" and not (busy or self.available == "False" or self.alertable)
 
     def is_problem(self, now: float) -> bool:
         return self.ready != "True" and self.health.needs_attention(now - self.since if self.since else 0.0)
+
+    def state(self, now: float) -> State:
+        ref, is_problem = Ref(self.kind, self.stored_name, self.project), self.is_problem(now)
+        return State(ref, self.health, self.since, is_problem, self.caused_by, self.available, self.uid, self.owner)
 
     def look(self, now: float) -> str:
         """Return the CSS class for the resource's state."""
@@ -128,6 +136,8 @@ class StatusSnapshot:
     """Resources whose rows fail checksum verification, keyed by uid."""
     limited_to: frozenset[str] | None = None
     """The projects that a project-scoped caller can access. Fleet-wide resources are hidden from such callers."""
+    _whole: StatusSnapshot | None = None
+    """The snapshot that this one was limited from. A chain of causes may lead through resources that are hidden."""
 
     def __len__(self) -> int:
         return sum(map(len, self.by_kind.values()))
@@ -147,6 +157,14 @@ class StatusSnapshot:
     def problems(self, now: float) -> tuple[StatusEntry, ...]:
         return tuple(entry for entry in self.unsettled.values() if entry.is_problem(now))
 
+    def incidents(self, now: float) -> tuple[Incident, ...]:
+        """Return the problems by root cause, as far as the snapshot's reader may see them."""
+        return self._incidents(self.limited_to, now)
+
+    def _incidents(self, projects: Collection[str] | None, now: float) -> tuple[Incident, ...]:
+        entries = (self if self._whole is None else self._whole).unsettled.values()
+        return find_incidents((entry.state(now) for entry in entries if entry.ready != "True"), projects)
+
     def unready(self) -> int:
         """Return the number of resources that `rmctl get resources --problems` lists."""
         return sum(entry.health.is_unready and not entry.is_finished for entry in self.unsettled.values())
@@ -156,6 +174,14 @@ class StatusSnapshot:
         entries = (entry for entry in self.unsettled.values() if project in (None, entry.project))
         problems = (problem for entry in entries for problem in entry.alertable)
         return sorted(problems, key=attrgetter("since", "ref", "condition"))
+
+    def alertable_with_roots(self, project: str | None, now: float) -> list[Problem]:
+        problems = self.alertable(project)
+        roots: dict[Ref, Root] = {}
+        for incident in self._incidents(None if project is None else (project,), now) if problems else ():
+            summary = describe(incident)
+            roots |= {ref: Root(root.ref, root.health.reason, summary) for ref, root in incident.root_of.items()}
+        return [problem._replace(root=roots.get(problem.ref)) for problem in problems]
 
     def within(self, projects: frozenset[str] | None) -> StatusSnapshot:
         """Return a snapshot limited to these projects. It omits fleet-wide kinds, `by_uid` and condition counts."""
@@ -172,6 +198,7 @@ class StatusSnapshot:
             project_counts=Counter(projects),
             corrupt={uid: ref for uid, ref in self.corrupt.items() if ref.project in projects},
             limited_to=projects,
+            _whole=self,
         )
 
 
@@ -224,7 +251,8 @@ def doubted(entry: StatusEntry, workloads: unheard.Workloads) -> StatusEntry:
         key._replace(status=status, reason=reason) if key.condition in unheard.DOUBTED_CONDITIONS else key
         for key in entry.condition_keys
     )
-    return entry._replace(ready=status, reason=reason, message=message, cause=message, since=0.0, condition_keys=keys)
+    entry = entry._replace(ready=status, reason=reason, message=message, cause=message, since=0.0, condition_keys=keys)
+    return entry._replace(caused_by=Link(Ref("node", node)))
 
 
 def _caught_up(old: StatusSnapshot, tx: Tx) -> StatusSnapshot:
@@ -316,7 +344,8 @@ def entry_of(row: Any) -> StatusEntry:
         *state,
         cause=_cause(*state[1:3], conditions, status.get("blocker") if kind == "job" else None),
         stalled=verdict.stalled,
-        down=conditions.get("Available", {}).get("status") == "False",
+        available=_text(conditions.get("Available", {}).get("status")),
+        caused_by=None if ready is None or outdated else _link(ready.get("cause")),
         node=_text(status.get("node")) or (_text(spec.get("node")) if kind in ("drain", "interruption") else ""),
         pool=_text(pool_of(kind, spec)),
         tier=_text(spec.get("tier")),
@@ -332,6 +361,12 @@ def entry_of(row: Any) -> StatusEntry:
         condition_keys=_condition_keys(kind, states),
         alertable=() if verdict.is_cancelled else _alertable(row, conditions, labels),
     )
+
+
+def _link(cause: Document | None) -> Link | None:
+    if cause is None:
+        return None
+    return Link(Ref(cause["kind"], cause["name"], cause.get("project", "")), cause.get("reason", ""))
 
 
 def _cause(reason: str, message: str, conditions: Mapping[str, Any], blocker: Any) -> str:

@@ -120,6 +120,8 @@ class AlertSpec(Spec):
     """The interval at which an unresolved problem is reported again. 0 disables reminders."""
     resolve_after_seconds: Annotated[Number, Field(ge=0, le=86_400)] = RESOLVE_AFTER_SECONDS
     """How long a reported problem must stay clear before it is reported as resolved."""
+    per_cause: Bool = False
+    """Whether to send one notification per root cause, such as a lost node. The cause's later effects send none."""
     scope: Literal["project", "all"] = "project"
     """`project` covers the alert's own project. `all` covers every project, and also pools and nodes."""
 

@@ -13,6 +13,14 @@ POSITIVE_CONDITIONS = frozenset(
 """Conditions that indicate a problem when they are not True. All others indicate a problem when they are True."""
 
 
+class Root(NamedTuple):
+    """A problem's root cause, which may be its own resource. `summary` describes the whole incident."""
+
+    ref: Ref
+    reason: str
+    summary: str
+
+
 class Problem(NamedTuple):
     """A condition that indicates a problem. `since` is in Unix seconds."""
 
@@ -27,3 +35,5 @@ class Problem(NamedTuple):
     """Why the resource is not ready, or empty if it is ready."""
     owner: str | None = None
     """The uid of the resource's owner."""
+    root: Root | None = None
+    """Unset if the resource is ready, or is only waiting."""

@@ -10,6 +10,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import messages
+from rmctl.api.http.explain.incidents import with_root_cause
 from rmctl.api.http.explain.visibility import for_limited_caller
 from rmctl.api.http.notices import RESUME, bulk_apply_notice, pause_notice, worker_notice
 from rmctl.api.http.presentation import as_shown, with_live_status
@@ -42,7 +43,7 @@ class Why(RouteGroup):
         return [Route(path, self.why, methods=["GET"]) for path in action_paths("why")]
 
     async def why(self, request: Request) -> Response:
-        ref = requested_ref(request)
+        ref, caller = requested_ref(request), messages.caller(request)
 
         def read(tx: Tx) -> Report:
             fleet = copy_fleet(tx, self._services) if ref.kind == "node" else None
@@ -50,12 +51,11 @@ class Why(RouteGroup):
             if isinstance(resource, Job) and resource.status.phase == "pending" and not resource.deleting:
                 explanation = self._services.explain(tx, resource)
             sources = Sources(explanation, partial(preview_drain, tx, fleet))
-            return build_report(tx, resource, sources._replace(explain_instance=partial(explain_instance, tx, fleet)))
+            report = build_report(tx, resource, sources._replace(explain_instance=partial(explain_instance, tx, fleet)))
+            return with_root_cause(report, self._services.status_index.read(tx).within(caller.projects), tx.now)
 
         report = await self._threads.read(read)
-        return messages.json_response(
-            report_document(for_limited_caller(report) if messages.caller(request).is_limited else report)
-        )
+        return messages.json_response(report_document(for_limited_caller(report) if caller.is_limited else report))
 
 
 def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_ONLY) -> Report:
@@ -140,6 +140,7 @@ def report_document(report: Report) -> Document:
         "facts": [fact.document for fact in report.facts],
         "details": [_section_document(section) for section in report.details],
         "nextAfterDescribe": list(report.steps_after_describe),
+        **({"cause": report.lead} if report.lead else {}),
     }
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from rmctl.api.http.explain.incidents import with_root_cause
 from rmctl.api.http.explain.visibility import for_limited_caller
 from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.pages.parts.attempts import Attempt, last_output, list_attempts
@@ -130,6 +131,8 @@ class Detail(NamedTuple):
     """Why the rollout has halted, and what would help."""
     versions: tuple[JobVersion, ...]
     """The version of each job in `owned`, for a bundle."""
+    cause: str
+    """The root cause and what it takes down, if that involves other resources."""
     usage: tuple[UsageGraph, ...] = ()
 
 
@@ -143,6 +146,7 @@ def detail(
     report = build_report(
         tx, resource, Sources(explanation, list_pool=partial(_list_pool, lines), announces_pause=True)
     )
+    report = with_root_cause(report, lines, tx.now, shows_age=False)
     if lines.limited_to is not None:
         report = for_limited_caller(report)
     presenter, document = present(resource, tx.now), show(tx, resource)
@@ -182,6 +186,7 @@ def detail(
         has_log=presenter.runs_instances,
         progress=progress,
         halt=describe_halt(resource),
+        cause=report.lead,
         versions=job_versions(resource, children[:MAX_CHILDREN]),
     )
 

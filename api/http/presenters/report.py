@@ -88,6 +88,8 @@ class Report(NamedTuple):
     """Suggested commands to run next."""
     steps_after_describe: tuple[str, ...]
     """The same as `steps`, but without the suggestion to run `describe`."""
+    lead: str = ""
+    """The root cause and what it takes down, if that involves other resources."""
 
 
 def truncated(rows: Sequence[Row], limit: int) -> tuple[Row, ...]:

@@ -14,6 +14,7 @@ from rmctl.controllers.kinds.alert.updates import (
     after_message,
     covered_by,
     fold_into_groups,
+    for_first_cause,
     key,
     pending_updates,
     with_clearing,
@@ -77,7 +78,8 @@ class AlertController:
         deliveries, effects, sending, number = [], [], [], resource.status.messages
         for label, destination in {target.label: target for target in resource.spec.to}.items():
             delivery = previous_deliveries.get(label) or Delivery(to=label)
-            delivery = with_clearing(with_outcome(delivery, view.last_message(delivery)), view.problems, current, now)
+            delivery = with_outcome(delivery, view.last_message(delivery))
+            delivery = with_clearing(delivery, resource.spec, view.problems, current, now)
             effect = None
             if not view.is_sending(delivery):
                 delivery, reportable = fold_into_groups(delivery, resource.spec, due, view.problems, now)
@@ -138,21 +140,23 @@ def _next_message(
 ) -> tuple[Delivery, Effect | None]:
     """Build the next message, unless nothing has changed or the previous message was sent too recently.
 
-    Editing the alert always triggers a message.
+    Editing the alert always triggers a message. With `perCause`, so does a new cause, unless delivery is failing.
     """
     changed = delivery.generation != alert.generation
-    if delivery.sent_at is not None and now < delivery.sent_at + MESSAGE_INTERVAL_SECONDS and not changed:
-        return delivery, None
-    is_paging = destination.format == "pagerduty"
     updates = pending_updates(delivery, alert.spec, due, now)
+    has_new_cause = alert.spec.per_cause and any(problem.root for problem in updates.fresh)
+    is_urgent = changed or (has_new_cause and not delivery.problem)
+    if delivery.sent_at is not None and now < delivery.sent_at + MESSAGE_INTERVAL_SECONDS and not is_urgent:
+        return delivery, None
+    if has_new_cause:
+        updates = for_first_cause(updates)
+    is_paging = destination.format == "pagerduty"
     if is_paging:
         delivery, updates = _limit_to_incidents(delivery, updates)
     if not (any(updates) or changed):
         return delivery, None
-    delivery = after_message(delivery, updates, number, alert.generation, now)
-    message = (
-        {"events": _incident_events(alert, delivery, updates)} if is_paging else build_message(alert.name, *updates)
-    )
+    delivery = after_message(delivery, updates, number, alert, now)
+    message = {"events": _incident_events(alert, delivery, updates)} if is_paging else build_message(alert, *updates)
     return delivery, send(number, destination, alert.project, message)
 
 
@@ -187,9 +191,7 @@ def _incident_events(alert: Alert, delivery: Delivery, updates: AlertUpdates) ->
     problems = (*updates.fresh, *updates.lasting)
     events = []
     for number in sorted({incidents[key(problem)] for problem in problems}):
-        message = build_message(
-            alert.name, [problem for problem in problems if incidents[key(problem)] == number], (), ()
-        )
+        message = build_message(alert, [problem for problem in problems if incidents[key(problem)] == number], (), ())
         events.append({"action": "trigger", "key": _dedup_key(alert, number), **message})
     resolved = sorted({record.message for record in updates.ended}) if any(updates) else [delivery.message]
     return events + [{"action": "resolve", "key": _dedup_key(alert, number)} for number in resolved]

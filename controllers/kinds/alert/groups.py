@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.kinds.alert import AlertSpec
 from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.records.problem import Problem
 
@@ -25,6 +27,13 @@ def group_of(problem: Problem) -> str:
     if problem.ref.kind == "job" and problem.owner is not None and SCHEDULE_LABEL not in problem.labels:
         return problem.owner
     return problem.uid
+
+
+def failure_of(problem: Problem, spec: AlertSpec) -> str:
+    """Return the key of the failure that the problem is part of. A failure is reported once."""
+    if spec.per_cause and problem.root is not None:
+        return f"cause/{fingerprint(list(problem.root.ref))[:16]}"
+    return group_of(problem)
 
 
 def representatives(problems: Iterable[Problem]) -> list[Problem]:

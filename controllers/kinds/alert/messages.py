@@ -10,7 +10,8 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.alert import ReportedProblem
+from rmctl.resources.kinds.alert import Alert, ReportedProblem
+from rmctl.resources.names import Ref
 from rmctl.resources.records.problem import Problem
 
 MAX_DESCRIBED_PROBLEMS = 10
@@ -19,7 +20,7 @@ TEST_MESSAGE = "This is a test notification. Problems will be reported here."
 
 
 def build_message(
-    alert: str,
+    alert: Alert,
     fresh: Sequence[Problem],
     lasting: Sequence[Problem],
     ended: Sequence[ReportedProblem],
@@ -30,7 +31,9 @@ def build_message(
     result is a test message.
     """
     new, repeated, resolved = representatives(fresh), representatives(lasting), _first_per_group(ended)
-    subject = _subject(new, repeated, resolved)
+    subject = _subject(new, repeated, resolved) or f"test of alert {alert.name}"
+    if alert.spec.per_cause and fresh and fresh[0].root is not None:
+        subject = fresh[0].root.summary
     sections = (
         _section("", [_line(problem) for problem in new], _list_command(new)),
         _section("Still open:", [_line(problem) for problem in repeated], _list_command(repeated)),
@@ -44,7 +47,11 @@ def build_message(
             for record in ended[:MAX_DESCRIBED_PROBLEMS]
         ),
     ]
-    return {"subject": f"rmctl: {subject or f'test of alert {alert}'}", "text": text or TEST_MESSAGE, "items": items}
+    return {
+        "subject": f"rmctl: {subject}",
+        "text": text or TEST_MESSAGE,
+        "items": items,
+    }
 
 
 def _first_per_group(ended: Sequence[ReportedProblem]) -> list[ReportedProblem]:
@@ -89,7 +96,10 @@ def _line(problem: Problem) -> str:
     elif problem.condition == OUTAGE and problem.unready:  # every other condition states its own cause
         text = f"{text.rstrip('.')}; {problem.unready}"
     diagnosis = command("doctor") if problem.ref.kind == "server" else command("why", problem.ref)
-    return f"- {name} since {rfc3339(float(int(problem.since)))}: {text}\n  {diagnosis}"
+    root, cause = problem.root, ""
+    if root is not None and root.ref != problem.ref and root.ref.kind not in ("job", "bundle"):  # the text names those
+        cause = f"\n  cause: {_qualified(root.ref)} {root.reason}"
+    return f"- {name} since {rfc3339(float(int(problem.since)))}: {text}{cause}\n  {diagnosis}"
 
 
 def _ended_line(record: ReportedProblem) -> str:
@@ -99,11 +109,15 @@ def _ended_line(record: ReportedProblem) -> str:
 
 def name_of(problem: Problem) -> str:
     """Return the display name: `bundle/site`, or `shop: bundle/site` outside the default project."""
-    return str(problem.ref) if problem.ref.project in ("", "default") else f"{problem.ref.project}: {problem.ref}"
+    return _qualified(problem.ref)
+
+
+def _qualified(ref: Ref) -> str:
+    return str(ref) if ref.project in ("", "default") else f"{ref.project}: {ref}"
 
 
 def _item(problem: Problem) -> Document:
-    return {
+    item: Document = {
         "state": "problem",
         "resource": name_of(problem),
         "condition": problem.condition,
@@ -111,3 +125,6 @@ def _item(problem: Problem) -> Document:
         "message": problem.message,
         "since": rfc3339(problem.since),
     }
+    if problem.root is not None and problem.root.ref != problem.ref:
+        item["cause"] = {"resource": _qualified(problem.root.ref), "reason": problem.root.reason}
+    return item

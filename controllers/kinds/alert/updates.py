@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from rmctl.controllers.kinds.alert.groups import OUTAGE, failing_jobs, group_of, is_escalation
+from rmctl.controllers.kinds.alert.groups import OUTAGE, failing_jobs, failure_of, is_escalation
 from rmctl.controllers.kinds.alert.messages import name_of
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.alert import AlertSpec, Delivery, ReportedProblem
+from rmctl.resources.kinds.alert import Alert, AlertSpec, Delivery, ReportedProblem
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.problem import Problem
 
@@ -57,18 +57,20 @@ def with_outcome(delivery: Delivery, record: EffectRecord | None) -> Delivery:
     return delivery.model_copy(update={"problem": record.error or delivery.problem})
 
 
-def with_clearing(delivery: Delivery, problems: Sequence[Problem], watched: Sequence[Problem], now: float) -> Delivery:
+def with_clearing(
+    delivery: Delivery, spec: AlertSpec, problems: Sequence[Problem], watched: Sequence[Problem], now: float
+) -> Delivery:
     """Start the resolve delay for each reported problem that has cleared, and reset it for each that has recurred.
 
     A problem stays open as long as its group has a watched problem. Outages are the exception: they clear regardless,
     so that the next outage is reported.
     """
     current = {key(problem): problem for problem in problems}
-    active_groups = set(map(group_of, watched))
+    active_groups = {failure_of(problem, spec) for problem in watched}
     reported = []
     for record in delivery.reported:
         problem = current.get(key(record))
-        group = record.group or ("" if problem is None else group_of(problem))  # older releases stored no group
+        group = record.group or ("" if problem is None else failure_of(problem, spec))  # older releases stored none
         is_open = problem is not None or (group in active_groups and record.condition != OUTAGE)
         cleared_at = None if is_open else record.cleared_at or now
         reported.append(record.model_copy(update={"group": group, "cleared_at": cleared_at}))
@@ -89,12 +91,14 @@ def fold_into_groups(
     jobs = failing_jobs(problems)
     remaining = []
     for problem in due:
-        group = group_of(problem)
+        group = failure_of(problem, spec)
         record = latest.get(group)
-        if record is None or key(problem) in reported or is_escalation(problem, jobs.get(group, ()), uids):
+        has_cause = spec.per_cause and problem.root is not None
+        is_news = not has_cause and is_escalation(problem, jobs.get(group, ()), uids)
+        if record is None or key(problem) in reported or is_news:
             remaining.append(problem)
         elif (record.undelivered or _needs_reminder(record, spec, now)) and len(reported) < MAX_REPORTED:
-            joined = _record(problem, record.message, record.sent_at)
+            joined = _record(problem, spec, record.message, record.sent_at)
             reported[key(problem)] = joined.model_copy(update={"undelivered": record.undelivered})
             remaining.append(problem)
     return delivery.model_copy(update={"reported": tuple(reported.values())}), remaining
@@ -104,12 +108,12 @@ def _needs_reminder(record: ReportedProblem, spec: AlertSpec, now: float) -> boo
     return spec.repeat_hours > 0 and now >= record.sent_at + spec.repeat_hours * HOUR
 
 
-def _record(problem: Problem, message: int, sent_at: float) -> ReportedProblem:
+def _record(problem: Problem, spec: AlertSpec, message: int, sent_at: float) -> ReportedProblem:
     return ReportedProblem(
         uid=problem.uid,
         resource=name_of(problem),
         condition=problem.condition,
-        group=group_of(problem),
+        group=failure_of(problem, spec),
         since=problem.since,
         sent_at=sent_at,
         message=message,
@@ -136,16 +140,26 @@ def pending_updates(delivery: Delivery, spec: AlertSpec, due: Sequence[Problem],
     return AlertUpdates(fresh, lasting, ended)
 
 
-def after_message(delivery: Delivery, updates: AlertUpdates, number: int, generation: int, now: float) -> Delivery:
+def for_first_cause(updates: AlertUpdates) -> AlertUpdates:
+    """Keep only the new problems of the oldest incident that has any. The rest follows in later messages."""
+    first = next((problem.root.summary for problem in updates.fresh if problem.root is not None), None)
+    if first is None:
+        return updates
+    return AlertUpdates(
+        [problem for problem in updates.fresh if problem.root and problem.root.summary == first], (), ()
+    )
+
+
+def after_message(delivery: Delivery, updates: AlertUpdates, number: int, alert: Alert, now: float) -> Delivery:
     """Return the delivery after a message is queued. An earlier error stays visible until a message is delivered."""
     ended = set(map(key, updates.ended))
     reported = {key(record): record for record in delivery.reported if key(record) not in ended}
     for problem in (*updates.fresh, *updates.lasting):
-        first = reported.get(key(problem)) or _record(problem, number, now)
+        first = reported.get(key(problem)) or _record(problem, alert.spec, number, now)
         reported[key(problem)] = first.model_copy(update={"sent_at": now, "cleared_at": None, "undelivered": False})
     return delivery.model_copy(
         update={
-            "generation": generation,
+            "generation": alert.generation,
             "message": number,
             "sent_at": now,
             "reported": tuple(reported.values()),

@@ -120,6 +120,7 @@ ROUTES = {
         GET:/namespaces/{project}/jobs/{name}/tasks GET:/namespaces/{project}/{plural}
         GET:/namespaces/{project}/{plural}/{name} GET:/namespaces/{project}/{plural}/{name}/history
         GET:/namespaces/{project}/{plural}/{name}/why POST:/plan GET:/queue GET:/runs GET:/ui GET:/ui/
+        GET:/server/incidents
         GET:/ui/job/{name}/log GET:/ui/job/{name}/log/text GET:/ui/kinds GET:/ui/runs GET:/ui/runs/{run}
         GET:/ui/{kind}/{name} GET:/ui/{plural} GET:/undo/guards/{id} GET:/workload GET:/{plural}
     """,

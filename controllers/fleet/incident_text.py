@@ -1,0 +1,107 @@
+"""Describes an incident: its root cause, and what that takes down."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rmctl.controllers.messages import counted
+from rmctl.resources.durations import format_age
+from rmctl.resources.incidents import Incident, State
+from rmctl.resources.names import job_key, to_display_name
+from rmctl.resources.registry import BUILT_IN, stored_kind
+
+MAX_NAMED_NODES = 3
+MAX_NAMED_BUNDLES = 2
+PREDICATES = {
+    "NoFit": ("is waiting for a node", "are waiting for a node"),
+    "CrashLooping": ("keeps crashing", "keep crashing"),
+    "Recovering": ("is restarting", "are restarting"),
+    "Exited": ("has exited", "have exited"),
+    "RolloutFailed": ("has a halted rollout", "have halted rollouts"),
+    "Unheard": ("has not reconnected", "have not reconnected"),
+    "Dropped": ("has failed", "have failed"),
+    "NodeSilent": ("is on a node that is not responding", "are on nodes that are not responding"),
+    "Silent": ("is not responding", "are not responding"),
+    "Lost": ("is lost", "are lost"),
+    "NoNodes": ("has no nodes", "have no nodes"),
+    "Waiting": ("is waiting", "are waiting"),
+    "Deleting": ("is being deleted", "are being deleted"),
+    "-": ("has not been reconciled", "have not been reconciled"),
+}
+"""The singular and plural predicate for each Ready reason of the built-in kinds."""
+REFERRED_PREDICATES = {
+    "Missing": ("is missing", "are missing"),
+    "DiskFull": ("has a full disk", "have full disks"),
+}
+"""The same for the roots that are known only from a reference."""
+SECRET_PREDICATES = ("is missing or incomplete", "are missing or incomplete")
+NOT_READY = ("is not ready", "are not ready")
+
+
+def describe(incident: Incident, now: float | None = None) -> str:
+    """Return a text such as `n1 and v1 are lost (1m). shop has no database.` Without `now`, it omits the age."""
+    age = f" ({format_age(now - incident.since)})" if now is not None and incident.since else ""
+    return f"{describe_roots(incident)}{age}. {describe_effects(incident)}".rstrip()
+
+
+def describe_roots(incident: Incident) -> str:
+    roots, kind = incident.roots, incident.roots[0].ref.kind
+    singular, plural = _predicates(roots[0])
+    if len(roots) == 1:
+        return f"{_name(roots[0]) if kind in ('job', 'node') else roots[0].ref} {singular}"
+    if kind == "node" and len(roots) <= MAX_NAMED_NODES:
+        return f"{_listed([_name(root) for root in roots])} {plural}"
+    return f"{len(roots):,} {'secrets' if kind == 'secret' else stored_kind(kind).plural} {plural}"
+
+
+def _predicates(root: State) -> tuple[str, str]:
+    if root.ref.kind == "secret":
+        return SECRET_PREDICATES
+    if not root.uid:
+        return REFERRED_PREDICATES.get(root.health.reason, NOT_READY)
+    return PREDICATES.get(root.health.reason, NOT_READY) if root.ref.kind in BUILT_IN else NOT_READY
+
+
+def describe_effects(incident: Incident) -> str:
+    """Return a sentence about what is down or, failing that, degraded. Empty if the roots' title says it all."""
+    members = (*incident.roots, *incident.effects)
+    bundles = [state for state in members if state.ref.kind == "bundle"]
+    down = [bundle for bundle in bundles if bundle.available == "False"]
+    clauses = [_outage(bundle, incident) for bundle in down]
+    if len(down) > MAX_NAMED_BUNDLES:
+        clauses = [f"{len(down):,} bundles are down"]
+    clauses += _state_of([bundle for bundle in bundles if bundle.available == "Unknown"], "may be down", "may be down")
+    if routes := sum(state.ref.kind == "route" and state.is_down for state in incident.effects):
+        clauses.append(f"{counted(routes, 'route')} {'is' if routes == 1 else 'are'} down")
+    if not clauses and incident.roots[0].ref.kind not in ("job", "bundle"):
+        clauses = _state_of([bundle for bundle in bundles if bundle.available], "is degraded", "are degraded")
+        if not clauses and (jobs := sum(state.ref.kind == "job" for state in incident.effects)):
+            clauses.append(f"{counted(jobs, 'job')} {'is' if jobs == 1 else 'are'} affected")
+    if not clauses:
+        return ""
+    *first, last = clauses
+    return f"{', '.join(first)}, and {last}." if first else f"{last}."
+
+
+def _outage(bundle: State, incident: Incident) -> str:
+    """Name the job that the bundle lacks, unless the roots' title has already named it."""
+    job = bundle.cause.ref if bundle.cause is not None and bundle.cause.ref.kind == "job" else None
+    key = None if job is None or incident.root_of[bundle.ref].ref == job else job_key(job.name)
+    if key is None or key.job == key.bundle:
+        return f"{_name(bundle)} is down"
+    return f"{_name(bundle)} has no {key.job}"
+
+
+def _state_of(bundles: Sequence[State], singular: str, plural: str) -> list[str]:
+    if len(bundles) > MAX_NAMED_BUNDLES:
+        return [f"{len(bundles):,} bundles {plural}"]
+    names = [_name(bundle) for bundle in bundles]
+    return [f"{_listed(names)} {singular if len(names) == 1 else plural}"] if names else []
+
+
+def _name(state: State) -> str:
+    return to_display_name(state.ref.kind, state.ref.name)
+
+
+def _listed(names: Sequence[str]) -> str:
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else names[0]
