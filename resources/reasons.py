@@ -73,7 +73,7 @@ TemplateReason = (
 )
 VolumeReason = (
     Annotated[Literal["New", "InUse", "Unused", "Filling"], HEALTHY]
-    | Annotated[Literal["Lost", "Filling"], BLOCKED]
+    | Annotated[Literal["Lost", "Filling", "BackupFailed"], BLOCKED]
     | Annotated[Literal["Unclaimed"], NEEDS_OPERATOR]
 )
 EdgeReason = (

@@ -23,6 +23,7 @@ PREDICATES = {
     "NodeSilent": ("is on a node that is not responding", "are on nodes that are not responding"),
     "Silent": ("is not responding", "are not responding"),
     "Lost": ("is lost", "are lost"),
+    "BackupFailed": ("has a failed backup", "have failed backups"),
     "NoNodes": ("has no nodes", "have no nodes"),
     "Waiting": ("is waiting", "are waiting"),
     "Deleting": ("is being deleted", "are being deleted"),

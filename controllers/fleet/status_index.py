@@ -252,7 +252,7 @@ def doubted(entry: StatusEntry, workloads: unheard.Workloads) -> StatusEntry:
         for key in entry.condition_keys
     )
     entry = entry._replace(ready=status, reason=reason, message=message, cause=message, since=0.0, condition_keys=keys)
-    return entry._replace(caused_by=Link(Ref("node", node)))
+    return entry._replace(available=entry.available and status, caused_by=Link(Ref("node", node)))
 
 
 def _caught_up(old: StatusSnapshot, tx: Tx) -> StatusSnapshot:

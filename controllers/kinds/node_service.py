@@ -176,7 +176,8 @@ def _deleting(service: NodeService, view: NodeServiceView) -> Decision:
     """Delete every job; each stops its instance first. The service is removed once no jobs remain."""
     remaining = len(view.jobs)
     message = deletion.progress(f"{counted(remaining, 'job')} left to stop" if remaining else "")
-    status = service.status.model_copy(update={"conditions": (condition("Ready", False, "Deleting", message),)})
+    ready = condition("Ready", False, "Deleting", message).because_of(find_culprit(view.jobs.values(), None))
+    status = service.status.model_copy(update={"conditions": (ready,)})
     if remaining:
         return Decision(status, children=tuple(Delete(job.ref) for job in view.jobs.values() if not job.deleting))
     return Decision(status, finalizers=tuple(name for name in service.finalizers if name != JOBS_FINALIZER))

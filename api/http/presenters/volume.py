@@ -28,7 +28,8 @@ class VolumePresenter(Presenter[Volume]):
         state = joined(_size(status.current), users or "") if self.ready.reason in ("InUse", "Unused") else ""
         backup = f"backed up {self._ago(status.last_backup.at)}" if status.last_backup else ""
         attempt = next((past for past in status.finished if past.action == "backup"), None)
-        backup = joined(backup, "the last backup failed" if attempt and attempt.error else "")
+        if attempt and attempt.error and self.ready.reason != "BackupFailed":
+            backup = joined(backup, "the last backup failed")
         return joined(state or self.ready.message, backup, f"{retired} retired" if retired else "", separator="; ")
 
     def facts(self) -> Iterable[Fact]:

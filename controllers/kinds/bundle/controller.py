@@ -239,7 +239,7 @@ def _deleting(bundle: Bundle, view: BundleView) -> Decision:
     message += bundle_status.deletion_hint(view.jobs)
     status = BundleStatus(
         observed_generation=bundle.generation,
-        conditions=(condition("Ready", False, "Deleting", message),),
+        conditions=(condition("Ready", False, "Deleting", message).because_of(find_culprit(view.jobs, None)),),
         state="deleting",
         replica_count=bundle.spec.replica_count,
         jobs=JobCounts(total=remaining, scheduled=sum(job.spec.is_cron for job in view.jobs)),

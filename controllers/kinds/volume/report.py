@@ -49,6 +49,10 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     elif is_ready and (wait := _backup_wait(builder)):
         message += f"; its backup is waiting: {wait}"
     ready = condition("Ready", is_ready, state, message)
+    if is_ready and (error := _find_backup_failure(builder)):
+        ready = condition(
+            "Ready", False, "BackupFailed", f"{message}; it lacks a recent backup, and the last attempt failed: {error}"
+        )
     if builder.volume.deleting and status.copies:
         ready = condition("Ready", False, "Deleting", deletion.progress(_removal(builder, status.copies[0])))
     ready = ready.because_of(_find_lost_node(builder))
@@ -60,6 +64,16 @@ def _find_lost_node(builder: DecisionBuilder) -> Ref | None:
     copy = builder.status.current
     site = None if copy is None else builder.site(copy)
     return Ref("node", site.name) if site is not None and site.exists and site.is_lost else None
+
+
+def _find_backup_failure(builder: DecisionBuilder) -> str:
+    """Return the error of this data's last backup, unless an earlier one is recent enough."""
+    policy, status = builder.volume.spec.backup, builder.status
+    attempt = next((past for past in status.finished if past.action == "backup"), None)
+    if policy is None or attempt is None or status.backups_since is None or attempt.started_at < status.backups_since:
+        return ""
+    last = status.last_backup
+    return attempt.error if last is None or builder.now >= last.at + policy.max_age_hours * 3600 else ""
 
 
 def _backup_wait(builder: DecisionBuilder) -> str:

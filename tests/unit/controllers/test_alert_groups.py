@@ -9,7 +9,7 @@ import pytest
 from rmctl.controllers.messages import fix_and_restart
 from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.names import Ref
-from rmctl.resources.records.problem import Problem
+from rmctl.resources.records.problem import Problem, Root
 from tests.support.alert_stage import CHAT, OPS, AlertStage
 
 PAGER = CHAT | {"format": "pagerduty"}
@@ -138,3 +138,30 @@ def test_the_text_states_the_cause_once_and_its_commands_name_the_project(watch)
         "  rmctl -n shop why bundle/b0",
         "- and 1 more: rmctl -n shop get resources --problems",
     ]
+
+
+def outage(watch: AlertStage, name: str, node: str, summary: str) -> None:
+    problem = watch.problem(name)
+    watch.problems[-1] = problem._replace(root=Root(Ref("node", node), "Lost", summary))
+
+
+def test_a_message_names_each_problems_root_cause(watch):
+    outage(watch, "site", "n1", "n1 is lost.")
+    mail, _ = watch.after(30).run()
+    assert [item["cause"] for item in mail.request["items"]] == [{"resource": "node/n1", "reason": "Lost"}]
+    assert mail.request["text"].splitlines()[1:] == ["  cause: node/n1 Lost", "  rmctl why bundle/site"]
+
+
+def test_with_per_cause_each_cause_has_one_message_and_one_incident():
+    watch = AlertStage(OPS, PAGER, perCause=True)
+    watch.run()
+    outage(watch, "site", "n1", "n1 is lost.")
+    outage(watch, "shop", "n2", "n2 is not responding.")
+    outage(watch, "blog", "n1", "n1 is lost.")
+    assert notifications(watch, 1) == (["n1 is lost.", "n2 is not responding."], ["trigger 4", "trigger 6"])
+    outage(watch, "wiki", "n1", "n1 is lost.")
+    assert notifications(watch) == ([], [])
+    outage(watch, "docs", "n3", "n1 and n3 are lost.")
+    assert notifications(watch) == (["n1 and n3 are lost."], ["trigger 8"])
+    watch.problems.clear()
+    assert notifications(watch) == (["3 resolved"], ["resolve 4", "resolve 6", "resolve 8"])

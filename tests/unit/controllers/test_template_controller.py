@@ -41,7 +41,8 @@ def test_template_waits_for_its_users_and_is_enqueued_by_the_awaited_one_or_a_ha
     users = [a_user("a", 2, rolling), a_user("b", 1, Rollout()), a_user("c", 2, Rollout())]
     status = TemplateController().decide(a_template(generation=2), users, Facts(now=0)).status
     assert isinstance(status, TemplateStatus)
-    assert status.conditions == (condition("Ready", False, "RollingOut", "is being rolled out to bundle/a and 1 more"),)
+    ready = condition("Ready", False, "RollingOut", "is being rolled out to bundle/a and 1 more")
+    assert status.conditions == (ready.because_of(Ref("bundle", "a", "default")),)
     template, done = a_template(status, 2), users[2].status
     assert [templates_to_enqueue(user, done, [template]) for user in users] == [(), (template.ref,), ()]
     halted = rolling.model_copy(update={"halt": Halt(reason="Failed", job="a.primary.web", message="exit 1")})

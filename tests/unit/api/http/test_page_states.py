@@ -147,13 +147,19 @@ def test_a_cause_title_applies_to_all_of_its_jobs(served):
     assert "runs on node-b and is not ready" in text(served, "/ui")
 
 
-def test_each_unresponsive_node_is_a_separate_cause(served):
-    causes = put_unready_jobs(served, "NodeSilent", "any wording", "node-a", "node-b", "node-b")
-    assert [(cause["title"], cause["detail"]) for cause in causes] == [
-        ("2 jobs are on node-b, which is not responding", "any wording"),
-        ("b0/primary/web is on node-a, which is not responding", "any wording"),
+def test_unresponsive_nodes_are_the_cause_of_their_jobs_problems(served):
+    def write(tx: Tx) -> None:
+        for name in ("far-1", "far-2"):
+            node = Ref("node", name)
+            put(tx, node, {"pool": "local"}, condition("Ready", None, "Silent", "any wording"))
+            ready = condition("Ready", None, "NodeSilent").because_of(node)
+            put(tx, Ref("job", f"{name}.primary.web", "default"), a_job_spec(bundle=name), ready, node=name)
+
+    served.store.write(write)
+    assert [(cause["title"], cause["impact"]) for cause in served.client.get("/ui").json()["causes"]] == [
+        ("far-1 and far-2 are not responding", "2 jobs are affected.")
     ]
-    assert 'href="/ui/jobs?state=NodeSilent&amp;q=node%3Anode-b"' in text(served, "/ui")
+    assert 'href="/ui/nodes?state=Silent"' in text(served, "/ui")
 
 
 def test_a_cause_title_is_not_cut_inside_parentheses(served):

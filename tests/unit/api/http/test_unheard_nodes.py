@@ -109,7 +109,7 @@ def test_everything_on_a_node_is_unknown_until_it_reconnects(stage: Stage) -> No
         assert build_report(tx, resources.get(tx, JOB)).headline == (
             "job/db/primary/web was running on m1, which has not connected since the server started."
         )
-        assert overview(tx, index).sentence.startswith("2 jobs are on m1, which is not responding")
+        assert overview(tx, index).sentence == "m1 has not reconnected. db may be down."
         assert not [key for key in index.condition_counts if key.kind == "bundle" and key.status == "True"]
     stage.connect()
     assert list(map(stage.verdict, refs)) == [("True", "Connected"), ("True", "Running"), HEALTHY, HEALTHY]
