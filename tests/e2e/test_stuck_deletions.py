@@ -62,7 +62,8 @@ def test_a_stuck_deletion_is_explained_and_can_be_forced_with_a_reason(silenced:
     assert row.rstrip().endswith("blocked by rmctl/jobs")
     assert "is being deleted: stopping on mybox" in silenced.rmctl("get", JOB).out
     described = silenced.rmctl("describe", "bundle/stuck").out
-    assert described.splitlines()[0] == silenced.rmctl("why", "bundle/stuck").out.splitlines()[0]
+    explained = silenced.rmctl("why", "bundle/stuck").out.partition("\n\n")[0]  # once the node is silent, it leads
+    assert described.splitlines()[0] == explained.splitlines()[-1]
     assert described.startswith("bundle/stuck is being deleted (since ")
     assert "rmctl/jobs  held by the bundle" in described
     assert described.rstrip().endswith("rmctl delete --force --reason TEXT bundle/stuck")

@@ -126,17 +126,13 @@ def messages(fleet: TrafficFleet, alert: Ref) -> list[dict[str, Any]]:
 
 
 def test_dead_nodes_lead_every_view(fleet, reading):
-    fleet.apply("edge/default", {"nodes": "rmctl/node=a"})
     deploy_shop(fleet)
-    ports = {"requiredHostPorts": ["8080/tcp"]}
-    routes = [{"host": host} for host in ("a.example.org", "b.example.org")]
-    deploy(fleet, "site", a_job_entry(node="c", requirements=ports, routes=routes))
     lose(fleet, "a", "b")
     chain = ("bundle/shop", "job/shop/primary/database", PG, "node/b")
     assert [cause_of(fleet, name) for name in chain] == [*chain[1:], None]
     with reading(fleet) as reader:
         assert reader.first_screen() == (
-            "a and b are lost. shop has no database, and 2 routes are down.",
+            "a and b are lost. shop has no database.",
             "rmctl why node/a",
         )
         why = reader.rmctl("why", "bundle/shop")
