@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import structlog
@@ -14,11 +14,14 @@ from rmctl.api.http.services import Caller
 from rmctl.api.http.threads import Threads
 from rmctl.api.http.undo_guarding import guard_rollout
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job_protection import protection_of
+from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.kinds.template import Template
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import AUDIT, Event
 from rmctl.resources.resource import Resource
-from rmctl.store import events
+from rmctl.store import events, referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations
 
@@ -76,9 +79,20 @@ def record_write(
     add = events.add_new if outcome == "created" else events.add
     add(tx, resource.ref, resource.uid, _event(verb, caller.name, "", {}))
     if spec_changed and outcome != "deleted":
-        generations.record(tx, resource, caller.name, repeats)
+        generations.record(tx, resource, caller.name, repeats, _last_good_generations(tx, resource))
         if outcome == "configured" and repeats is None:
             guard_rollout(tx, caller, resource)
+
+
+def _last_good_generations(tx: Tx, resource: Resource[Any, Any]) -> Iterator[int]:
+    """Yield the generations that an unfinished rollout needs for an undo, and for the jobs that are added."""
+    if isinstance(resource, Bundle | NodeService) and (cause := resource.status.rollout.cause) is not None:
+        yield cause.last_good.generation
+    if isinstance(resource, Template):
+        for ref in referrers.find(tx, resource.ref):
+            user = resources.find(tx, ref)
+            if isinstance(user, Bundle | NodeService) and (cause := user.status.rollout.cause) is not None:
+                yield cause.last_good.templates.get(resource.name, 0)
 
 
 def read_reason(body: Any, *, required: bool = True) -> str:

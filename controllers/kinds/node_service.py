@@ -22,6 +22,7 @@ from rmctl.controllers.workloads.expansion import (
     KeptJob,
 )
 from rmctl.controllers.workloads.image_pins import pin_service, with_digest
+from rmctl.controllers.workloads.last_good import GoodVersion, expand_good_service, find_good_version
 from rmctl.controllers.workloads.rollout import Member, Version, next_batch
 from rmctl.controllers.workloads.rollout_cause import cause_of
 from rmctl.controllers.workloads.rollout_inputs import (
@@ -78,6 +79,8 @@ class NodeServiceView:
     used_templates: Sequence[Template] = ()
     """The resources that `templates` was read from."""
     change: RolloutOrigin = field(default_factory=RolloutOrigin)
+    good_version: GoodVersion | None = None
+    """Read only if a job has to be created during a rollout."""
 
 
 class NodeServiceController:
@@ -101,12 +104,15 @@ class NodeServiceController:
         name = template_name(resource.name, resource.spec)
         template = reader.by_name(Template, name, PROJECT)
         used = [template] if template is not None and not (template.deleting or resource.spec.proxy) else []
+        jobs = {job.name: summarized(job) for job in reader.owned(Job, resource.uid)}
+        lacks_jobs = any(job_name_on(resource.name, node.name) not in jobs for node in nodes)
         return NodeServiceView(
             nodes,
-            {job.name: summarized(job) for job in reader.owned(Job, resource.uid)},
+            jobs,
             {template.name: template.spec for template in used},
             used,
             observe_change(resource, used, reader),
+            find_good_version(resource, reader) if lacks_jobs else None,
         )
 
     def decide(self, resource: NodeService, view: NodeServiceView, facts: Facts) -> Decision:
@@ -144,7 +150,7 @@ def _hold_jobs(service: NodeService, view: NodeServiceView, problem: str) -> Dec
     """While the spec cannot be expanded, the jobs keep their specs, but still follow the nodes that join and leave."""
     nodes, added = _nodes_by_job(service, view), []
     if (proven := _find_proven_job(view, service.status.rollout)) is not None:
-        added = [_copy_to(service, node, proven) for name, node in nodes.items() if name not in view.jobs]
+        added = [_copy_to(service, node, KeptJob.of(proven)) for name, node in nodes.items() if name not in view.jobs]
     status = _with_conditions(service, service.status, view, problem)
     return Decision(status, children=(*added, *_leaving(view, nodes)))
 
@@ -158,8 +164,17 @@ def _find_proven_job(view: NodeServiceView, rollout: RolloutProgress) -> Job | N
     return min(view.jobs.values(), key=doubts, default=None)
 
 
-def _copy_to(service: NodeService, node: Node, job: Job) -> Apply:
-    document = document_on(KeptJob.of(job), node.name, node.spec.pool, service.generation)
+def _find_good_job(service: NodeService, view: NodeServiceView, rollout: RolloutProgress) -> ExpectedJob | None:
+    """Return the last good version. If the history lacks it, a job that the rollout has not reached may have it."""
+    if view.good_version is not None and (job := expand_good_service(service, view.good_version)) is not None:
+        labels = {**job.labels, BUNDLE_LABEL: service.name, VERSION_LABEL: version_of(job)}
+        return replace(job, document=with_digest(job.document, view.good_version.images), labels=labels)
+    proven = _find_proven_job(view, rollout)
+    return None if proven is None else KeptJob.of(proven)
+
+
+def _copy_to(service: NodeService, node: Node, job: ExpectedJob) -> Apply:
+    document = document_on(job, node.name, node.spec.pool, service.generation)
     return Apply(
         Ref("job", job_name_on(service.name, node.name), PROJECT),
         without(document, "active"),
@@ -186,7 +201,7 @@ def _deleting(service: NodeService, view: NodeServiceView) -> Decision:
 def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob, now: float) -> Decision:
     """Create, update and delete jobs for the next batch. Each job's version is read from its label.
 
-    While the rollout is halted or paused, a new node gets the version that it has not replaced everywhere yet.
+    While the rollout is halted or paused, a new node gets the last good version.
     """
     version = version_of(expected)
     nodes = _nodes_by_job(service, view)
@@ -215,10 +230,11 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
     )
     status = _with_conditions(service, status, view, held=len(batch.held), wait=describe_wait(batch, policy, service))
     missing = [name for name in nodes if name not in view.jobs]
-    proven = _find_proven_job(view, progress) if cause is not None and (halt or progress.is_paused) else None
-    copies = []
-    if proven is not None and proven.labels.get(VERSION_LABEL) != version:
-        copies, missing = [_copy_to(service, nodes[name], proven) for name in missing], []
+    good = _find_good_job(service, view, progress) if missing and cause is not None and progress.is_in_doubt else None
+    copies, texts = [], expected.texts
+    if good is not None and good.labels.get(VERSION_LABEL) != version:
+        copies, missing = [_copy_to(service, nodes[name], good) for name in missing], []
+        texts = {**good.texts, **texts}
     written = (*missing, *batch.release)
     current = (view.jobs[member.name] for member in members if member.state not in ("missing", "outdated"))
     written += tuple(job.name for job in current for pin in images if job.spec.image_digest != pin.digest)
@@ -227,7 +243,7 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
     return Decision(
         status,
         children=children,
-        texts=expected.texts if children else {},
+        texts=texts if children else {},
         events=_events(service, status, view),
         requeue_after=None if batch.next_check is None else max(batch.next_check - now, 0.0),
     )

@@ -8,10 +8,10 @@ from functools import cached_property
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.bundle.jobs import desired_document, existing_jobs
-from rmctl.controllers.kinds.bundle.last_good import GoodVersion, read_good_version
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.workloads.expansion import ExpectedJob, KeptJob, expand, needs_new_instance, template_names
+from rmctl.controllers.workloads.last_good import GoodVersion, read_good_version
 from rmctl.controllers.workloads.one_offs import jobs_in_force
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.bundle import Bundle

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Literal, NamedTuple
 
 from rmctl.controllers.runtime.reader import Reader
@@ -15,7 +15,7 @@ from rmctl.resources.kinds.job_entry import member_name
 from rmctl.resources.kinds.job_references import reference_of
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.labels import HAS_DEPENDENCIES, USES_OTHERS, after_label, uses_label
-from rmctl.resources.names import ROLES, JobKey, Ref
+from rmctl.resources.names import ROLES, JobKey, Ref, job_display_name
 
 State = Literal["met", "waiting", "missing", "failed"]
 Progress = Literal["outdated", "unready", "stopped", "broken", "ready", "completed", "dropped"]
@@ -71,7 +71,11 @@ def _read(job: Job, name: str, goal: Goal, reader: Reader) -> Dependency:
         return Dependency(name, goal, "waiting", bundle.ref)
     roles = (job.spec.role,) if key.bundle == job.spec.bundle else ROLES[: bundle.spec.replica_count]
     keys = [JobKey(key.bundle, role, member) for role in roles for member in entry.members]
-    unmet = list(_unmet(keys, goal, bundle, reader))
+    held = [key for key in keys if key.display_name in bundle.status.held]
+    if held and _may_use_old_version(job, reader):
+        unmet = list(_unmet(held, goal, (), bundle.project, reader))
+    else:
+        unmet = list(_unmet(keys, goal, held, bundle.project, reader))
     if not unmet:
         return Dependency(name, goal, "met", bundle.ref)
     other, progress = min(unmet, key=lambda pair: (pair[1] != "dropped", pair[1] != "broken"))
@@ -95,11 +99,32 @@ def _has_written_jobs(bundle: Bundle, reader: Reader) -> bool:
     return is_observed and all(template is None or template.generation == seen for template, seen in templates)
 
 
-def _unmet(keys: Sequence[JobKey], goal: Goal, bundle: Bundle, reader: Reader) -> Iterator[tuple[JobKey, Progress]]:
+def _may_use_old_version(job: Job, reader: Reader) -> bool:
+    """Return True if the job is no part of the change that a rollout is withholding from its dependency.
+
+    That is so if it has the last good version, or if its entry's other jobs have already started with the same one.
+    """
+    bundle = reader.by_name(Bundle, job.spec.bundle, job.project)
+    if bundle is None:
+        return False
+    held = bundle.status.held
+    if job_display_name(job.name) in held:
+        has_update = job.status.run_fingerprint not in ("", run_fingerprint(job.spec))  # from an earlier change
+        return bundle.status.rollout.is_in_doubt and not has_update
+    peers = (other for other in reader.owned(Job, bundle.uid) if other.spec.entry == job.spec.entry)
+    return any(
+        other.uid != job.uid and other.status.dependencies_met and not awaits_dependencies(other)
+        for other in peers
+        if job_display_name(other.name) not in held
+    )
+
+
+def _unmet(
+    keys: Sequence[JobKey], goal: Goal, outdated: Collection[JobKey], project: str, reader: Reader
+) -> Iterator[tuple[JobKey, Progress]]:
     for key in keys:
-        other = reader.by_name(Job, key.wire, bundle.project)
-        is_held = key.display_name in bundle.status.held
-        progress = "outdated" if is_held else "unready" if other is None else progress_of(other)
+        other = reader.by_name(Job, key.wire, project)
+        progress = "outdated" if key in outdated else "unready" if other is None else progress_of(other)
         if progress not in SATISFIED_BY[goal]:
             yield key, progress
 

@@ -109,9 +109,10 @@ def next_batch(
         return Batch(RolloutProgress(target=version.target))
     rollout = _Rollout.resume(members, version, policy, previous, now)
     halt = rollout.find_halt()
-    release = [] if halt is not None else [member.name for member in rollout.choose()]
+    retrying = rollout.find_retried() if halt is None else ""
+    release = [] if halt is not None or retrying else [member.name for member in rollout.choose()]
     release = release or [member.name for member in rollout.outdated() if member.splits_gang]
-    return rollout.after_release(release).batch(tuple(release), halt)
+    return rollout.after_release(release).batch(tuple(release), halt, retrying)
 
 
 def _is_idle(members: Sequence[Member], policy: Policy, previous: RolloutProgress) -> bool:
@@ -126,7 +127,7 @@ def promoted(progress: RolloutProgress) -> RolloutProgress:
     halt = progress.halt
     stuck = () if halt is None else (halt.job, *(job.name for job in progress.awaited))
     ignored = tuple(dict.fromkeys((*progress.ignored, *filter(None, stuck))))
-    return progress.model_copy(update={"promoted": True, "halt": None, "ignored": ignored})
+    return progress.model_copy(update={"promoted": True, "halt": None, "retrying": "", "ignored": ignored})
 
 
 @dataclass(frozen=True)
@@ -195,6 +196,12 @@ class _Rollout:
                 return Halt(reason="TimedOut", job=member.name, message=f"{member.label}: {problem}")
         return None
 
+    def find_retried(self) -> str:
+        """Return the job that was stuck and is not ready yet. Any new generation retries it, and lifts its halt."""
+        halt = self.progress.halt
+        name = halt.job if halt is not None and halt.reason == "Stuck" else self.progress.retrying
+        return name if any(member.name == name and member.state == "unready" for member in self.watched()) else ""
+
     def choose(self) -> Iterable[Member]:
         watched, backup_is_ready = self.watched(), not self.lagging_backups()
         outdated = sorted(self.outdated(), key=lambda member: (not member.backup, member.name not in self.suspects))
@@ -252,7 +259,7 @@ class _Rollout:
         members = [changed(member, state="unready") if member.name in released else member for member in self.members]
         return changed(self, members=members, groups=groups, ignored=self.ignored | skipped)
 
-    def batch(self, release: tuple[str, ...], halt: Halt | None) -> Batch:
+    def batch(self, release: tuple[str, ...], halt: Halt | None, retrying: str) -> Batch:
         held = frozenset(member.name for member in self.outdated())
         unready = self.unready()
         settling = [member for member in self.watched() if member.state == "ready" and not self.has_passed(member)]
@@ -274,6 +281,7 @@ class _Rollout:
                 "ignored": tuple(sorted(self.ignored)),
                 "excused": dict(self.excused),
                 "halt": halt,
+                "retrying": retrying,
             }
         )
         checks = [member.ready_since + self.policy.min_ready_seconds for member in settling]

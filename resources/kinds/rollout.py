@@ -137,6 +137,8 @@ class RolloutProgress(Frozen):
     """The total duration of this rollout's earlier suspensions."""
     halt: Halt | None = None
     """Set while the rollout is halted."""
+    retrying: str = ""
+    """The job that had halted the rollout and is being retried. No other job is updated until it is ready."""
     promoted: bool = False
     """Whether `rmctl promote` has lifted the canary pause."""
     groups: dict[Text, GroupProgress] = Field(default_factory=dict)
@@ -167,6 +169,11 @@ class RolloutProgress(Frozen):
         if self.cause.restart is not None:
             written.append(self.cause.restart.generations)
         return not any(generation in numbers for numbers in written)
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the new version has failed or awaits a promotion, so that added jobs get the last good one."""
+        return self.halt is not None or bool(self.retrying) or self.is_paused
 
     @property
     def is_paused(self) -> bool:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from sqlalchemy import bindparam, delete, exists, func, select, update
@@ -25,7 +26,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import managed_fields
 
 RETAINED_GENERATIONS = 10
-"""Generations retained per resource, including the current one."""
+"""Generations retained per resource, including the current one. A rollout's last good version is retained too."""
 MAX_PINS_PER_ENTRY = RETAINED_GENERATIONS
 DELETED_RETENTION_SECONDS = 86_400.0
 OPERATIONS = frozenset(kind.name for kind in KINDS if kind.one_shot)
@@ -82,7 +83,11 @@ _close = prepared(
     )
 )
 _trim = prepared(
-    delete(table).where(table.c.uid == bindparam("b_uid"), table.c.generation <= bindparam("b_oldest")),
+    delete(table).where(
+        table.c.uid == bindparam("b_uid"),
+        table.c.generation > bindparam("b_after"),
+        table.c.generation < bindparam("b_before"),
+    ),
     single_row=False,
 )
 _of_uid = prepared(select(table).where(table.c.uid == bindparam("u")).order_by(table.c.generation.desc()))
@@ -129,14 +134,20 @@ _find_deleted = prepared(select(deleted_table).where(*_of_name), key=["kind", "p
 _forget_deleted = prepared(delete(deleted_table).where(*_of_name))
 
 
-def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None) -> None:
-    """Record the current generation, as written by a user."""
+def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None, needed: Iterable[int] = ()) -> None:
+    """Record the current generation, as written by a user, and delete the oldest ones unless they are `needed`.
+
+    `needed` is consumed only if there is something to delete.
+    """
     if resource.ref.kind in WITHOUT_HISTORY:
         return
     values = {**_row(resource), "applied": "{}", "written_by": by, "at": tx.now, "repeats": repeats}
     tx.defer(_insert, values)
     if resource.generation > RETAINED_GENERATIONS:
-        tx.defer(_trim, {"b_uid": resource.uid, "b_oldest": resource.generation - RETAINED_GENERATIONS})
+        first_recent = resource.generation - RETAINED_GENERATIONS + 1
+        retained = sorted({0, first_recent, *(number for number in needed if number < first_recent)})
+        for after, before in pairwise(retained):
+            tx.defer(_trim, {"b_uid": resource.uid, "b_after": after, "b_before": before})
 
 
 def close(tx: Tx, old: AnyResource) -> None:

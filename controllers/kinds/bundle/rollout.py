@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from rmctl.controllers.kinds.bundle.addresses import hold_reason
-from rmctl.controllers.kinds.bundle.last_good import expand_good_version
 from rmctl.controllers.kinds.bundle.surplus import RECHECK_SECONDS, Surplus, keep_surplus
 from rmctl.controllers.kinds.bundle.view import BundleView, Peers
 from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.expansion import ExpectedJob
+from rmctl.controllers.workloads.last_good import expand_good_version
 from rmctl.controllers.workloads.members import PROBES
 from rmctl.controllers.workloads.rollout import Batch, Member, Policy, Version, next_batch
 from rmctl.controllers.workloads.rollout_inputs import (
@@ -95,14 +95,11 @@ def plan_rollout(
     def batch_of(candidates: Iterable[Member]) -> Batch:
         return next_batch([member for member in candidates if member.name not in ended], version, policy, before, now)
 
-    # Any new generation retries a stuck job, which lifts its halt for a moment. Its version is no better for that.
-    halt = before.halt if before.target == version.target else None
     good: Mapping[str, ExpectedJob] = {}
     if view.good_version is not None:
         so_far = batch_of(member for member in members if member.state != "missing").progress
-        halt = so_far.halt or halt
-        if halt is not None or so_far.is_paused:
-            good = _good_versions(members, desired, halt, expand_good_version(bundle, view.good_version))
+        if so_far.is_in_doubt:
+            good = _good_versions(members, desired, so_far.halt, expand_good_version(bundle, view.good_version))
             members = [changed(member, state="outdated") if member.name in good else member for member in members]
     batch = batch_of(members)
     updated = sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members)
@@ -122,7 +119,7 @@ def plan_rollout(
         next_check,
         backup_problem=backup_problem,
         surplus=surplus,
-        is_stopped=bool(halt or rollout.halt or rollout.is_paused),
+        is_stopped=rollout.is_in_doubt,
         added={name: job for name, job in good.items() if name in batch.held},
     )
     if rollout.halt is None:
@@ -133,7 +130,7 @@ def plan_rollout(
 
 def _with_added_backup(before: Rollout, expected: Sequence[ExpectedJob], version: Version) -> Rollout:
     """A backup replica changes the version digests, but adding one is no fix, and must not end a halt or a pause."""
-    if before.target == version.target or (before.halt is None and not before.is_paused):
+    if before.target == version.target or not before.is_in_doubt:
         return before
     primary = _version([job for job in expected if job.spec.role == "primary"])
     groups = {

@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import observe_change
-from rmctl.controllers.kinds.bundle.last_good import GoodVersion, read_good_version
 from rmctl.controllers.kinds.bundle.surplus import Obstacles, find_obstacles
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, list_dependents
 from rmctl.controllers.workloads.expansion import run_fingerprint, template_names
+from rmctl.controllers.workloads.last_good import GoodVersion, read_good_version
 from rmctl.controllers.workloads.peers import restarting_peers
 from rmctl.controllers.workloads.rollout_inputs import RolloutOrigin
 from rmctl.resources import conditions

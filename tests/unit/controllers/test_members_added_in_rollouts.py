@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from rmctl.api.http.operations.promotion import promote
 from rmctl.api.http.resources.references import EXPERIMENTS
 from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.resources.records.effect import INVALID_SPEC, Rejected
@@ -12,6 +13,7 @@ from tests.support import previews
 from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import clouds_in
+from tests.support.disruptions import variants
 from tests.support.elastic_fleet import elastic_fleet, ref_of
 
 BUNDLE, WEB, SERVICE = "bundle/ca", "job/ca/primary/web", "node-service/logs"
@@ -188,37 +190,120 @@ def test_scaling_down_says_that_a_halt_keeps_the_removed_job(fleet, user):
     )
 
 
-@pytest.mark.night
-def test_members_get_the_failed_version_with_a_warning_once_the_history_lacks_the_good_one(fleet, user):
+@variants("strategy", "allAtOnce", "rolling")
+def test_a_rejected_spec_that_is_being_retried_reaches_no_added_member(fleet, user, strategy):
+    update = {"strategy": strategy} if strategy == "allAtOnce" else {"maxUnavailable": 5}
+    user.apply(BUNDLE, site(entry("good", 2), update=update))
+    fleet.refusal = lambda _, start: Rejected("bad file", INVALID_SPEC) if start.files[0].text == "new" else None
+    user.apply(BUNDLE, site(entry("new", 2), update=update))
+    assert fleet.get(BUNDLE).status.rollout.halt.reason == "Stuck"
+    result = user.scale(BUNDLE, "web", 3)
+    assert (started_with(fleet)[2], fleet.get(f"{WEB}-3").status.phase) == ("good", "running")
+    assert (result.interrupted.restarts, result.warnings[-1]) == (
+        (),
+        "ca/primary/web-3 will get the last good version, because the rollout is halted",
+    )
+    fleet.refusal = lambda *_: None
+    user.scale(BUNDLE, "web", 4)
+    fleet.advance(6, step=3)
+    assert (started_with(fleet), fleet.condition(BUNDLE)[0]) == (["new"] * 4, "AllRunning")
+
+
+def test_the_last_good_version_outlasts_ten_later_generations(fleet, user):
     halt(user)
-    for priority in range(1, 10):
+    for priority in range(1, 11):
         user.apply(BUNDLE, site(entry("new"), priority=priority))
+    user.scale(BUNDLE, "web", 4)
+    assert started_with(fleet) == ["new", "good", "good", "good"]
+    user.undo(BUNDLE)
+    fleet.advance(6, step=3)
+    assert started_with(fleet) == ["good"] * 4
+
+
+@pytest.mark.night
+def test_the_last_good_template_outlasts_ten_later_generations(fleet, user):
+    def template(version):
+        return {"command": ["serve"], "files": {"conf": version}}
+
+    user.apply("template/base", template("good"))
+    user.apply(BUNDLE, site({"jobName": "web", "count": 2, "template": "base"}))
+    for attempt in range(11):
+        user.apply("template/base", template(f"attempt {attempt}"))
+    user.scale(BUNDLE, "web", 3)
+    assert started_with(fleet) == ["attempt 10", "good", "good"]
+
+
+@pytest.mark.night
+def test_members_get_the_failed_version_with_a_warning_if_no_version_has_worked(fleet, user):
+    fleet.becomes_ready = False
+    user.apply(BUNDLE, site(entry("never ready")))
+    fail(user, BUNDLE, site(entry("new")))
     assert user.scale(BUNDLE, "web", 4).warnings[-1] == (
         "ca/primary/web-4 will get the version that failed, because no last good version is available; "
         "see `rmctl why bundle/ca`"
     )
 
 
-@pytest.mark.parametrize("crashes", [True, pytest.param(False, marks=pytest.mark.night)], ids=["halted", "paused"])
-def test_a_node_that_joins_gets_the_version_that_the_rollout_has_not_replaced(fleet, user, crashes):
-    def service(version):
-        return {"pool": "local", "update": {"canary": 1}, "job": {"command": ["ship", version]}}
+@variants(("web", "crashes"), ("good", True), ("new", False), ("new", True), ("good", False))
+def test_an_added_member_does_not_wait_for_the_update_of_a_held_dependency(fleet, user, web, crashes):
+    def shop(db, web):
+        return site(entry(db, 2, "db"), entry(web, 2, after={"db": "ready"}))
 
-    def versions():
-        return [job.spec.command[1] for job in fleet.list("job")]
+    user.apply(BUNDLE, shop("good", "good"))
+    if crashes:
+        fail(user, BUNDLE, shop("new", web), "job/ca/primary/db")
+    else:
+        user.apply(BUNDLE, shop("new", web))
+    assert user.scale(BUNDLE, "web", 3).interrupted.restarts == ()
+    assert (started_with(fleet), fleet.get(f"{WEB}-3").status.phase) == (["new"] + ["good"] * 4, "running")
 
+
+def roll_out_service(user, *, crashes):
+    fleet = user.fleet
     fleet.write(lambda tx: meta.put(tx, EXPERIMENTS, [NODE_SERVICES]))
-    fleet.join("b")
     for version in ("good", "new"):
-        user.apply(SERVICE, service(version))
+        fleet.becomes_ready = version == "good" or not crashes
+        user.apply("template/logs", {"files": {"conf": version}})
+        user.apply(SERVICE, {"pool": "local", "update": {"canary": 1}, "job": {"command": ["ship", version]}})
         fleet.advance(1)  # a node service collects its jobs' changes for a moment
     if crashes:
         fleet.exit("job/logs/primary/a", 1)
+    fleet.becomes_ready = True
+    fleet.advance(1)
+
+
+def outcomes(fleet, name, *, promoted=False):
+    """Preview the stored spec, as a plan or the dry run of a promotion does."""
+    with previews.sandbox_of(fleet.store, fleet.manager.fleet) as sandbox:
+        if promoted:
+            sandbox.write(lambda tx: promote(tx, ref_of(name), "ana"))
+        return [job.outcome for job in previews.run_previews(sandbox, ref_of(name))]
+
+
+@variants(("crashes", "nodes"), (True, ""), (True, "b"), (False, "b"))
+def test_a_node_that_joins_gets_the_last_good_version(fleet, user, crashes, nodes):
+    for node in nodes:
+        fleet.join(node)
+    roll_out_service(user, crashes=crashes)
     fleet.join("c")
     fleet.advance(6, step=3)
-    with previews.sandbox_of(fleet.store, fleet.manager.fleet) as sandbox:
-        outcomes = [job.outcome for job in previews.run_previews(sandbox, ref_of(SERVICE))]
-    assert (versions(), outcomes) == (["new", "good", "good"], ["runs"] * 3)
+    count = len(nodes) + 2
+    assert (started_with(fleet), outcomes(fleet, SERVICE)) == (["new"] + ["good"] * (count - 1), ["runs"] * count)
+    assert outcomes(fleet, SERVICE, promoted=True) == ["runs"] + ["restarts"] * (count - 1)
     user.promote(SERVICE)
     fleet.advance(4)
-    assert versions() == ["new"] * 3
+    assert started_with(fleet) == ["new"] * count
+
+
+@variants("stop", halt, pause)
+def test_the_dry_run_of_a_promotion_names_the_jobs_that_it_restarts(fleet, user, stop):
+    stop(user)
+    fleet.advance(6, step=3)
+    before = fleet.get(BUNDLE)
+    assert (outcomes(fleet, BUNDLE), outcomes(fleet, BUNDLE, promoted=True), fleet.get(BUNDLE)) == (
+        ["runs"] * 3,
+        ["runs", "restarts", "restarts"],
+        before,
+    )
+    user.promote(BUNDLE)
+    assert started_with(fleet) == ["new"] * 3

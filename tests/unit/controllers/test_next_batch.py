@@ -166,7 +166,8 @@ def test_a_stuck_job_halts_until_it_recovers() -> None:
     stage = RolloutStage.of("a b c", Policy(max_unavailable=2)).change()
     stage.run()
     assert stage.set("a", stuck="no such image").ready("b").run() == ()
-    assert stage.set("a", stuck="").run() == ("c",)
+    assert (stage.set("a", stuck="").run(), stage.progress.halt, stage.run()) == ((), None, ())
+    assert stage.ready("a").run() == ("c",)
 
 
 def test_each_failed_node_service_fix_goes_to_the_already_broken_node() -> None:

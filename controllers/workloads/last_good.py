@@ -1,4 +1,4 @@
-"""Rebuilds a bundle's last good version, for the jobs that are added during a halted or paused rollout.
+"""Rebuilds the last good version of a bundle or node service, for the jobs that a halted or paused rollout adds.
 
 Copying a job that the rollout has not reached would not do: members differ in their ports, and there may be none left.
 """
@@ -10,10 +10,12 @@ from dataclasses import dataclass, replace
 
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.expansion import ExpectedJob, expand
+from rmctl.controllers.workloads.service_jobs import expand_service
 from rmctl.controllers.workloads.spec_fields import KEPT_IN_ROLLOUT_FIELDS, with_current_values
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node_service import PROJECT, NodeService, NodeServiceSpec
 from rmctl.resources.kinds.template import Template, TemplateSpec
 from rmctl.resources.model import updated
 from rmctl.resources.owners import account_of
@@ -23,7 +25,7 @@ from rmctl.resources.validation import Invalid, parse
 
 @dataclass(frozen=True)
 class GoodVersion:
-    """The specs of a bundle and of its templates before the current rollout began."""
+    """The specs of a bundle or node service, and of its templates, before the current rollout began."""
 
     document: Document
     templates: Mapping[str, Document]
@@ -32,16 +34,22 @@ class GoodVersion:
 
 def read_good_version(bundle: Bundle, jobs: Iterable[Job], reader: Reader) -> GoodVersion | None:
     """Return None unless a rollout is in progress, a job has yet to be created, and the history has all the specs."""
-    cause = bundle.status.rollout.cause
-    if cause is None or not _lacks_jobs(bundle, jobs):
+    if bundle.status.rollout.cause is None or not _lacks_jobs(bundle, jobs):
+        return None
+    return find_good_version(bundle, reader)
+
+
+def find_good_version(owner: Bundle | NodeService, reader: Reader) -> GoodVersion | None:
+    cause = owner.status.rollout.cause
+    if cause is None:
         return None
     templates = {}
     for name, generation in cause.last_good.templates.items():
-        template = reader.by_name(Template, name, bundle.project)
+        template = reader.by_name(Template, name, owner.project or PROJECT)
         if template is None or (document := _find_spec(template, generation, reader)) is None:
             return None
         templates[name] = document
-    document = _find_spec(bundle, cause.last_good.generation, reader)
+    document = _find_spec(owner, cause.last_good.generation, reader)
     return None if document is None else GoodVersion(document, templates, cause.last_good.images)
 
 
@@ -51,7 +59,7 @@ def _lacks_jobs(bundle: Bundle, jobs: Iterable[Job]) -> bool:
     return any((index, name) not in existing for index in range(bundle.spec.replica_count) for name in names)
 
 
-def _find_spec(resource: Bundle | Template, generation: int, reader: Reader) -> Document | None:
+def _find_spec(resource: Bundle | NodeService | Template, generation: int, reader: Reader) -> Document | None:
     oldest = reader.revisions(resource, generation)[0]
     return oldest.document if oldest.number == generation else None
 
@@ -60,12 +68,23 @@ def expand_good_version(bundle: Bundle, good: GoodVersion) -> dict[str, Expected
     """Return its jobs by name, with the fields that an undo would keep, such as `count`. Empty if that is invalid."""
     try:
         spec = parse(BundleSpec, with_current_values(good.document, bundle.document, KEPT_IN_ROLLOUT_FIELDS))
-        templates = {name: parse(TemplateSpec, document) for name, document in good.templates.items()}
-        jobs = expand(bundle.name, spec, templates, account_of(bundle))
+        jobs = expand(bundle.name, spec, _parse_templates(good), account_of(bundle))
     except Invalid:
         return {}
     digests = {pin.entry: pin.digest for pin in good.images}
     return {job.key.wire: _with_digest(job, digests.get(job.spec.entry)) for job in jobs}
+
+
+def expand_good_service(service: NodeService, good: GoodVersion) -> ExpectedJob | None:
+    """Return its job, not yet bound to a node or an image digest. None if that is invalid."""
+    try:
+        return expand_service(service.name, parse(NodeServiceSpec, good.document), _parse_templates(good))
+    except Invalid:
+        return None
+
+
+def _parse_templates(good: GoodVersion) -> dict[str, TemplateSpec]:
+    return {name: parse(TemplateSpec, document) for name, document in good.templates.items()}
 
 
 def _with_digest(job: ExpectedJob, digest: str | None) -> ExpectedJob:
