@@ -47,6 +47,11 @@ def starting_over(node: str) -> str:
     return f"is starting over with empty volumes: its data was on {node}, which was abandoned"
 
 
+def describe_nodes(total: int, available: int) -> str:
+    nodes = counted(total, "node")
+    return nodes if available == total else f"{available} of {nodes} available"
+
+
 def missing_secret(field: str, project: str, secret: str, key: str) -> str:
     return f"{field}: secret {secret} has no key {key}; set it with `{set_secret(project, secret, key)}`"
 

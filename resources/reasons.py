@@ -92,7 +92,11 @@ RouteReason = (
     | Annotated[Literal["NotAllowed"], NEEDS_OPERATOR]
     | Annotated[Literal["Ended"], ENDED]
 )
-PoolReason = Annotated[Literal["HasCapacity"], HEALTHY] | Annotated[Literal["NoNodes"], NEEDS_OPERATOR]
+PoolReason = (
+    Annotated[Literal["HasCapacity"], HEALTHY]
+    | Annotated[Literal["NodesUnavailable"], BLOCKED]
+    | Annotated[Literal["NoNodes"], NEEDS_OPERATOR]
+)
 SparePoolReason = (
     Annotated[Literal["AtTarget"], HEALTHY]
     | Annotated[Literal["Provisioning", "BackingOff"], BLOCKED]

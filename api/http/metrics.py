@@ -32,7 +32,7 @@ POOL_GAUGES = (
     ("rm_pool_nodes", "Nodes in a pool.", "node_count"),
     ("rm_pool_live_spares", "Running, unused spare nodes in a pool.", "live_spares"),
     ("rm_pool_spare_target", "Desired number of spare nodes in a pool.", "spare_target"),
-    ("rm_pool_used_capacity_fraction", "Fraction of a pool's capacity that is allocated.", "used_capacity_fraction"),
+    ("rm_pool_used_capacity_fraction", "Allocated fraction of a pool's available capacity.", "used_capacity_fraction"),
     ("rm_pool_waiting_jobs", "Jobs waiting for capacity in a pool.", "waiting_jobs"),
 )
 COUNTERS = {

@@ -50,8 +50,9 @@ SHARED_KINDS: Mapping[str, Fields] = {
             queue=_fields("backfill fairShare maxTimeSeconds memoryMiBPerVcpu projects"),
         ),
         status=_fields(
-            "observedGeneration nodeCount usedCapacityFraction claimedCapacity totalCapacity waitingJobs",
-            tiers=_fields("name nodes prospective maxNodes freeCapacity"),
+            "observedGeneration nodeCount unavailableNodes usedCapacityFraction claimedCapacity totalCapacity "
+            "waitingJobs",
+            tiers=_fields("name nodes prospective unavailable maxNodes freeCapacity"),
             queue=_fields("queuedJobs unschedulableJobs projects"),
             conditions=_CONDITIONS,
         ),

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from rmctl.cli.views.wire import Document, integer, metadata, spec, status
 from rmctl.resources.counted import BUILT_IN
 from rmctl.resources.quantities import format_milli, format_number
+from rmctl.resources.records.allocation import is_available
 
 Row = tuple[str, ...]
 RESOURCES = ("vcpu", "gpu", "memory")
@@ -38,7 +39,7 @@ def node_table(nodes: Sequence[Document]) -> list[Row]:
             (
                 _name(node),
                 str(vcpu) if "vcpu" in reported else "-",
-                f"{vcpu.fraction:.0%}",
+                _find_unavailability(node) or f"{vcpu.fraction:.0%}",
                 *(_gpu_cells(gpus) if has_gpus else ()),
                 str(cores) if "cores" in reported else "-",
                 f"{memory} MiB" if "memory" in reported else "-",
@@ -53,7 +54,8 @@ def pool_table(pools: Sequence[Document], nodes: Sequence[Document]) -> list[Row
     """Return the header and one row per pool, fullest first. GPUs and queues are shown only if some pool has them."""
     has_gpus = any(status(node).get("gpus") for node in nodes)
     has_queue = any(status(pool).get("queue") for pool in pools)
-    members = {_name(pool): [node for node in nodes if spec(node).get("pool") == _name(pool)] for pool in pools}
+    available = [node for node in nodes if not _find_unavailability(node)]
+    members = {_name(pool): [node for node in available if spec(node).get("pool") == _name(pool)] for pool in pools}
     gpu_header, queue_header = ("GPUS", "") if has_gpus else (), ("QUEUED", "UNSCHEDULABLE") if has_queue else ()
     rows: list[Row] = [("NAME", "VCPU", "", *gpu_header, "NODES", "WAITING", *queue_header, "SCARCEST")]
     for pool in sorted(pools, key=lambda pool: (-_scarcest(members[_name(pool)])[1].fraction, _name(pool))):
@@ -65,9 +67,9 @@ def pool_table(pools: Sequence[Document], nodes: Sequence[Document]) -> list[Row
                 str(vcpu),
                 f"{vcpu.fraction:.0%}",
                 *(_gpu_cells(_claimed(members[_name(pool)], "gpu")) if has_gpus else ()),
-                str(integer(state.get("nodeCount"))),
+                _node_count(state),
                 str(integer(state.get("waitingJobs"))),
-                *(_queue_cells(state.get("queue")) if has_queue else ()),
+                *(_queue_cells(state) if has_queue else ()),
                 f"{resource} {scarcest.fraction:.0%}" if scarcest.amount else "-",
             )
         )
@@ -106,8 +108,22 @@ def _gpu_cells(gpus: Claimed) -> Row:
     return (str(gpus), f"{gpus.fraction:.0%}") if gpus.capacity else ("-", "")
 
 
-def _queue_cells(queue: Document | None) -> Row:
-    return tuple(str(integer(queue.get(name))) if queue else "-" for name in ("queuedJobs", "unschedulableJobs"))
+def _find_unavailability(node: Document) -> str:
+    """Return the reason why the node is unavailable, or an empty string."""
+    reasons = (str(row.get("reason")) for row in status(node).get("noSchedule") or ())
+    return next((reason for reason in reasons if not is_available([reason])), "")
+
+
+def _node_count(pool_status: Document) -> str:
+    nodes, unavailable = integer(pool_status.get("nodeCount")), integer(pool_status.get("unavailableNodes"))
+    return f"{nodes - unavailable} of {nodes}" if unavailable else str(nodes)
+
+
+def _queue_cells(pool_status: Document) -> Row:
+    """Without a queue, a job waits only if it is unschedulable."""
+    if not (queue := pool_status.get("queue")):
+        return "-", str(integer(pool_status.get("waitingJobs")))
+    return str(integer(queue.get("queuedJobs"))), str(integer(queue.get("unschedulableJobs")))
 
 
 def _scarcest(nodes: Sequence[Document]) -> tuple[str, Claimed]:

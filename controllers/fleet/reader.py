@@ -42,7 +42,16 @@ from rmctl.resources.records.task_rows import Slot, TaskCounts, TaskRow, TaskSta
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, tasks
 from rmctl.store.auth import certificates
-from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, proposals, survival, volumes
+from rmctl.store.capacity import (
+    device_bookings,
+    fleet_capacity,
+    ledger,
+    machines,
+    move_slots,
+    proposals,
+    survival,
+    volumes,
+)
 from rmctl.store.capacity.survival import Verdict
 from rmctl.store.cluster import servers, streams
 from rmctl.store.db.transaction import Tx
@@ -75,9 +84,11 @@ class FleetReader(Reader):
     ) -> Sequence[Allocation]:
         return ledger.list_allocations(self._tx, uid=uid, node=node, pool=pool)
 
-    def claimed_milli(self, pool: str) -> int:
-        """Return the total CPU claimed on the pool's nodes, in thousandths of a vCPU."""
-        return ledger.rollup(self._tx, pool).get("vcpu", (0, 0))[1]
+    def claimed_milli(self, pool: str, unavailable: Collection[str]) -> int:
+        """Return the CPU claimed on the pool's nodes other than its `unavailable` ones, in thousandths of a vCPU."""
+        usage = fleet_capacity.of_unavailable_nodes(self._tx) if unavailable else {}
+        stranded = sum(usage[node]["vcpu"].claimed for node in unavailable if "vcpu" in usage.get(node, ()))
+        return ledger.rollup(self._tx, pool).get("vcpu", (0, 0))[1] - stranded
 
     def instances(self, *, uid: str | None = None, node: str | None = None) -> Sequence[Instance]:
         return nodes.list_instances(self._tx, uid=uid, node=node)

@@ -28,7 +28,7 @@ from rmctl.resources.kinds.pool import Pool, PoolSpec
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
-from rmctl.resources.records.allocation import UNUSABLE, Allocation
+from rmctl.resources.records.allocation import Allocation, is_available
 from rmctl.store import changes, nodes, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger, placement_log
 from rmctl.store.db.transaction import Tx
@@ -441,4 +441,4 @@ def _became_more_restricted(before: NodeView, after: NodeView) -> bool:
 
 def _is_usable(node: NodeView | None) -> bool:
     """Return True if node services can run on the node. They also run on cordoned and drained nodes."""
-    return node is not None and set(node.no_schedule).isdisjoint(UNUSABLE)
+    return node is not None and is_available(node.no_schedule)

@@ -13,7 +13,7 @@ from rmctl.controllers.fleet import improvement, retained_volumes
 from rmctl.controllers.fleet.improvement import ImprovementView
 from rmctl.controllers.fleet.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.messages import counted
+from rmctl.controllers.messages import counted, describe_nodes
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks
 from rmctl.controllers.scheduling.placement_requests import policy_of
@@ -70,7 +70,7 @@ DEGRADED: Mapping[Reason, str] = {
 class PoolView:
     nodes: Sequence[Node] = ()
     claimed: float = 0.0
-    """Total vCPUs allocated on the pool's nodes."""
+    """Total vCPUs allocated on the pool's available nodes."""
     waiting_jobs: int = 0
     queue: PoolQueueStatus | None = None
     unknown_criteria: Sequence[str] = ()
@@ -116,7 +116,7 @@ class PoolController:
                 if node.labels.get(INTERRUPTION_LABEL) == "rebalance"
                 if (notice := reader.by_name(Interruption, node.name)) is not None
             ],
-            claimed=reader.claimed_milli(resource.name) / 1000,
+            claimed=reader.claimed_milli(resource.name, [node.name for node in nodes if not node.is_available]) / 1000,
             waiting_jobs=reader.waiting_jobs(resource.name),
             queue=reader.queue_status(resource.name),
             unknown_criteria=reader.scheduling().unknown_criteria(resource.spec),
@@ -134,7 +134,7 @@ class PoolController:
         silent = mass_failure(view.nodes, facts.now)
         unhealthy_nodes = unhealthy(view.nodes)
         default_tier = "" if fixed is None else fixed.name
-        cap = sum(_vcpu(node, "cap") for node in view.nodes)
+        cap = _vcpu(view.nodes, "cap")
         reclaims = _reclaims(resource, view.nodes, facts.now)
         recommendations = _within_hour((*resource.status.recommendations, *view.recommendations), facts.now)
         tiers = tuple(
@@ -156,6 +156,7 @@ class PoolController:
             observed_generation=resource.generation,
             conditions=pool_conditions,
             node_count=len(view.nodes),
+            unavailable_nodes=sum(not node.is_available for node in view.nodes),
             live_spares=0 if view.spares is None else view.spares.status.ready,
             spare_target=0 if view.spares is None else view.spares.status.target,
             used_capacity_fraction=round(view.claimed / cap, 6) if cap else 0,
@@ -326,9 +327,10 @@ def _tier(tier: Tier, view: PoolView, default_tier: str, refused: BackOff | None
         name=tier.name,
         nodes=len(nodes),
         prospective=sum(node.status.phase in PROVISIONING_PHASES for node in launched),
+        unavailable=sum(not node.is_available for node in nodes),
         max_nodes=tier.max_nodes,
         catalog=catalog_status(tier, view.catalogs),
-        free_capacity=round(sum(_vcpu(node, "free") for node in nodes if not _is_abandoned(node)), 3),
+        free_capacity=round(_vcpu(nodes, "free"), 3),
         price_per_hour=_price(tier, view),
         backoff=tuple(
             BackOff(instance_type=entry.instance_type, zone=entry.place, until=entry.until, reason=entry.reason)
@@ -343,9 +345,9 @@ def _price(tier: Tier, view: PoolView) -> float | None:
     return round(view.costs.get(tier.name, TierCost()).per_hour, 4) if tier.scale_out == "elastic" else None
 
 
-def _vcpu(node: Node, part: str) -> float:
-    amount = node.status.capacity.get("vcpu")
-    return 0.0 if amount is None else float(getattr(amount, part))
+def _vcpu(nodes: Iterable[Node], part: str) -> float:
+    amounts = (node.status.capacity.get("vcpu") for node in nodes if node.is_available and not _is_abandoned(node))
+    return sum(float(getattr(amount, part)) for amount in amounts if amount is not None)
 
 
 def _conditions(
@@ -373,23 +375,27 @@ def _conditions(
     obstacles = {tier.name: obstacle for tier in reachable if (obstacle := _obstacle(tier, view.supply))}
     notes += "".join(f"; tier {name} cannot launch instances: {obstacle}" for name, obstacle in obstacles.items())
     all_notes = notes + "".join(f"; {text}" for text in troubles)
+    can_launch = any(tier.name not in obstacles for tier in open_tiers)
     if not view.nodes and open_tiers:
-        can_launch = any(tier.name not in obstacles for tier in open_tiers)
         state = "launches instances on demand" if can_launch else "cannot launch instances"
         yield condition("Ready", True, "HasCapacity", f"has no nodes and {state}{all_notes}")
     elif view.nodes:
         nodes = [node for node in view.nodes if not _is_abandoned(node)]
-        if abandoned := len(view.nodes) - len(nodes):
-            cap = sum(_vcpu(node, "cap") for node in nodes)
+        abandoned, available = len(view.nodes) - len(nodes), sum(node.is_available for node in nodes)
+        is_down = bool(nodes) and not available and not can_launch
         parts = [
-            counted(len(nodes), "node"),
-            f"{view.claimed:g} of {cap:g} vCPU claimed",
+            describe_nodes(len(nodes), available),
+            *([] if is_down else [f"{view.claimed:g} of {cap:g} vCPU claimed"]),
             *([f"{counted(queued, 'job')} queued"] if queued else []),
             *([waiting] if waiting else []),
         ]
         parts += [f"{abandoned} abandoned launch{'es' * (abandoned > 1)}"] if abandoned else []
         parts += ["`survive` is not met"] if view.survival is not None and view.survival.holds is False else []
-        yield condition("Ready", True, "HasCapacity", ", ".join(parts) + all_notes)
+        if is_down:
+            down = condition("Ready", False, "NodesUnavailable", ", ".join(parts) + all_notes)
+            yield down.because_of(min(node.ref for node in nodes))
+        else:
+            yield condition("Ready", True, "HasCapacity", ", ".join(parts) + all_notes)
     else:
         join = f"has no nodes. Run `rmctl node join NAME --pool {pool.name}` to get a join command"
         yield condition("Ready", False, "NoNodes", join + notes)

@@ -8,6 +8,7 @@ from pydantic import Field
 
 from rmctl.resources.kinds.pool import InstanceShape, Machine, RootVolume
 from rmctl.resources.model import Bool, Frozen, Instant, Number, Text
+from rmctl.resources.records.allocation import is_available
 from rmctl.resources.resource import Resource, Spec, Status
 
 NodePhase = Literal["prospective", "booting", "running", "silent", "stopping", "terminated", "released", "lost"]
@@ -275,6 +276,10 @@ class NodeStatus(Status):
 
 class Node(Resource[NodeSpec, NodeStatus]):
     """A node resource."""
+
+    @property
+    def is_available(self) -> bool:
+        return is_available(row.reason for row in self.status.no_schedule)
 
     @property
     def is_spare(self) -> bool:

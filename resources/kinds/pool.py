@@ -496,10 +496,12 @@ class TierStatus(Frozen):
     """The number of nodes, including those that are still launching."""
     prospective: int = 0
     """The number of nodes that are still launching or booting."""
+    unavailable: int = 0
+    """The number of nodes that are unavailable."""
     max_nodes: int | None = None
     """The tier's `maxNodes`."""
     free_capacity: float = 0
-    """The unallocated CPU capacity of its nodes, in vCPUs."""
+    """The unallocated CPU capacity of its available nodes, in vCPUs."""
     price_per_hour: float | None = None
     """For an elastic tier, the total hourly price of the instances whose price is known."""
     backoff: tuple[BackOff, ...] = ()
@@ -536,6 +538,9 @@ class PoolStatus(Status):
 
     node_count: int = 0
     """The number of nodes."""
+    unavailable_nodes: int = 0
+    """The number of nodes that cannot run jobs, and count towards no capacity: those that are unreachable, are being
+    terminated, have not reported their capacity, or whose agent has failed. A cordoned node is available."""
     live_spares: int = 0
     """The number of hot spares whose agents are connected."""
     spare_target: int = 0
@@ -543,9 +548,9 @@ class PoolStatus(Status):
     used_capacity_fraction: float = 0
     """`claimedCapacity` divided by `totalCapacity`; 0 for an empty pool."""
     claimed_capacity: float = 0
-    """The allocated CPU capacity, in vCPUs."""
+    """The allocated CPU capacity of the available nodes, in vCPUs."""
     total_capacity: float = 0
-    """The allocatable CPU capacity of all nodes, in vCPUs."""
+    """The allocatable CPU capacity of the available nodes, in vCPUs."""
     waiting_jobs: int = 0
     """The number of jobs that are waiting for a node."""
     queue: PoolQueueStatus | None = None

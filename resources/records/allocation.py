@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from rmctl.resources.counted import Counts
@@ -14,6 +15,11 @@ DRAINING = "draining"
 UNREACHABLE = "unreachable"
 UNUSABLE = (UNREACHABLE, "no inventory", "terminating", "not ready")
 """NoSchedule reasons that rule out all work. Node services run on any other node, even a drained one."""
+
+
+def is_available(no_schedule: Iterable[str]) -> bool:
+    """Return True if a node with these NoSchedule reasons can run work. Only such nodes count towards any total."""
+    return not any(reason in UNUSABLE for reason in no_schedule)
 
 
 @dataclass(frozen=True)

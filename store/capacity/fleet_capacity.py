@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
 
 from sqlalchemy import and_, case, exists, func, select
 
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.records.allocation import is_available
+from rmctl.store import resources
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import device_bookings, devices, machines, node_blocks, node_scalars, pool_rollup
 from rmctl.store.db.transaction import Tx
 
 _pools = prepared(select(pool_rollup).order_by(pool_rollup.c.pool))
 _nodes = prepared(select(node_scalars))
-_blocked = prepared(select(node_blocks.c.node).distinct())
+_blocks = prepared(select(node_blocks.c.node, node_blocks.c.reason))
+_blocked_nodes = prepared(select(node_scalars).where(node_scalars.c.node.in_(select(node_blocks.c.node))))
 _booked = exists().where(device_bookings.c.node == devices.c.node, device_bookings.c.device == devices.c.id)
 _devices = prepared(
     select(
@@ -52,22 +56,43 @@ UsageByName = Mapping[str, Mapping[str, CapacityUsage]]
 
 
 def of_pools(tx: Tx) -> UsageByName:
+    """Return the totals of each pool's available nodes."""
     by_pool: dict[str, dict[str, CapacityUsage]] = {}
     for row in tx.execute(_pools):
         by_pool.setdefault(row.pool, {})[row.resource] = CapacityUsage(row.capacity, row.allocated)
+    for name, lost in of_unavailable_nodes(tx).items():
+        node = resources.by_name(tx, Node, name)
+        totals = {} if node is None else by_pool.get(node.spec.pool, {})
+        for resource in totals.keys() & lost.keys():
+            total, part = totals[resource], lost[resource]
+            totals[resource] = CapacityUsage(total.capacity - part.capacity, total.claimed - part.claimed)
     return by_pool
 
 
 def of_nodes(tx: Tx) -> UsageByName:
+    return _by_node(tx.execute(_nodes))
+
+
+def of_unavailable_nodes(tx: Tx) -> UsageByName:
+    """Return the part of the ledger that no total may count."""
+    names = unavailable_nodes(tx)
+    return _by_node(row for row in tx.execute(_blocked_nodes) if row.node in names) if names else {}
+
+
+def _by_node(rows: Iterable[Any]) -> UsageByName:
     by_node: dict[str, dict[str, CapacityUsage]] = {}
-    for row in tx.execute(_nodes):
+    for row in rows:
         by_node.setdefault(row.node, {})[row.resource] = CapacityUsage(row.capacity, row.allocated)
     return by_node
 
 
 def unschedulable_nodes(tx: Tx) -> frozenset[str]:
     """Return the names of the nodes that are unschedulable."""
-    return frozenset(row.node for row in tx.execute(_blocked))
+    return frozenset(row.node for row in tx.execute(_blocks))
+
+
+def unavailable_nodes(tx: Tx) -> frozenset[str]:
+    return frozenset(row.node for row in tx.execute(_blocks) if not is_available([row.reason]))
 
 
 def devices_of_nodes(tx: Tx) -> Mapping[str, tuple[DeviceCount, ...]]:

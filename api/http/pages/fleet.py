@@ -14,9 +14,9 @@ from rmctl.api.http.pages.render import format_vcpu, page_url
 from rmctl.api.http.presentation import read_tiers
 from rmctl.api.http.presenters.base import Tiers
 from rmctl.api.http.problems import bad_request
-from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.controllers.fleet.view import Fleet as FleetState
+from rmctl.controllers.messages import describe_nodes
 from rmctl.store.capacity import fleet_capacity, ledger
 from rmctl.store.capacity.fleet_capacity import CapacityUsage, DeviceCount, UsageByName
 from rmctl.store.db.transaction import Tx
@@ -82,12 +82,16 @@ class MapInputs(NamedTuple):
     devices: Mapping[str, tuple[DeviceCount, ...]]
     prices: Mapping[str, float | None]
     unschedulable: frozenset[str]
+    unavailable: frozenset[str]
     shown: str
     now: float
     has_squares: bool
 
     def needs_attention(self, node: StatusEntry) -> bool:
         return node.ready != "True" or node.stored_name in self.unschedulable
+
+    def available(self, nodes: Sequence[StatusEntry]) -> list[StatusEntry]:
+        return [node for node in nodes if node.stored_name not in self.unavailable]
 
     def usage(self, node: StatusEntry) -> CapacityUsage:
         """Return the node's capacity and usage for the resource that the map is showing."""
@@ -110,6 +114,7 @@ def fleet(tx: Tx, lines: StatusSnapshot, shown: str, pool: str = "", copy: Fleet
         fleet_capacity.devices_of_nodes(tx),
         fleet_capacity.prices(tx),
         fleet_capacity.unschedulable_nodes(tx),
+        fleet_capacity.unavailable_nodes(tx),
         shown,
         tx.now,
         len(nodes) <= MAX_SQUARES,
@@ -125,7 +130,7 @@ def fleet(tx: Tx, lines: StatusSnapshot, shown: str, pool: str = "", copy: Fleet
         max(0, len(needing_attention) - MAX_ATTENTION_NODES),
         tuple(_pools([pool] if pool else pools, nodes, tiers, view)),
         pool,
-        count_models(tx, nodes),
+        count_models(tx, view.available(nodes)),
         len(nodes) <= MAX_NAMED_SQUARES,
         read_losses(tx, copy, [pool] if pool else pools),
     )
@@ -163,17 +168,18 @@ def _pools(pools: Sequence[str], nodes: Sequence[StatusEntry], tiers: Tiers, vie
 
 
 def _tier(name: str, nodes: Sequence[StatusEntry], view: MapInputs) -> TierCapacity:
-    usages = [view.capacity.get(node.stored_name, {}).get("vcpu", NO_CAPACITY) for node in nodes]
+    available = view.available(nodes)
+    usages = [view.capacity.get(node.stored_name, {}).get("vcpu", NO_CAPACITY) for node in available]
     capacity, claimed = sum(usage.capacity for usage in usages), sum(usage.claimed for usage in usages)
     prices = [view.prices[node.stored_name] or 0.0 for node in nodes if node.stored_name in view.prices]
     healthy = [node for node in nodes if not view.needs_attention(node)]
     fills = Counter(_fill(view.usage(node)) for node in healthy)
     return TierCapacity(
         name,
-        counted(len(nodes), "node", "nodes"),
+        describe_nodes(len(nodes), len(available)),
         f"{format_vcpu(claimed)} of {format_vcpu(capacity)} vCPU claimed",
         _largest_fit(healthy, view),
-        _devices(nodes, view),
+        _devices(available, view),
         f"{sum(prices):,.2f} per hour" if prices else "",
         tuple(_square(node, view) for node in nodes) if view.has_squares else (),
         () if view.has_squares else tuple(fills[fill] for fill in range(FILL_LEVELS + 1)),

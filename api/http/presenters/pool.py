@@ -126,7 +126,7 @@ def _tier_facts(tier: Tier, status: TierStatus | None) -> Iterator[Fact]:
     if status is None:
         yield Fact("Nodes", "0")
         return
-    yield Fact("Nodes", joined(_node_count(status), _prospective(status), _free(status)))
+    yield Fact("Nodes", joined(_node_count(status), _prospective(status), _unavailable(status), _free(status)))
     if status.price_per_hour is not None:
         yield Fact("Price", format_price(status.price_per_hour), wide=True)
     for types, location, until, reason in machines.grouped_backoffs(status, "all types"):
@@ -137,7 +137,7 @@ def _tier_facts(tier: Tier, status: TierStatus | None) -> Iterator[Fact]:
 def _tier_row(tier: TierStatus) -> Row:
     nodes = counted(tier.nodes, "node") if tier.max_nodes is None else f"{_node_count(tier)} nodes"
     price = "" if tier.price_per_hour is None else format_price(tier.price_per_hour)
-    return (tier.name, joined(nodes, _prospective(tier)), _free(tier), price)
+    return (tier.name, joined(nodes, _prospective(tier), _unavailable(tier)), _free(tier), price)
 
 
 def _node_count(tier: TierStatus) -> str:
@@ -146,6 +146,10 @@ def _node_count(tier: TierStatus) -> str:
 
 def _prospective(tier: TierStatus) -> str:
     return f"{tier.prospective} launching" if tier.prospective else ""
+
+
+def _unavailable(tier: TierStatus) -> str:
+    return f"{tier.unavailable} unavailable" if tier.unavailable else ""
 
 
 def _free(tier: TierStatus) -> str:

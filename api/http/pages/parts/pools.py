@@ -45,6 +45,7 @@ class PoolCapacity(NamedTuple):
 
     name: str
     nodes: int
+    unavailable: int
     percent: int
     claimed: str
     free: str
@@ -61,8 +62,8 @@ class PoolCapacity(NamedTuple):
 def usage_by_pool(tx: Tx, lines: StatusSnapshot) -> UsageByName:
     """Return each pool's claimed CPU, memory and GPUs. A GPU that is shared or unhealthy counts as claimed."""
     usage = {pool: dict(resources) for pool, resources in fleet_capacity.of_pools(tx).items()}
-    devices = fleet_capacity.devices_of_nodes(tx)
-    for node in lines.of("node"):
+    devices, unavailable = fleet_capacity.devices_of_nodes(tx), fleet_capacity.unavailable_nodes(tx)
+    for node in (node for node in lines.of("node") if node.stored_name not in unavailable):
         for gpus in (count for count in devices.get(node.stored_name, ()) if count.sort == GPU):
             pool = usage.setdefault(node.pool, {})
             capacity, claimed = pool.get(GPU, CapacityUsage())
@@ -85,9 +86,12 @@ def pool_capacities(
     tx: Tx, lines: StatusSnapshot, usage: UsageByName, trends: Mapping[str, Trend]
 ) -> tuple[PoolCapacity, ...]:
     nodes = Counter(node.pool for node in lines.of("node"))
+    names = fleet_capacity.unavailable_nodes(tx)
+    unavailable = Counter(node.pool for node in lines.of("node") if node.stored_name in names)
     stored = [pool for _, pool in read_resources(tx, lines.of("pool")) if isinstance(pool, Pool)]
     promises = {pool.name: conditions.find(pool.status.conditions, "Survives") for pool in stored}
     queues = {pool.name: pool.status.queue for pool in stored}
+    waiting = {pool.name: pool.status.waiting_jobs for pool in stored}
     summaries = []
     for name in sorted(line.stored_name for line in lines.of("pool")):
         vcpu, queue = usage.get(name, {}).get("vcpu", CapacityUsage()), queues.get(name)
@@ -95,13 +99,14 @@ def pool_capacities(
             PoolCapacity(
                 name,
                 nodes[name],
+                unavailable[name],
                 vcpu.claimed * 100 // vcpu.capacity if vcpu.capacity else 0,
                 format_vcpu(vcpu.claimed),
                 format_vcpu(vcpu.free),
                 trends.get(name),
                 find_scarcest([usage.get(name, {})]),
                 None if queue is None else queue.queued_jobs,
-                0 if queue is None else queue.unschedulable_jobs,
+                waiting.get(name, 0) if queue is None else queue.unschedulable_jobs,
                 () if queue is None else tuple(map(_project_share, queue.projects)),
                 *((promise.status, promise.message) if (promise := promises.get(name)) else ("", "")),
             )
