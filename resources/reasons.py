@@ -163,7 +163,18 @@ ReadyReason: TypeAlias = """(
 # The other conditions. Their status says whether there is a problem, so their reasons have no nature. They may also
 # use any Ready reason.
 
-SurvivalReason = Literal["HasCapacity", "NoRoom", "Braked", "RestartLimit", "ZoneUnknown", "Plugins"]
+SurvivalReason = Literal[
+    "HasCapacity",
+    "NoRoom",
+    "CannotStart",
+    "Braked",
+    "RestartLimit",
+    "JobsDown",
+    "NodeSilent",
+    "LaunchFailed",
+    "ZoneUnknown",
+    "Plugins",
+]
 # fmt: off
 DetailType = Literal[
     "Stalled", "Complete", "Available", "CrashLooping", "Unschedulable", "Moving", "RunOverdue",

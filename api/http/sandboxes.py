@@ -12,8 +12,8 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning import drain_preview
 from rmctl.controllers.planning.improvement import preview as improvement
 from rmctl.controllers.planning.improvement.planner import Planner
+from rmctl.controllers.planning.loss_forecast import find_new_failures
 from rmctl.controllers.planning.sandbox import Sandbox
-from rmctl.controllers.planning.survival import find_new_failures
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.node import Node

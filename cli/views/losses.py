@@ -9,6 +9,12 @@ from rmctl.cli.output.terminal import safe
 from rmctl.cli.views.wire import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quantities import format_price
+from rmctl.resources.records.loss_terms import (
+    describe_assumed_loss,
+    describe_kept_instances,
+    describe_launch_doubt,
+    qualified,
+)
 from rmctl.resources.records.messages import abridged
 
 MAX_NAMED = 8
@@ -35,6 +41,11 @@ def loss_lines(loss: Document) -> Iterator[str]:
     if advised := next((job for job in jobs if job.get("wouldFit")), None):
         yield safe(f"{_qualified(advised['job'], advised)} would fit if")
         yield from (safe(f"  {number}. {text}") for number, text in enumerate(advised["wouldFit"], 1))
+    doubts = (describe_launch_doubt(each["tier"], each["problem"]) for each in loss["launches"] if "problem" in each)
+    yield from map(safe, dict.fromkeys(doubts))
+    if kept := describe_kept_instances(loss):
+        yield safe(f"{kept}.")
+    yield _describe_loss(loss)
     yield _describe_assumptions(loss["assumptions"], len(loss["nodes"]))
 
 
@@ -47,14 +58,14 @@ def _cells(job: Document) -> tuple[str, str, str]:
 
 
 def _traffic_cells(row: Document) -> tuple[str, str, str]:
-    name = _qualified(row["name"], row) if row["project"] else row["name"]
+    name = _qualified(row["name"], row)
     if row["outcome"] != "back":
         return name, OUTCOMES.get(row["outcome"], "unknown"), row["reason"]
     return name, format_duration(row["backAfterSeconds"]) if row["backAfterSeconds"] else "none", row["target"]
 
 
 def _qualified(name: str, owner: Document) -> str:
-    return name if owner["project"] == "default" else f"{name} (project {owner['project']})"
+    return qualified(name, owner["project"])
 
 
 def _describe_launches(launches: Sequence[Document]) -> str:
@@ -64,6 +75,15 @@ def _describe_launches(launches: Sequence[Document]) -> str:
     spares = sum(launch["spare"] for launch in launches)
     replacing = f"; {spares} {'replaces a spare' if spares == 1 else 'replace spares'}" if spares else ""
     return f"launches: {len(launches)} instance{'s' * (len(launches) > 1)}, {price}{unpriced}{replacing}"
+
+
+def _describe_loss(loss: Document) -> str:
+    """A failover must first rule out that only the node's server has failed."""
+    assumed = f"Assumes that {describe_assumed_loss(len(loss['nodes']))}"
+    has_gap = any(row.get("backAfterSeconds") for row in loss.get("traffic", ()))
+    if has_gap and (seconds := loss["assumptions"].get("silentSeconds")):
+        return f"{assumed}. If one of several does, a failover takes about {format_duration(seconds)}."
+    return f"{assumed}."
 
 
 def _describe_assumptions(assumptions: Document, nodes: int) -> str:

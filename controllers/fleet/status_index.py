@@ -75,6 +75,7 @@ class StatusEntry(NamedTuple):
     pool: str
     tier: str
     restarts: int
+    last_exit_cause: str
     created_at: float
     labels: Mapping[str, str]
     pending: bool
@@ -350,6 +351,7 @@ def entry_of(row: Any) -> StatusEntry:
         pool=_text(pool_of(kind, spec)),
         tier=_text(spec.get("tier")),
         restarts=_restarts(status.get("restarts")),
+        last_exit_cause=_text((status.get("lastExit") or {}).get("cause")) if kind == "job" else "",
         created_at=row.created_at,
         labels=labels,
         pending=status.get("phase") == "pending",

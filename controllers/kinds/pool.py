@@ -25,6 +25,7 @@ from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL, Interruption
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import (
     BackOff,
+    FailedBoot,
     Pool,
     PoolStatus,
     Reclaim,
@@ -130,17 +131,12 @@ class PoolController:
         )
 
     def decide(self, resource: Pool, view: PoolView, facts: Facts) -> Decision:
-        fixed = resource.spec.fixed_tier
         silent = mass_failure(view.nodes, facts.now)
         unhealthy_nodes = unhealthy(view.nodes)
-        default_tier = "" if fixed is None else fixed.name
         cap = _vcpu(view.nodes, "cap")
         reclaims = _reclaims(resource, view.nodes, facts.now)
         recommendations = _within_hour((*resource.status.recommendations, *view.recommendations), facts.now)
-        tiers = tuple(
-            _tier(tier, view, default_tier, _last_refusal(resource, tier, view, facts.now))
-            for tier in resource.spec.tiers
-        )
+        tiers = tuple(_tier(resource, tier, view, facts.now) for tier in resource.spec.tiers)
         troubles = _troubles(resource, view, tiers)
         pool_conditions = (
             *_conditions(resource, view, cap, silent, unhealthy_nodes, troubles.values()),
@@ -237,6 +233,20 @@ def _last_refusal(pool: Pool, tier: Tier, view: PoolView, now: float) -> BackOff
     return None if _last_launch(view, tier.name) > _refused_at(last) else last
 
 
+def _last_failed_boot(pool: Pool, tier: Tier, view: PoolView, now: float) -> FailedBoot | None:
+    """Return the tier's last boot timeout, which outlasts its backoff, unless an instance no older has joined."""
+    before = next((status for status in pool.status.tiers if status.name == tier.name), TierStatus(name=tier.name))
+    last = before.failed_boot if pool.generation == pool.status.observed_generation else None
+    known = {entry.until for entry in before.backoff}
+    for entry in view.launch_backoffs:
+        if (entry.tier, entry.code) == (tier.name, BOOT_TIMEOUT) and whole_milliseconds(entry.until) not in known:
+            last = FailedBoot(at=whole_milliseconds(now), reason=entry.reason)
+    if last is None:
+        return None
+    joined = (node for node in view.nodes if node.spec.tier == tier.name and node.status.phase == "running")
+    return None if any(node.created_at >= last.at - tier.provision_timeout_seconds for node in joined) else last
+
+
 def _last_launch(view: PoolView, tier: str | None) -> float:
     """Return when the provider last accepted a launch in the tier, or 0."""
     machines = (node.status.machine for node in view.nodes if node.spec.tier == tier)
@@ -318,8 +328,9 @@ def _spend(pool: Pool, view: PoolView) -> Spend | None:
     return Spend(per_hour=per_hour, ceiling=ceiling, unpriced=sum(cost.unpriced for cost in costs))
 
 
-def _tier(tier: Tier, view: PoolView, default_tier: str, refused: BackOff | None) -> TierStatus:
+def _tier(pool: Pool, tier: Tier, view: PoolView, now: float) -> TierStatus:
     """Build a tier's status. Nodes without a tier belong to the fixed tier."""
+    default_tier = "" if pool.spec.fixed_tier is None else pool.spec.fixed_tier.name
     nodes = [node for node in view.nodes if (node.spec.tier or default_tier) == tier.name]
     launched = [node for node in nodes if node.spec.provider != "agent" and not _is_abandoned(node)]
     backoffs = (entry for entry in view.launch_backoffs if entry.tier == tier.name)
@@ -336,7 +347,8 @@ def _tier(tier: Tier, view: PoolView, default_tier: str, refused: BackOff | None
             BackOff(instance_type=entry.instance_type, zone=entry.place, until=entry.until, reason=entry.reason)
             for entry in backoffs
         ),
-        refused=refused,
+        refused=_last_refusal(pool, tier, view, now),
+        failed_boot=_last_failed_boot(pool, tier, view, now),
     )
 
 

@@ -12,7 +12,6 @@ from rmctl.controllers.cloud.instance_description import planned_devices
 from rmctl.controllers.cloud.provider_requests import CHECK, RUN
 from rmctl.controllers.fleet.traffic import enqueue_addresses
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.planning.launch_preview import Launches
 from rmctl.controllers.providers import elastic_ips
 from rmctl.controllers.providers.agent_commands import set_rank_command
@@ -20,6 +19,7 @@ from rmctl.controllers.providers.agent_driver import BEGIN, PREPARE, SET_RANK, S
 from rmctl.controllers.providers.instance_reports import check_ownership, put_newer
 from rmctl.controllers.providers.slot_commands import START_SLOTS, instances_of, is_stop
 from rmctl.controllers.providers.volume_commands import COPY_EFFECTS
+from rmctl.controllers.workloads.start_needs import find_missing_secret
 from rmctl.placement.request import DRIVER_PREFIX
 from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.job import Job
@@ -147,9 +147,8 @@ class Assumptions:
     def _start(self, tx: Tx, effect: EffectRecord) -> ApplyResult:
         request, job = effect.request, resources.by_uid(tx, effect.uid)
         assert isinstance(job, Job)
-        for path, key in job.spec.secret_keys():
-            if not secrets.contains(tx, job.project, key.secret, key.key):
-                return Deferred(missing_secret(path, job.project, key.secret, key.key), NEVER_SECONDS)
+        if problem := find_missing_secret(job, partial(secrets.contains, tx)):
+            return Deferred(problem, NEVER_SECONDS)
         for mount in request.get("mounts", {}).values():
             copy = CopyRef(mount["name"], job.project, mount["volume"], mount["id"])
             volumes.put_report(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 
@@ -72,6 +72,7 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
     obstacles = {
         ref: obstacle for node in terms for ref, obstacle in find_obstacles(jobs[node.spec.node], node).items()
     }
+    booted = {name for name in sandbox.fleet.nodes.by_name if (view := sandbox.fleet.view.node(name)) and view.booted}
     stuck: dict[Ref, Obstacle] = {}
     victims: dict[Ref, dict[str, str]] = {}
 
@@ -109,7 +110,7 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
         for node in terms
         for seen in jobs[node.spec.node]
     ]
-    outages = _outage_warnings(planned, sandbox) if spec.force else ()
+    outages = _outage_warnings(planned, sandbox, booted) if spec.force else ()
     incomplete = {"incomplete": sandbox.problem} if sandbox.problem else {}
     previews = [asdict(_with_victims(job.preview, victims.get(job.seen.ref, {}))) for job in planned]
     return {"jobs": previews, "warnings": [*outages, *staying], **incomplete}
@@ -239,7 +240,7 @@ def _grace_warning(seen: ObservedJob, terms: DrainContext) -> str:
     return f"may take {format_duration(grace)} to stop (stopGraceSeconds), {lasts}"
 
 
-def _outage_warnings(planned: Sequence[_Planned], sandbox: Sandbox) -> Iterator[str]:
+def _outage_warnings(planned: Sequence[_Planned], sandbox: Sandbox, booted: Collection[str]) -> Iterator[str]:
     """Yield warnings that name the bundle entries that a forced drain would leave without a ready job.
 
     Entries whose outage has the same cause share one warning.
@@ -250,7 +251,7 @@ def _outage_warnings(planned: Sequence[_Planned], sandbox: Sandbox) -> Iterator[
         job = drained.seen.job
         if job is None or not job.spec.active or job.spec.runs_to_completion or not disruption.is_serving(job):
             continue
-        outage = _outage(drained, job, by_uid, sandbox)
+        outage = _outage(drained, job, by_uid, sandbox, booted)
         if outage:
             project = "" if job.project == "default" else f" in project {job.project}"
             entries.setdefault(outage, {})[f"{job.spec.bundle}/{job.spec.entry}{project}"] = None
@@ -258,10 +259,12 @@ def _outage_warnings(planned: Sequence[_Planned], sandbox: Sandbox) -> Iterator[
         yield f"no job in {report.join_names(list(names))} will be {outage}"
 
 
-def _outage(drained: _Planned, job: Job, planned: Mapping[str, _Planned], sandbox: Sandbox) -> str:
+def _outage(
+    drained: _Planned, job: Job, planned: Mapping[str, _Planned], sandbox: Sandbox, booted: Collection[str]
+) -> str:
     """Describe the outage that draining this job would cause for its bundle entry, or return "" if there is none.
 
-    The text completes the sentence "no job in ENTRY will be …".
+    The text completes the sentence "no job in ENTRY will be …". `booted` is as of the drain's start.
     """
     peers = disruption.peers_of(job, drained.seen.siblings, with_stopped=True)
     serving = [job, *filter(disruption.is_serving, peers)]
@@ -270,10 +273,9 @@ def _outage(drained: _Planned, job: Job, planned: Mapping[str, _Planned], sandbo
     if all(planned[member.uid].preview.obstacle in CANNOT_RESTART for member in serving):
         return f"running: {CANNOT_RESTART[drained.preview.obstacle]}"
     histories = [sandbox.jobs[member.ref] for member in serving]
-    if all(
-        history.down_at and history.allocations[-1:] and history.allocations[-1].node in sandbox.launches
-        for history in histories
-    ):
+    targets = [history.allocations[-1].node for history in histories if history.allocations]
+    needs_boot = bool(targets) and not any(node in booted for node in targets)
+    if needs_boot and all(history.down_at for history in histories):
         gap = min(history.ready_at or math.inf for history in histories) - max(
             history.down_at or 0 for history in histories
         )
@@ -281,7 +283,10 @@ def _outage(drained: _Planned, job: Job, planned: Mapping[str, _Planned], sandbo
             return f"ready for about {format_duration(round(gap))}: the drain ends before a new instance has booted"
     if peers and not drained.terms.timeout_seconds:
         return "ready until a job has restarted elsewhere"
+    late = f"if no new instance has booted when the drain ends in {format_duration(drained.terms.timeout_seconds)}"
     verdict = check_disruption(drained.seen, job, drained.terms)
     if isinstance(verdict, disruption.Proceed) and verdict.leaves_none_ready:
-        return "ready while the last ready job is moving"
+        return f"ready while the last ready job is moving{f', or {late}' if needs_boot else ''}"
+    if needs_boot:
+        return f"ready {late}"
     return ""

@@ -19,9 +19,11 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref, job_display_name, job_ref, to_display_name
+from rmctl.resources.records.machine import LaunchRequest
 from rmctl.resources.records.messages import abridged
 
 PREFIXES = {"node/": "name", "zone=": "zone", "tier=": "tier"}
@@ -91,10 +93,23 @@ class _Report:
         told = [facts.lost_seconds for facts in map(reader.facts, nodes) if facts is not None]
         timeouts = (pool.spec.disconnect.lost_seconds for pool in self._pools.values())
         self._lost_seconds = max((*timeouts, *told), default=0.0)  # a lowered timeout applies once an agent reconnects
+        self._limited_instances = [name for name in nodes if self._is_limited(sandbox.fleet.nodes.by_name[name])]
         self._advised = 0
         self._traffic = TrafficPreview(sandbox, nodes, reader)
         sandbox.jobs.clear()
         sandbox.assumptions.boot_seconds.clear()
+
+    def _is_limited(self, node: Node) -> bool:
+        """Return True for a cloud instance that counts towards a limit for as long as it exists."""
+        pool = self._pools.get(node.spec.pool)
+        if pool is None or node.spec.instance is None or node.spec.tier in self._sandbox.assumptions.lost_tiers:
+            return False
+        tier = pool.spec.tier(node.spec.tier or "")
+        return pool.spec.limits.spend_per_hour is not None or (tier is not None and tier.max_nodes is not None)
+
+    def _launch_problem(self, machine: LaunchRequest) -> str:
+        tiers = self._pools[machine.pool].status.tiers if machine.pool in self._pools else ()
+        return next((tier.launch_problem for tier in tiers if tier.name == machine.tier), "")
 
     def to_document(self, reader: FleetReader) -> Document:
         sandbox = self._sandbox
@@ -105,6 +120,7 @@ class _Report:
         jobs = [job for job in found if not job.spec.node_service and job.spec.active and not job.deleting]
         rows = [self._row(reader, job) for job in jobs]
         down = (job for job, row in zip(jobs, rows, strict=True) if row["outcome"] == "down")
+        pools = self._pools.values()
         machines = (machine for name, machine in sandbox.launches.items() if name not in self._earlier_launches)
         return (
             {
@@ -115,11 +131,14 @@ class _Report:
                 "launches": [
                     {"instanceType": each.spec["instanceType"], "tier": each.tier, "pricePerHour": each.price}
                     | {"spare": bool(each.spec.get("spare"))}
+                    | ({"problem": problem} if (problem := self._launch_problem(each)) else {})
                     for each in machines
                 ],
                 "assumptions": {
                     "lostSeconds": self._lost_seconds,
                     "bootSeconds": sorted(sandbox.assumptions.boot_seconds),
+                    "silentSeconds": max((each.spec.disconnect.silent_seconds for each in pools), default=0.0),
+                    "keptInstances": self._limited_instances if any("wouldFit" in row for row in rows) else [],
                 },
             }
             | ({"traffic": traffic} if (traffic := list(self._traffic.rows(reader))) else {})

@@ -1,4 +1,4 @@
-"""Checks whether a pool's services would get a node again after the loss of a node or a zone.
+"""The quick check of whether a pool's services would start again after the loss of a node or a zone.
 
 A sandbox is too slow to run for every node, so this applies the recovery rules and `schedule` to a copy of the fleet.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Literal, NamedTuple
 
@@ -16,22 +16,25 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.job.restart_policy import recent_restarts, restart_limit
 from rmctl.controllers.kinds.job.scheduling import seed_of
-from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.explanation import members_of, request_of
 from rmctl.controllers.scheduling.preemption import schedule_preempting
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, Trial, recovery_order
 from rmctl.controllers.workloads.disruption import co_located
+from rmctl.controllers.workloads.start_needs import find_missing_secret
+from rmctl.resources.kinds import edge
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node_service import job_name_on
 from rmctl.resources.kinds.pool import Pool, Survive
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.reasons import SurvivalReason
-from rmctl.resources.records.allocation import UNUSABLE
+from rmctl.resources.records.allocation import UNUSABLE, Allocation
+from rmctl.resources.records.loss_terms import describe_launch_doubt
 from rmctl.resources.records.machine import LaunchBackoff
 from rmctl.resources.records.messages import abridged
-from rmctl.store.capacity.survival import Verdict
 
+Failure = SurvivalReason | Literal[""]
 NEW_INSTANCE = "a new instance"
 
 
@@ -48,17 +51,26 @@ class Case(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The fate of the services on the lost nodes. `reason` is empty if all that are covered get a node again."""
+    """The fate of the jobs on the lost nodes. `reason` is empty if all that are covered would start again."""
 
     case: Case
     targets: Mapping[Ref, str]
-    down: int = 0
-    uncovered: frozenset[Ref] = frozenset()
-    reason: SurvivalReason | Literal[""] = ""
-    detail: str = ""
+    stranded: Mapping[Ref, str]
+    """The covered jobs that would stay down, each with its obstacle, unless it merely fits nowhere."""
+    uncovered: frozenset[Ref]
+    """The other jobs that would stay down."""
+    reason: Failure
+    has_edge: bool
+    doubt: str = ""
+    """Why a launch that the recovery needs may fail."""
 
-    def describe_failure(self) -> str:
-        return f"{counted(self.down, 'job')} would stay down" + (f", because {self.detail}" if self.detail else "")
+    @property
+    def down(self) -> int:
+        return len(self.stranded)
+
+    @property
+    def is_harmless(self) -> bool:
+        return not (self.stranded or self.uncovered or self.has_edge)
 
 
 class SurvivalCheck:
@@ -93,34 +105,56 @@ class SurvivalCheck:
         return [Case(f"node/{node.name}", (node.name,)) for node in fullest]
 
     def test(self, case: Case) -> Outcome:
-        jobs = list(self._jobs_in_recovery_order(case))
+        allocations = [each for node in case.nodes for each in self._reader.allocations(node=node)]
+        has_edge = any(each.owner.name == job_name_on(edge.SERVICE, each.node) for each in allocations if each.service)
+        jobs = list(self._jobs_in_recovery_order(case, [each for each in allocations if not each.service]))
         lost = {job.ref for job in jobs}
-        uncovered = {job.ref for job in jobs if not self._is_covered(job, case, lost)}
-        services = {job.ref for job in jobs if not job.spec.runs_to_completion and job.spec.schedule is None}
-        outcome = Outcome(case, {}, uncovered=frozenset(uncovered & services))
-        covered = services - uncovered
+        excluded = {job.ref for job in jobs if not self._may_recover(job, case, lost)}
+        covered = {job.ref for job in jobs if _is_service(job) and job.ref not in excluded}
+        others = frozenset(job.ref for job in jobs if job.ref not in covered and job.spec.schedule is None)
         silence = replace(self._silence, names=tuple({*self._silence.names, *case.nodes}))
         if covered and silence.exceeds(self.pool.spec.brake):
-            return outcome._replace(
-                down=len(covered), reason="Braked", detail=describe_brake(self.pool, silence, case.nodes)
-            )
-        exhausted = [job for job in jobs if job.ref not in uncovered and self._is_at_restart_limit(job)]
+            braked = dict.fromkeys(covered, describe_brake(self.pool, silence, case.nodes))
+            return Outcome(case, {}, braked, others, "Braked", has_edge)
+        exhausted = [job for job in jobs if job.ref not in excluded and self._is_at_restart_limit(job)]
         broken = {(job.project, job.spec.bundle) for job in exhausted if job.spec.requirements.essential}
         recovering = {job.ref for job in jobs if (job.project, job.spec.bundle) not in broken}
-        recovering -= uncovered | {job.ref for job in exhausted}
+        recovering -= excluded | {job.ref for job in exhausted}
         with Trial(self._view) as trial:
             placed = dict(self._recover(jobs, recovering, case, trial))
-        outcome = outcome._replace(targets={ref: node for ref, node in placed.items() if ref in covered})
-        if not (down := covered - placed.keys()):
-            return outcome
-        if limited := next((job for job in exhausted if job.ref in down), None):
-            detail = f"{limited.ref} has used up its restarts for this hour"
-            return outcome._replace(down=len(down), reason="RestartLimit", detail=detail)
-        return outcome._replace(down=len(down), reason="NoRoom")
+            doubt = self._find_doubt(trial)
+        obstacles = {job.ref: self._find_start_obstacle(job) for job in jobs if job.ref in placed}
+        started = {ref: node for ref, node in placed.items() if not obstacles.get(ref)}
+        stranded = {ref: obstacles.get(ref, "") for ref in covered - started.keys()}
+        reason: Failure = ""
+        if limited := [job.ref for job in exhausted if job.ref in stranded]:
+            reason = "RestartLimit"
+            stranded |= dict.fromkeys(limited, "it has used up its restarts for this hour")
+        elif stranded:
+            reason = "CannotStart" if all(stranded.values()) else "NoRoom"
+        targets = {ref: node for ref, node in started.items() if ref in covered}
+        return Outcome(case, targets, stranded, others.difference(started), reason, has_edge, doubt)
 
-    def _jobs_in_recovery_order(self, case: Case) -> Iterator[Job]:
-        """A job that has crashed before comes last, because it waits for its backoff."""
-        allocations = [each for node in case.nodes for each in self._reader.allocations(node=node) if not each.service]
+    def covers(self, job: Job, node: str) -> bool:
+        """Return True if the promise applies to a job whose node has already failed."""
+        if not _is_service(job) or not job.spec.active or job.deleting or job.status.cancellation is not None:
+            return False
+        self._bundles = {(job.spec.bundle, job.project): self._reader.bundle_jobs(job.spec.bundle, job.project)}
+        lost = {other.ref for other in self._bundle_of(job) if node in _recent_nodes(other)}
+        return self._may_recover(job, Case(f"node/{node}", (node,)), lost)
+
+    def _find_start_obstacle(self, job: Job) -> str:
+        if _awaits_address(job):
+            return "it is waiting for the address of another job"
+        return find_missing_secret(job, self._reader.has_secret)
+
+    def _find_doubt(self, trial: Trial) -> str:
+        tiers = {machine.tier for machine in trial.launched.values()}
+        failing = (tier for tier in self.pool.status.tiers if tier.name in tiers and tier.launch_problem)
+        return next((describe_launch_doubt(tier.name, tier.launch_problem) for tier in failing), "")
+
+    def _jobs_in_recovery_order(self, case: Case, allocations: Sequence[Allocation]) -> Iterator[Job]:
+        """Last come the jobs that must first release an unused claim, and those that wait for their backoff."""
         owners = (each.owner for each in allocations if each.owner.kind == "job")
         names = {(key.bundle, owner.project) for owner in owners if (key := job_key(owner.name))}
         self._bundles = {name: self._reader.bundle_jobs(*name) for name in names}
@@ -128,10 +162,10 @@ class SurvivalCheck:
             job.ref: job for jobs in self._bundles.values() for job in jobs if job.spec.active and not job.deleting
         }
         order = recovery_order(allocations, {ref: job.spec for ref, job in found.items()})
-        jobs = sorted((found[ref] for ref in order if ref in found), key=lambda job: job.status.consecutive_failures)
+        jobs = sorted((found[ref] for ref in order if ref in found), key=_delay)
         return (job for job in jobs if job.status.node in case.nodes or job.spec.tasks is not None)
 
-    def _is_covered(self, job: Job, case: Case, lost: Collection[Ref]) -> bool:
+    def _may_recover(self, job: Job, case: Case, lost: Collection[Ref]) -> bool:
         """Return False if the job's spec rules out its recovery, or the spec of a job that it cannot run without."""
         siblings = [other for other in self._bundle_of(job) if other.ref in lost]
         if any(
@@ -227,43 +261,24 @@ class SurvivalCheck:
         launches = (updated(each, used_up_at=now) if each.node in case.nodes else each for each in job.status.launches)
         return provisioner.for_job(job, updated(job.status, launches=tuple(launches)), now)
 
-    def verdict(self, outcomes: Sequence[Outcome], before: Verdict | None, revision: int) -> Verdict:
-        """Sum up the outcomes of all cases, or of some that include a failure."""
-        uncovered = len({ref for outcome in outcomes for ref in outcome.uncovered})
-        note = f"; {counted(uncovered, 'job')} {'is' if uncovered == 1 else 'are'} not covered" if uncovered else ""
-        if failed := _failures(outcomes):
-            known, message = before.failing if before else {}, describe_failures(failed, note)
-            since = {each.case.name: known.get(each.case.name, revision) for each in failed}
-            assert failed[0].reason
-            return Verdict(promise=self.promise, holds=False, reason=failed[0].reason, message=message, failing=since)
-        zoneless = [node.name for node in self.nodes if self.promise.zones and not node.zone]
-        if zoneless:
-            message = (
-                f"cannot tell whether it would survive losing a zone: {zoneless[0]} has none; set the node's `zone`"
-            )
-            return Verdict(promise=self.promise, reason="ZoneUnknown", message=message + note)
-        losses = " or ".join(["node"] * self.promise.nodes + ["zone"] * self.promise.zones)
-        return Verdict(
-            promise=self.promise, holds=True, reason="HasCapacity", message=f"would survive losing any {losses}{note}"
-        )
+
+def _is_service(job: Job) -> bool:
+    """A job that has been waiting for an address since before the loss is not a running service."""
+    spec = job.spec
+    return not (spec.runs_to_completion or spec.schedule is not None or spec.node_service or _awaits_address(job))
 
 
-def _failures(outcomes: Sequence[Outcome]) -> list[Outcome]:
-    """Return the outcomes that break the promise, worst first."""
-    return sorted((each for each in outcomes if each.reason), key=lambda each: (-each.down, each.case.name))
+def _awaits_address(job: Job) -> bool:
+    """An address that has been known once stays known, so no loss makes a job wait for one."""
+    return not all(job.spec.peers.values())
 
 
-def describe_failures(failed: Sequence[Outcome], note: str = "") -> str:
-    first = failed[0].case
-    others = {
-        "zone": sum(bool(each.case.zone) for each in failed[1:]),
-        "node": sum(not each.case.zone for each in failed[1:]),
-    }
-    kind = "zone" if first.zone else "node"
-    groups = [counted(number, f"other {noun}" if noun == kind else noun) for noun, number in others.items() if number]
-    more = f"any one of {' and '.join(groups)}" if len(groups) > 1 else "".join(groups)
-    losing = f"would not survive losing {first.subject}" + (f" (or {more})" if more else "")
-    return f"{losing}: {failed[0].describe_failure()}{note}. See `rmctl plan --lose {first.name}`"
+def _delay(job: Job) -> tuple[int, bool]:
+    return job.status.consecutive_failures, _awaits_address(job)
+
+
+def _recent_nodes(job: Job) -> tuple[str | None, ...]:
+    return job.status.node, None if job.status.last_exit is None else job.status.last_exit.node
 
 
 def describe_brake(pool: Pool, silence: Silence, assumed: Collection[str]) -> str:
@@ -273,20 +288,3 @@ def describe_brake(pool: Pool, silence: Silence, assumed: Collection[str]) -> st
         return f"{held}, including {abridged(actual, 3)} (if a node will not return, run `rmctl node lost NODE`)"
     enough = math.ceil(round(10 * len(silence.names) / silence.nodes, 6)) / 10
     return held + (f" (`brake.lostFraction: {enough:g}` in pool {pool.name} would allow it)" if enough < 1 else "")
-
-
-def find_new_failures(
-    reader: FleetReader, fleet: Fleet, has_time: Callable[[], bool], since: float = math.inf
-) -> Iterator[str]:
-    """Yield a warning for each pool with a failing case that had not been found before the revision `since`."""
-    for name in fleet.promised_pools():
-        if (pool := reader.by_name(Pool, name)) is None or pool.spec.survive is None:
-            continue
-        check, stored = SurvivalCheck(reader, fleet, pool), reader.survival(pool)
-        known = {case for case, revision in (stored.failing.items() if stored else ()) if revision < since}
-        cases = [case for case in check.cases() if case.name not in known]
-        outcomes = [check.test(case) for case in cases if has_time()]
-        if failed := _failures(outcomes):
-            yield f"{pool.ref} {describe_failures(failed)}"
-        elif len(outcomes) < len(cases) and since == math.inf:
-            yield f"{pool.ref}: only {len(outcomes)} of {len(cases)} losses were checked against `survive`"

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.planning.loss_forecast import Forecast, Forecaster
 from rmctl.controllers.planning.pool_sweeper import PoolSweeper
 from rmctl.controllers.planning.survival import Case, Outcome, SurvivalCheck
+from rmctl.controllers.planning.survival_verdict import find_victims, judge, may_be_victim
 from rmctl.resources.kinds.pool import Pool, PoolSpec
 from rmctl.store import changes, resources
+from rmctl.store.auth import secrets
 from rmctl.store.capacity import survival
 from rmctl.store.capacity.survival import Verdict
 from rmctl.store.cluster import servers
+from rmctl.store.db.transaction import Tx
 
 SLICE_SECONDS = 0.5
 """How long one snapshot is used."""
+PREVIEW_SECONDS = 5.0
 MAX_AGE_SECONDS = 300.0
 """Restart limits and launch backoffs expire without a change to the fleet view."""
 PLUGINS = "is not checked, because placement plugins do not run in the background; use `rmctl plan --lose`"
@@ -33,6 +40,7 @@ class _Sweep:
     outcomes: dict[str, Outcome] = field(default_factory=dict)
     claims: dict[str, object] = field(default_factory=dict)
     """The claims on each case's nodes when it was last tested."""
+    forecaster: Forecaster = field(default_factory=Forecaster)
 
 
 class SurvivalSweeper(PoolSweeper[_Sweep]):
@@ -52,20 +60,23 @@ class SurvivalSweeper(PoolSweeper[_Sweep]):
         with self._fleet.planning():
             view_revision = self._fleet.view.revision  # before the snapshot, so that no change is missed
         with self._store.read() as tx:
-            pool, revision = resources.by_name(tx, Pool, name), changes.head(tx)
+            pool = resources.by_name(tx, Pool, name)
             if pool is None or pool.spec.survive is None or not servers.is_leader(tx):
                 return None
-            stored = survival.find(tx, pool)
-            inputs = (view_revision, pool.uid, pool.generation, pool.status.tiers)
-            if (
-                stored
-                and not sweep.remaining
-                and inputs == sweep.inputs
-                and 0 <= tx.now - sweep.began_at < MAX_AGE_SECONDS
-            ):
+            statuses = self._fleet.status_index.read(tx)
+            entries = [entry for entry in statuses.unsettled.values() if entry.pool == name]
+            inputs = (view_revision, pool.uid, pool.generation, pool.status.tiers, *_inputs(tx, statuses, entries))
+            is_current = inputs == sweep.inputs and 0 <= tx.now - sweep.began_at < MAX_AGE_SECONDS
+            if is_current and not sweep.remaining and survival.find(tx, pool):
                 return None
-            fleet = self._fleet.copy()
-            check = SurvivalCheck(FleetReader(tx, fleet, 0.0), fleet, pool)
+        with self._store.read() as tx:
+            with self._fleet.planning():  # a preview needs a fleet that matches the snapshot
+                revision, fleet = changes.head(tx), self._fleet.copy()
+            pool = resources.by_name(tx, Pool, name)
+            if pool is None or pool.spec.survive is None:
+                return None
+            reader, stored = FleetReader(tx, fleet, 0.0), survival.find(tx, pool)
+            check = SurvivalCheck(reader, fleet, pool)
             cases = {case.name: case for case in check.cases()}
             if sweep.generation != (pool.uid, pool.generation):
                 sweep.generation, sweep.outcomes, sweep.remaining = (pool.uid, pool.generation), {}, []
@@ -75,11 +86,20 @@ class SurvivalSweeper(PoolSweeper[_Sweep]):
             if fleet.scheduling.plugins:
                 sweep.remaining = []
                 verdict = Verdict(promise=check.promise, reason="Plugins", message=PLUGINS)
-            else:
-                self._test(check, fleet, cases, sweep)
-                verdict = check.verdict(list(sweep.outcomes.values()), stored, revision)
-        is_known = verdict.holds is False or not sweep.remaining
+                return verdict if verdict != stored else None
+            self._test(check, fleet, cases, sweep)
+            victims = find_victims(reader, fleet, check, entries)
+            if sweep.remaining and not victims and not any(outcome.reason for outcome in sweep.outcomes.values()):
+                return None
+            verdict = judge(check, victims, self._forecast(tx, fleet, pool, sweep), stored, revision)
+        is_known = not verdict.holds or not sweep.remaining
         return verdict if is_known and verdict != stored else None
+
+    def _forecast(self, tx: Tx, fleet: Fleet, pool: Pool, sweep: _Sweep) -> list[Forecast]:
+        now = self._environment.monotonic()
+        may_begin, may_continue = (partial(self.has_time, now + limit) for limit in (SLICE_SECONDS, PREVIEW_SECONDS))
+        outcomes = ((pool, outcome) for outcome in sweep.outcomes.values())
+        return sweep.forecaster.forecast(tx, fleet, outcomes, may_begin, may_continue)
 
     def _test(self, check: SurvivalCheck, fleet: Fleet, cases: dict[str, Case], sweep: _Sweep) -> None:
         deadline = self._environment.monotonic() + SLICE_SECONDS
@@ -88,6 +108,15 @@ class SurvivalSweeper(PoolSweeper[_Sweep]):
         while sweep.remaining and self.has_time(deadline):
             if (case := cases.get(sweep.remaining.pop())) is not None:
                 sweep.outcomes[case.name], sweep.claims[case.name] = check.test(case), _claims(fleet, case)
+
+
+def _inputs(tx: Tx, statuses: StatusSnapshot, entries: Sequence[StatusEntry]) -> tuple[object, ...]:
+    """Return what a verdict depends on outside the fleet view: failed nodes and their jobs, secrets, and routes."""
+    return (
+        {(entry.uid, entry.reason) for entry in entries if entry.kind == "node" or may_be_victim(entry)},
+        [(key.project, key.name, key.key) for key in secrets.list_all(tx)],
+        [route.uid for route in statuses.of("route")],
+    )
 
 
 def _urgency(sweep: _Sweep, fleet: Fleet, case: Case) -> tuple[bool, bool]:

@@ -476,6 +476,15 @@ class BackOff(Frozen):
     """The provider's error message."""
 
 
+class FailedBoot(Frozen):
+    """An instance that was launched, but whose agent did not connect in time."""
+
+    at: Instant
+    """When the instance was given up."""
+    reason: str
+    """The error message."""
+
+
 class Spend(Frozen):
     """The hourly cost of the instances that rmctl has launched."""
 
@@ -511,6 +520,14 @@ class TierStatus(Frozen):
     after an hour without any attempts."""
     catalog: CatalogStatus | None = None
     """Provider data about the tier. Unset if nothing needs to be looked up."""
+    failed_boot: FailedBoot | None = None
+    """The last instance that did not join. Cleared when another instance joins, or the pool's spec changes."""
+
+    @property
+    def launch_problem(self) -> str:
+        """Why the next launch may fail, although no backoff prevents it. Empty if there is no such reason."""
+        failure = self.refused or self.failed_boot
+        return "" if failure is None else failure.reason
 
 
 class Reclaim(Frozen):

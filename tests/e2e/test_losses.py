@@ -10,23 +10,30 @@ from typing import Any
 
 import pytest
 
+from rmctl.api.http.pages.parts.losses import read_losses
 from rmctl.cli.views.losses import loss_lines
 from rmctl.controllers.fleet import drains
+from rmctl.controllers.planning.loss_forecast import Forecaster
 from rmctl.controllers.planning.loss_preview import Loss, NothingToLose, preview_loss
 from rmctl.controllers.planning.survival_sweep import SurvivalSweeper
 from rmctl.resources.kinds.volume import Backup
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.store import changes, resources
+from rmctl.store.auth import secrets
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, ZONES, ElasticFleet, a_tier, elastic_fleet
 from tests.support.previews import run_previews, sandbox_of
+from tests.support.traffic_fleet import traffic_fleet
 
 POOL = "pool/local"
 XLARGE = {"instanceType": "c6i.xlarge", "totalCapacity": 4, "totalCores": 4, "memoryMiB": 4096, "pricePerHour": 0.17}
 SPREAD = [{**FIXED, "packingStrategy": "spread"}]
 DATABASE = {"image": "db:1", "container": {"volumes": {"/data": "data"}}}
+ASSUMED = "the node stops responding for good, and no server fails with it"
+SURVIVES = f"would survive losing any node, assuming that {ASSUMED}"
+LATE_BOOT = "no job in a/web will be ready if no new instance has booted when the drain ends in 10m"
 
 
 @pytest.fixture(scope="module")
@@ -64,8 +71,8 @@ def lines(loss: Any) -> list[str]:
     return [" ".join(line.split()) for line in loss_lines(loss)]
 
 
-def survives(fleet: ElasticFleet) -> Any:
-    SurvivalSweeper(fleet.store, fleet.clock, fleet.manager.fleet).step()
+def survives(fleet: ElasticFleet, sweeper: SurvivalSweeper | None = None) -> Any:
+    (sweeper or SurvivalSweeper(fleet.store, fleet.clock, fleet.manager.fleet)).step()
     fleet.advance(1)
     return fleet.condition(POOL, "Survives")
 
@@ -137,6 +144,7 @@ def test_a_lowered_timeout_is_not_assumed_before_the_agent_knows_it(fleet: Elast
     fleet.apply(POOL, {"disconnect": {"lostSeconds": 30}})
     assert lines(fleet.lose("node/n1"))[1:] == [
         "a/primary/web 1m n2",
+        f"Assumes that {ASSUMED}.",
         "Assumes 1m to declare the node lost and no image pulls.",
     ]
 
@@ -266,9 +274,11 @@ def test_jobs_that_cannot_recover_stay_down_with_their_reasons_and_are_not_cover
         "hold/primary/web stays down onDisconnect is hold",
         "left without a ready job: db/web, drop/web, hold/web",
         "volume/db/primary/web/data is on n1; it has no backup",
+        f"Assumes that {ASSUMED}.",
         "Assumes 1m to declare the node lost and no image pulls.",
     ]
-    assert survives(fleet) == ("HasCapacity", "would survive losing any node; 3 jobs are not covered")
+    uncovered = "not covered, and would stay down: db/primary/web, drop/primary/web, hold/primary/web"
+    assert survives(fleet) == ("HasCapacity", f"{SURVIVES}; {uncovered}")
 
 
 def test_a_loss_says_how_old_the_last_backup_is(fleet: ElasticFleet) -> None:
@@ -294,6 +304,7 @@ def test_a_loss_uses_the_spare_and_then_launches(fleet: ElasticFleet) -> None:
         f"enc/primary/web 1m {spare} (spare)",
         "mux/primary/web 6m a new c6i.xlarge in tier cloud",
         "launches: 2 instances, 0.34 per hour; 1 replaces a spare",
+        f"Assumes that {ASSUMED}.",
         "Assumes 1m to declare the node lost, 5m to boot, instances in stock and no image pulls.",
     ]
     assert (survives(fleet)[0], len(fleet.cloud.instances)) == ("HasCapacity", 1)
@@ -306,9 +317,11 @@ def test_the_promise_follows_the_jobs(fleet: ElasticFleet) -> None:
     set_up(fleet, 3, survive={"nodes": 1})
     assert fleet.condition(POOL, "Survives")[0] == "NotYet"
     run(fleet, "a", count=8)
-    assert survives(fleet) == ("HasCapacity", "would survive losing any node")
+    assert survives(fleet) == ("HasCapacity", SURVIVES)
     run(fleet, "b")
-    message = "would not survive losing n1 (or 2 other nodes): 1 job would stay down. See `rmctl plan --lose node/n1`"
+    (job,) = (job for job in fleet.lose("node/n1")["jobs"] if job["outcome"] == "down")
+    message = f"would not survive losing n1 (or 2 other nodes): {job['job']} would stay down: {job['reason']}"
+    message += ". See `rmctl plan --lose node/n1`"
     assert survives(fleet) == ("NoRoom", message)
     assert fleet.condition(POOL)[1].endswith("`survive` is not met")
     fleet.delete("bundle/b")
@@ -323,7 +336,8 @@ def test_the_default_brake_defeats_the_recovery_of_a_zone(fleet: ElasticFleet) -
     reason, message = survives(fleet)
     assert (reason, "`brake.lostFraction: 0.4`" in message) == ("Braked", True)
     fleet.apply(POOL, {"brake": {"lostFraction": 0.4}})
-    assert survives(fleet) == ("HasCapacity", "would survive losing any zone")
+    assumed = "the nodes stop responding for good, and no server fails with them"
+    assert survives(fleet) == ("HasCapacity", f"would survive losing any zone, assuming that {assumed}")
     assert Counter(job["outcome"] for job in fleet.lose("zone=a")["jobs"]) == {"back": 6}
     fleet.join("nowhere")
     assert survives(fleet)[0] == "ZoneUnknown"
@@ -395,4 +409,154 @@ def test_a_forced_drain_warns_that_a_boot_outlasts_its_timeout(fleet: ElasticFle
     run(fleet, "a", migrationStrategy="overlap")
     warning = "no job in a/web will be ready for about 4m: the drain ends before a new instance has booted"
     assert fleet.preview_drain("n1", force=True, timeoutMs=60_000)["warnings"] == [warning]
-    assert fleet.preview_drain("n1", force=True, timeoutMs=600_000)["warnings"] == []
+    assert fleet.preview_drain("n1", force=True, timeoutMs=600_000)["warnings"] == [LATE_BOOT]
+    assert fleet.preview_drain("n1", timeoutMs=600_000)["warnings"] == []
+
+
+def test_a_forced_drain_warns_if_it_relies_on_an_instance_that_is_already_booting(fleet: ElasticFleet) -> None:
+    set_up(fleet, 1, vcpu=1, tiers=[FIXED, a_tier()])
+    run(fleet, "a", migrationStrategy="overlap")
+    run(fleet, "b")
+    warning = "no job in a/web will be ready for about 4m: the drain ends before a new instance has booted"
+    assert fleet.preview_drain("n1", force=True, timeoutMs=60_000)["warnings"] == [warning]
+    assert fleet.preview_drain("n1", force=True, timeoutMs=600_000)["warnings"] == [LATE_BOOT]
+    fleet.wait(fleet.is_running, 60)
+    assert fleet.preview_drain("n1", force=True, timeoutMs=60_000)["warnings"] == []
+
+
+def page_row(fleet: ElasticFleet, node: str) -> tuple[str, str, str]:
+    with fleet.store.read() as tx:
+        rows = read_losses(tx, fleet.manager.fleet.copy(), ["local"], Forecaster()).rows
+    return next((row.look, row.verdict, row.detail) for row in rows if row.node == node)
+
+
+def test_every_view_names_the_job_and_its_real_obstacle(fleet: ElasticFleet) -> None:
+    set_up(fleet, 2, survive={"nodes": 1})
+    for name in "ab":
+        run(fleet, name, requirements={"requiredHostPorts": ["80/tcp"]})
+    (job,) = fleet.lose("node/n1")["jobs"]
+    answer = f"a/primary/web would stay down: {job['reason']}"
+    assert "80/tcp" in answer
+    assert page_row(fleet, "n1") == ("bad", "1 would stay down", answer)
+    message = f"would not survive losing n1 (or 1 other node): {answer}. See `rmctl plan --lose node/n1`"
+    assert survives(fleet) == ("NoRoom", message)
+
+
+def test_every_view_names_a_one_off_job_that_would_not_be_rerun(fleet: ElasticFleet) -> None:
+    set_up(fleet, 1, survive={"nodes": 1})
+    run(fleet, "a")
+    run(fleet, "once", restartOn="failure", requirements={"onRuntimeFailure": "drop"})
+    fleet.join("n2", 4)
+    assert targets(fleet.lose("node/n1")) == {"a/primary/web": "n2", "once/primary/web": None}
+    detail = "once/primary/web would stay down: lost with n1; onRuntimeFailure is drop. 1 job would restart on n2"
+    assert page_row(fleet, "n1") == ("bad", "1 would stay down", detail)
+    assert survives(fleet) == ("HasCapacity", f"{SURVIVES}; not covered, and would stay down: once/primary/web")
+
+
+def test_every_view_names_the_routes_of_the_only_edge_node(tmp_path: Path, clouds: Clouds) -> None:
+    with traffic_fleet(tmp_path, clouds) as fleet:
+        fleet.set_up(1)
+        fleet.apply(POOL, {"survive": {"nodes": 1}})
+        fleet.apply("edge/edge", {"nodes": ""})
+        run(fleet, "shop", routes=[{"host": "shop.example.com"}], requirements={"requiredHostPorts": ["8000/tcp"]})
+        fleet.advance(3)
+        fleet.join("b", 4)  # it cannot run a proxy
+        fleet.advance(3)
+        (route,) = fleet.lose("node/a")["traffic"]
+        detail = f"{route['name']} would stay down: no edge node is left. 1 job would restart on b"
+        assert page_row(fleet, "a") == ("bad", "1 would stay down", detail)
+        assert survives(fleet) == ("HasCapacity", f"{SURVIVES}; not covered, and would stay down: {route['name']}")
+
+
+def test_a_deleted_secret_breaks_the_promise_without_any_other_change(fleet: ElasticFleet) -> None:
+    set_up(fleet, 2, survive={"nodes": 1})
+    fleet.secrets["default", "db", "password"] = "value"
+    fleet.write(lambda tx: secrets.put(tx, "default", "db", "password", "digest"))
+    run(fleet, "a", secretEnv={"PASSWORD": {"secret": "db", "key": "password"}})
+    sweeper = SurvivalSweeper(fleet.store, fleet.clock, fleet.manager.fleet)
+    assert survives(fleet, sweeper) == ("HasCapacity", SURVIVES)
+    fleet.write(lambda tx: secrets.remove(tx, "default", "db"))
+    (job,) = fleet.lose("node/n1")["jobs"]
+    assert "secret db has no key password" in job["reason"]
+    message = f"would not survive losing n1: a/primary/web would stay down: {job['reason']}"
+    assert survives(fleet, sweeper) == ("CannotStart", f"{message}. See `rmctl plan --lose node/n1`")
+
+
+def test_a_job_that_awaits_an_address_is_not_covered_and_leaves_a_lost_node(fleet: ElasticFleet) -> None:
+    set_up(fleet, 1, survive={"nodes": 1})
+    api = a_job_entry("api", requirements={"requiredCapacity": 9})
+    fleet.apply("bundle/a", a_bundle(a_job_entry(env={"API": "${job.api.address}"}), api))
+    fleet.join("n2")
+    assert targets(fleet.lose("node/n1")) == {"a/primary/web": None}
+    assert survives(fleet) == ("HasCapacity", f"{SURVIVES}; not covered, and would stay down: a/primary/web")
+    fleet.disconnect("n1")
+    fleet.advance(65, step=5)
+    assert nodes_of(fleet) == {"a/primary/api": None, "a/primary/web": "n2"}
+
+
+@pytest.mark.parametrize("limit", [6, 1], ids=["no room", "restart limit"])
+def test_the_promise_is_not_kept_while_a_covered_job_is_down_from_a_loss(fleet: ElasticFleet, limit: int) -> None:
+    set_up(fleet, 1, survive={"nodes": 1})
+    run(fleet, "a", 3, requirements={"maxRestartsPerHour": limit})
+    run(fleet, "held", onDisconnect="hold")
+    if limit == 1:
+        fleet.exit("job/a/primary/web", 1)
+        fleet.wait(fleet.is_running, 20)
+    fleet.join("n2", 1)
+    fleet.disconnect("n1")
+    fleet.advance(20, step=5)
+    sweeper = SurvivalSweeper(fleet.store, fleet.clock, fleet.manager.fleet)
+    assert survives(fleet, sweeper) == ("NodeSilent", "may be losing n1, and cannot tell the state of a/primary/web")
+    fleet.advance(45, step=5)
+    down = ("JobsDown", "has not recovered from losing n1: a/primary/web is down. See `rmctl why job/a/primary/web`")
+    assert survives(fleet, sweeper) == down
+    if limit > 1:
+        fleet.becomes_ready = False
+        fleet.join("n3", 4)
+        fleet.join("n4", 4)
+        assert survives(fleet, sweeper) == down
+        status = fleet.get("job/a/primary/web").status
+        fleet.agents[status.node].report(status.instance_id, state="ready", ready_at=fleet.clock.time)
+        fleet.advance(1)
+        assert survives(fleet, sweeper) == ("HasCapacity", SURVIVES)
+
+
+def test_the_promise_is_not_kept_while_the_brake_holds_back_a_recovery(fleet: ElasticFleet) -> None:
+    set_up(fleet, 3, zones="a", survive={"zones": 1})
+    run(fleet, "a")
+    for node in ("n1", "n2", "n3"):
+        fleet.disconnect(node)
+    fleet.advance(90, step=10)
+    assert (fleet.condition(POOL, "RemediationHeld")[0], survives(fleet)[0]) == ("MassLoss", "JobsDown")
+
+
+def test_a_recovery_that_needs_a_launch_is_in_doubt_after_a_failed_boot(fleet: ElasticFleet) -> None:
+    set_up(fleet, 1, vcpu=1, tiers=[FIXED, a_tier()], survive={"nodes": 1})
+    run(fleet, "a")
+    run(fleet, "b")
+    (machine,) = fleet.cloud.live_instances
+    machine.boots = False
+    while not fleet.get(POOL).status.tiers[1].backoff:
+        fleet.advance(60, step=60)
+    fleet.delete("bundle/b")
+    fleet.advance(1800, step=300)
+    tier = fleet.get(POOL).status.tiers[1]
+    doubt = f"recovery needs a new instance in tier spot, whose last launch failed: {tier.failed_boot.reason}"
+    assert (tier.backoff, survives(fleet)) == ((), ("LaunchFailed", f"may not survive losing n1: {doubt}"))
+    assert doubt in lines(fleet.lose("node/n1"))
+    assert page_row(fleet, "n1")[:2] == ("unsure", "may not recover")
+    run(fleet, "c")
+    fleet.wait(fleet.is_running, 60)
+    fleet.advance(6)
+    assert survives(fleet) == ("HasCapacity", SURVIVES)
+
+
+def test_every_view_says_that_a_lost_instance_is_assumed_to_count_towards_max_nodes(fleet: ElasticFleet) -> None:
+    fleet.apply(POOL, a_pool(tiers=[a_tier(maxNodes=1)], survive={"nodes": 1}))
+    run(fleet, "a")
+    fleet.wait(fleet.is_running, 60)
+    node = nodes_of(fleet)["a/primary/web"]
+    caveat = f"This assumes that the provider does not terminate {node}, which would make room under the pool's limits"
+    assert f"{caveat}." in lines(fleet.lose(f"node/{node}"))
+    assert page_row(fleet, node)[2].endswith(caveat)
+    assert survives(fleet)[1].endswith(f"{caveat}. See `rmctl plan --lose node/{node}`")

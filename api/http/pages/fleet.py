@@ -17,6 +17,7 @@ from rmctl.api.http.problems import bad_request
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.controllers.fleet.view import Fleet as FleetState
 from rmctl.controllers.messages import describe_nodes
+from rmctl.controllers.planning.loss_forecast import Forecaster
 from rmctl.store.capacity import fleet_capacity, ledger
 from rmctl.store.capacity.fleet_capacity import CapacityUsage, DeviceCount, UsageByName
 from rmctl.store.db.transaction import Tx
@@ -101,7 +102,14 @@ class MapInputs(NamedTuple):
         return CapacityUsage(sum(count.number for count in counts), sum(count.number - count.free for count in counts))
 
 
-def fleet(tx: Tx, lines: StatusSnapshot, shown: str, pool: str = "", copy: FleetState | None = None) -> Fleet:
+def fleet(
+    tx: Tx,
+    lines: StatusSnapshot,
+    shown: str,
+    pool: str = "",
+    copy: FleetState | None = None,
+    forecaster: Forecaster | None = None,
+) -> Fleet:
     """Build the fleet page. Raises a 400 problem if `shown` or `pool` is invalid."""
     if shown not in MAP_RESOURCES:
         raise bad_request(f'show: expected one of {", ".join(MAP_RESOURCES)}, got "{printable(shown)}"')
@@ -132,7 +140,7 @@ def fleet(tx: Tx, lines: StatusSnapshot, shown: str, pool: str = "", copy: Fleet
         pool,
         count_models(tx, view.available(nodes)),
         len(nodes) <= MAX_NAMED_SQUARES,
-        read_losses(tx, copy, [pool] if pool else pools),
+        read_losses(tx, copy, [pool] if pool else pools, forecaster or Forecaster()),
     )
 
 

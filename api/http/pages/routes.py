@@ -39,6 +39,7 @@ from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.api.http.services import ServerInfo, Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.fleet.status_index import StatusSnapshot
+from rmctl.controllers.planning.loss_forecast import Forecaster
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kind import Kind
@@ -82,6 +83,7 @@ class Pages:
         self._threads = threads
         self._index = services.status_index
         self._etags = ETagCache()
+        self._forecaster = Forecaster()
         self._actions = ActionHandler(services, threads)
 
     def routes(self) -> list[Route]:
@@ -196,7 +198,10 @@ class Pages:
     async def fleet(self, request: Request) -> Response:
         shown, pool = request.query_params.get("show") or "vcpu", request.query_params.get("pool", "")
         return await self._show(
-            request, "fleet", "fleet", lambda tx, lines: fleet(tx, lines, shown, pool, copy_fleet(tx, self._services))
+            request,
+            "fleet",
+            "fleet",
+            lambda tx, lines: fleet(tx, lines, shown, pool, copy_fleet(tx, self._services), self._forecaster),
         )
 
     async def runs(self, request: Request) -> Response:

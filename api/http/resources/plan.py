@@ -24,8 +24,8 @@ from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.cloud.catalog_report import catalog_status
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.planning.loss_forecast import find_new_failures
 from rmctl.controllers.planning.loss_preview import Loss
-from rmctl.controllers.planning.survival import find_new_failures
 from rmctl.controllers.scheduling.current_catalogs import Catalogs
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool

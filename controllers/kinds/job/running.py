@@ -104,6 +104,8 @@ def _start(builder: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
     if not spec.active or spec.placing_stopped or is_draining_node(builder, node):
         cause = "the node is draining" if is_draining_node(builder, node) else "it is no longer needed"
         return _release(builder, allocation, cause, builder.now)
+    if builder.view.node(node).lost:
+        return _release(builder, allocation, "the node is lost", builder.now)
     if misplacement := volumes.describe_misplacement(builder, node) or shared_node.describe_misplacement(builder, node):
         return _release(builder, allocation, misplacement, builder.now + MISPLACED_SECONDS)
     older = blocking_instances(builder)

@@ -11,7 +11,6 @@ from rmctl.controllers.fleet.node_loss import is_machine_ending, may_replace_los
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import read_table
 from rmctl.controllers.fleet.volumes import list_users
-from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
@@ -24,6 +23,7 @@ from rmctl.controllers.workloads.dependencies import (
 )
 from rmctl.controllers.workloads.disruption import Budget, co_located, is_serving
 from rmctl.controllers.workloads.rollout_inputs import latest_restart
+from rmctl.controllers.workloads.start_needs import find_missing_secret
 from rmctl.placement import FleetView
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
@@ -345,18 +345,13 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
     """
     name = job.spec.bundle
     owner = reader.by_name(NodeService, name) if job.spec.node_service else reader.by_name(Bundle, name, job.project)
-    missing = (
-        missing_secret(path, job.project, where.secret, where.key)
-        for path, where in job.spec.secret_keys()
-        if may_start and not reader.has_secret(job.project, where.secret, where.key)
-    )
-    problem = next(missing, None)
+    missing = find_missing_secret(job, reader.has_secret) if may_start else ""
     return changed(
         view,
         budget=Budget.of(owner),
         owner_restarted_at=None if owner is None else latest_restart(owner),
-        missing_secret=problem,
-        absent_secret=view.absent_secret if problem is None else _find_absent_secret(job, reader),
+        missing_secret=missing or None,
+        absent_secret=_find_absent_secret(job, reader) if missing else view.absent_secret,
     )
 
 

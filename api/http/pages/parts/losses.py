@@ -10,14 +10,18 @@ from rmctl.api.http.pages.render import page_url
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.messages import counted
-from rmctl.controllers.planning.survival import Case, Outcome, SurvivalCheck
+from rmctl.controllers.planning.loss_forecast import MAX_NAMED, Forecast, Forecaster, describe_casualties
+from rmctl.controllers.planning.survival import Case, SurvivalCheck
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.records.loss_terms import describe_assumed_loss
 from rmctl.resources.records.messages import abridged
 from rmctl.store.db.transaction import Tx
 
 MIN_ROWS, MAX_ROWS = 10, 50
-MAX_CPU_SECONDS = 0.05
-MAX_NAMED_NODES = 3
+CHECK_CPU_SECONDS = 0.05
+PREVIEW_CPU_SECONDS, MAX_CPU_SECONDS = 0.5, 2.0
+"""No preview begins after the first limit, and none continues after the second."""
+MAX_CLAUSES = 5
 
 
 class NodeLoss(NamedTuple):
@@ -33,37 +37,52 @@ class Losses(NamedTuple):
 
     rows: tuple[NodeLoss, ...] = ()
     more: int = 0
+    assumption: str = describe_assumed_loss()
 
 
-def read_losses(tx: Tx, fleet: Fleet | None, pools: Sequence[str]) -> Losses:
+def read_losses(tx: Tx, fleet: Fleet | None, pools: Sequence[str], forecaster: Forecaster) -> Losses:
     """Check the nodes that are known to break a promise first, and then the fullest. `fleet` must be a copy."""
     if fleet is None or fleet.scheduling.plugins:
         return Losses()
-    reader, deadline = FleetReader(tx, fleet, 0.0), time.thread_time() + MAX_CPU_SECONDS
+    reader, began = FleetReader(tx, fleet, 0.0), time.thread_time()
+
+    def is_within(seconds: float) -> bool:
+        return time.thread_time() < began + seconds
+
     cases: list[tuple[bool, int, SurvivalCheck, Case]] = []
     for pool in filter(None, (reader.by_name(Pool, name) for name in pools)):
         check, stored = SurvivalCheck(reader, fleet, pool), reader.survival(pool)
         for rank, case in enumerate(check.node_cases()):
             cases.append((stored is None or case.name not in stored.failing, rank, check, case))
     cases.sort(key=lambda entry: entry[:2])
-    outcomes = [check.test(case) for *_, check, case in cases[:MIN_ROWS]]
-    outcomes += [check.test(case) for *_, check, case in cases[MIN_ROWS:MAX_ROWS] if time.thread_time() < deadline]
-    outcomes.sort(key=lambda outcome: (-outcome.down, -len(outcome.uncovered), outcome.case.name))
-    return Losses(tuple(map(_row, outcomes)), len(cases) - len(outcomes))
+    outcomes = [
+        (check.pool, check.test(case))
+        for row, (*_, check, case) in enumerate(cases[:MAX_ROWS])
+        if row < MIN_ROWS or is_within(CHECK_CPU_SECONDS)
+    ]
+    forecasts = forecaster.forecast(
+        tx, fleet, outcomes, lambda: is_within(PREVIEW_CPU_SECONDS), lambda: is_within(MAX_CPU_SECONDS)
+    )
+    return Losses(tuple(map(_row, forecasts)), len(cases) - len(forecasts))
 
 
-def _row(outcome: Outcome) -> NodeLoss:
-    node, down = outcome.case.subject, outcome.down + len(outcome.uncovered)
-    look = "bad" if outcome.down else "unsure" if down else "good"
-    verdict = f"{counted(down, 'job')} down" if down else "recovers"
-    return NodeLoss(node, page_url("node", node), look, verdict, "; ".join(_details(outcome)) or "it runs no services")
+def _row(forecast: Forecast) -> NodeLoss:
+    node = forecast.case.subject
+    if down := len(forecast.broken) + len(forecast.uncovered):
+        look, verdict = "bad", f"{down} would stay down"
+    elif forecast.doubt:
+        look, verdict = "unsure", "may not recover"
+    else:
+        look, verdict = "good", "recovers"
+    return NodeLoss(node, page_url("node", node), look, verdict, ". ".join(_details(forecast)) or "it runs no services")
 
 
-def _details(outcome: Outcome) -> Iterator[str]:
-    if outcome.down:
-        yield outcome.describe_failure() + ("" if outcome.detail else " for lack of capacity")
-    if outcome.uncovered:
-        yield f"{counted(len(outcome.uncovered), 'job')} cannot run elsewhere without an operator"
-    if outcome.targets:
-        nodes = abridged(sorted(set(outcome.targets.values())), MAX_NAMED_NODES)
-        yield f"{counted(len(outcome.targets), 'service')} would restart on {nodes}"
+def _details(forecast: Forecast) -> Iterator[str]:
+    clauses = list(describe_casualties((*forecast.broken, *forecast.uncovered)))
+    yield from clauses[:MAX_CLAUSES]
+    if clauses[MAX_CLAUSES:]:
+        yield f"{counted(len(clauses) - MAX_CLAUSES, 'more obstacle')} not shown"
+    if forecast.targets:
+        nodes = abridged(sorted(set(forecast.targets)), MAX_NAMED)
+        yield f"{counted(len(forecast.targets), 'job')} would restart on {nodes}"
+    yield from filter(None, (forecast.doubt, forecast.caveat))
