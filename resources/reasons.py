@@ -55,6 +55,7 @@ BundleReason = (
     | Annotated[Literal["Starting", "Stopping", "RollingOut"], CHANGING]
     | Annotated[Literal["Queued", "WaitingForJob", "WaitingForReservation", "Protected"], WAITING]
     | Annotated[Literal["CrashLooping", "NoFit", "Recovering", "JobNotReady", "NodeSilent"], BLOCKED]
+    | Annotated[Literal["SwitchHeld"], BLOCKED]
     | Annotated[Literal["DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused"], NEEDS_OPERATOR]
     | Annotated[Literal["Exited", "OutputPaused", "RolloutFailed", "JobDropped", "Broken"], NEEDS_OPERATOR]
     | Annotated[Literal["Completed", "Cancelled"], ENDED]
@@ -79,7 +80,7 @@ VolumeReason = (
 EdgeReason = (
     Annotated[Literal["Serving"], HEALTHY]
     | Annotated[Literal["Starting"], CHANGING]
-    | Annotated[Literal["NotReady"], BLOCKED]
+    | Annotated[Literal["NotReady", "NoHolder"], BLOCKED]
     | Annotated[Literal["NoNodes"], NEEDS_OPERATOR]
 )
 AddressReason = (
@@ -88,7 +89,7 @@ AddressReason = (
 RouteReason = (
     Annotated[Literal["Serving"], HEALTHY]
     | Annotated[Literal["Reloading"], CHANGING]
-    | Annotated[Literal["NoEdge", "NoCertificate", "NoBackend"], BLOCKED]
+    | Annotated[Literal["NoEdge", "Unreachable", "NoCertificate", "NoBackend"], BLOCKED]
     | Annotated[Literal["NotAllowed"], NEEDS_OPERATOR]
     | Annotated[Literal["Ended"], ENDED]
 )
@@ -178,7 +179,7 @@ SurvivalReason = Literal[
 # fmt: off
 DetailType = Literal[
     "Stalled", "Complete", "Available", "CrashLooping", "Unschedulable", "Moving", "RunOverdue",
-    "ResilienceDegraded", "NoStandby", "BackupOverdue", "WritesLost", "Contested", "CertificateFailed",
+    "ResilienceDegraded", "NoStandby", "BackupOverdue", "WritesLost", "Contested", "CertificateFailed", "NoHolder",
     "Schedulable", "Unhealthy", "DevicesUnhealthy", "Interrupted", "ImagesPrefetched", "Retained",
     "CapacityShort", "CatalogDegraded", "ProviderDegraded", "RemediationHeld", "Survives", "Churn",
     "Underflow", "Flapping", "Abortable", "Booked", "Preempted",

@@ -11,7 +11,7 @@ from rmctl.resources.kinds.job_entry import GivenWork, SecretKey
 from rmctl.resources.kinds.node import SpareSpec
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.kinds.spare_pool import SparePoolSpec
-from rmctl.resources.names import Ref
+from rmctl.resources.names import BUILT_IN_KINDS, Ref
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.blobs import short_digest
 from rmctl.resources.resource import Spec
@@ -79,5 +79,6 @@ def not_found(path: str, kind: str, name: str, names: Iterable[str]) -> FieldErr
     """This compares the name with every known one, so use `first_errors` for a list of references."""
     known = sorted(names)
     similar = closest(name, known)
-    hint = "" if similar else f"{kind}s: {', '.join(known) or 'none yet'}"
+    plural = next((each.plural for each in BUILT_IN_KINDS if each.name == kind), f"{kind}s")
+    hint = "" if similar else f"{plural}: {', '.join(known) or 'none yet'}"
     return FieldError(path, f"{kind} {quoted(name)} not found{did_you_mean(similar)}", hint)

@@ -1,6 +1,7 @@
 """Notices within seconds when a node that runs a job with failover goes unheard.
 
-Such a node is asked for more frequent heartbeats. Being overdue does not make it silent: only bundles act on it.
+Such a node is asked for more frequent heartbeats. Being overdue does not make it silent: only bundles and the
+edge's address act on it.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def note_gaps(tx: Tx, names: Iterable[str]) -> None:
 
 
 class OverdueDetector:
-    """Enqueues a node's bundles when it becomes overdue, and when it is heard again."""
+    """Enqueues a node's bundles and the edge's address when it becomes overdue, and when it is heard again."""
 
     def __init__(self, store: Store, environment: Environment) -> None:
         self._store = store
@@ -95,6 +96,7 @@ class OverdueDetector:
 
 
 def _enqueue(bundles: Sequence[Ref], tx: Tx) -> None:
-    for ref in bundles:
+    fronts = [Ref("address", edge.spec.address) for edge in resources.list_all(tx, "edge") if edge.spec.address]
+    for ref in (*bundles, *fronts):
         if resources.contains(tx, ref):
             queue.enqueue(tx, ref)

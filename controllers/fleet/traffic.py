@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.canonical_json import Document, fingerprint
+from rmctl.resources.kinds.address import Address, AddressObstacle, AddressSpec
 from rmctl.resources.kinds.bundle import Bundle, Claim
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import JobSpec
@@ -14,10 +15,12 @@ from rmctl.resources.kinds.job_references import first_port
 from rmctl.resources.kinds.route import CHAIN_KEY, HTTP, PRIVATE_KEY, Route, RouteSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.certificate import StoredCertificate
-from rmctl.resources.records.floating import Rank
+from rmctl.resources.records.floating import Rank, unit_name
+from rmctl.resources.records.messages import abridged
 from rmctl.store import listing, queue, resources
 from rmctl.store.db.transaction import Tx
 
+MAX_NAMED_NODES = 5
 CHALLENGES = "acme"
 """The key under which a proxy confirms the thumbprint that it answers challenges with."""
 
@@ -43,6 +46,37 @@ def enqueue_addresses(tx: Tx, ranks: Iterable[Rank]) -> None:
 
 def find_edge(reader: Reader) -> Edge | None:
     return next((edge for edge in reader.list_all(Edge) if not edge.deleting), None)
+
+
+def find_edge_address(reader: Reader) -> Address | None:
+    edge = find_edge(reader)
+    return reader.by_name(Address, edge.spec.address) if edge and edge.spec.address else None
+
+
+def describe_obstacles(address: AddressSpec, obstacles: Mapping[str, AddressObstacle]) -> str:
+    """Say why these nodes cannot take the address, and what would help."""
+    nodes = defaultdict(list)
+    for node, obstacle in obstacles.items():
+        nodes[obstacle].append(node)
+    return "; ".join(_describe_obstacle(address.ip, obstacle, names) for obstacle, names in nodes.items())
+
+
+def _describe_obstacle(ip: str | None, obstacle: AddressObstacle, nodes: Sequence[str]) -> str:
+    names = abridged(nodes, MAX_NAMED_NODES)
+    is_, has = ("is", "has") if len(nodes) == 1 else ("are", "have")
+    match obstacle:
+        case "NotSetUp" if ip is None:
+            return f"rmctl has not launched {names} on AWS"
+        case "NotSetUp":
+            return f"{names} {has} not been set up: run `rmctl node address {ip}` there, as root"
+        case "Unheard":
+            return f"{names} {is_} not being heard"
+        case "NoProxy":
+            return f"the proxy is not ready on {names}"
+        case "NoKeepalived":
+            return f"keepalived is not running on {names}: run `systemctl start {unit_name(ip or '')}` there"
+        case "Drained":
+            return f"{names} {is_} drained: run `rmctl uncordon {nodes[0]}`"
 
 
 def refusal_of(route: Route, edge: Edge, rivals: Iterable[Route]) -> str:

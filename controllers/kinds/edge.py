@@ -6,23 +6,29 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.traffic import served_routes
+from rmctl.controllers.fleet.traffic import MAX_NAMED_NODES, served_routes
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.certificates import PROVIDER, REGISTER
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts, ForgetEffects
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.service_jobs import is_present, selects
 from rmctl.resources import deletion
 from rmctl.resources.canonical_json import Document, fingerprint
-from rmctl.resources.conditions import condition
+from rmctl.resources.conditions import Cause, condition
+from rmctl.resources.health import health_of
+from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.edge import SERVICE, Edge, EdgeSpec, EdgeStatus, service_name
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import PROJECT, NodeService
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.route import HTTP, Route
 from rmctl.resources.labels import EDGE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.reasons import CommonReason, EdgeReason
 from rmctl.resources.records.effect import Effect, EffectRecord
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.records.proxies import PROGRAMS
 
 PROXY_VCPU = 0.05
@@ -36,17 +42,41 @@ class EdgeView:
     """The jobs that serve host names."""
     account: Document | None
     effects: Sequence[EffectRecord]
+    address: Address | None = None
+    absent: Sequence[Node] = ()
+    """The selected nodes. Read only if none of them should be running a proxy."""
+
+    @property
+    def serving(self) -> tuple[str, ...]:
+        return tuple(job.spec.job_name for job in self.proxies if is_serving(job))
+
+    @property
+    def holders(self) -> tuple[str, ...]:
+        return tuple(node for node in self.serving if self.address and node in self.address.status.holders)
+
+
+def _standing(address: Address) -> object:
+    return address.status.holders, health_of(address).message
 
 
 class EdgeController:
     kind = "edge"
-    watches = (Watches(Route, on=("spec", "removal"), when=lambda _before, _after: False),)
+    watches = (
+        Watches(Route, on=("spec", "removal"), when=lambda _before, _after: False),
+        Watches(Address, on=("status", "removal"), when=lambda before, after: _standing(before) != _standing(after)),
+        Watches(Node, on=("metadata", "removal"), when=lambda before, after: before.labels != after.labels),
+    )
 
     def observe(self, resource: Edge, reader: FleetReader) -> EdgeView:
         services = {service.name: service for service in reader.owned(NodeService, resource.uid)}
         proxies = reader.bundle_jobs(SERVICE, PROJECT) if SERVICE in services else ()
         routes = served_routes(reader, resource)
-        return EdgeView(routes, services, proxies, reader.acme_account(), reader.effects(resource.uid))
+        address = reader.by_name(Address, resource.spec.address) if resource.spec.address else None
+        absent = []
+        if (service := services.get(SERVICE)) is not None and not service.status.desired:
+            nodes = (node for node in reader.nodes(None) if not node.deleting)
+            absent = [node for node in nodes if selects(service.spec, node, reader.by_name(Pool, node.spec.pool))]
+        return EdgeView(routes, services, proxies, reader.acme_account(), reader.effects(resource.uid), address, absent)
 
     def decide(self, resource: Edge, view: EdgeView, _facts: Facts) -> Decision:
         proxies = () if resource.deleting else sorted({HTTP, *(route.spec.proxy for route in view.routes)})
@@ -66,10 +96,12 @@ class EdgeController:
         pending = [record for record in view.effects if not record.final]
         problem = next((record.error or "" for record in pending if record.key == key), "")
         reason, message = _state(resource, view, problem, is_registering=bool(key))
+        cause = _cause(resource, reason, view)
         status = EdgeStatus(
             observed_generation=resource.generation,
-            conditions=(condition("Ready", reason == "Serving", reason, message),),
-            nodes=tuple(job.spec.job_name for job in view.proxies if is_serving(job)),
+            conditions=(condition("Ready", reason == "Serving", reason, message).because_of(cause),),
+            nodes=view.serving,
+            holders=view.holders,
             thumbprint=account["thumbprint"] if account else "",
         )
         return Decision(
@@ -106,9 +138,14 @@ def _state(
     if service is None or service.status.observed_generation != service.generation:
         return "Starting", "is starting its proxies"
     status = service.status
+    if not status.desired and view.absent:
+        return "NoNodes", f"has no running proxy: {abridged(list(map(_explain_absence, view.absent)), MAX_NAMED_NODES)}"
     if not status.desired:
         remedy = f"label one, as in `rmctl label node/NAME {edge.spec.nodes}`" if edge.spec.nodes else "join one"
         return "NoNodes", f'has no node that matches "{edge.spec.nodes}": {remedy}'
+    if edge.spec.address and view.serving and not view.holders:
+        problem = "does not exist" if view.address is None else health_of(view.address).message or "has no holder yet"
+        return "NoHolder", f"is unreachable: address/{edge.spec.address} {problem}"
     running = f"is running on {status.running} of {counted(status.desired, 'node')}"
     if first := next(iter(status.waiting), None):
         is_stuck = any(job.status.blocker or job.status.phase not in ("starting", "running") for job in view.proxies)
@@ -118,3 +155,19 @@ def _state(
     if is_registering:
         return "Starting", f"{running}, and is registering its ACME account"
     return "Serving", f"is serving {counted(len(view.routes), 'route')} on {counted(status.running, 'node')}"
+
+
+def _cause(edge: Edge, reason: str, view: EdgeView) -> Ref | Cause | None:
+    if reason == "NoHolder":
+        return Cause.of(Ref("address", edge.spec.address or ""), "Missing" if view.address is None else None)
+    if reason == "NoNodes":
+        return next((node.ref for node in view.absent if node.status.phase != "running"), None)
+    return next((job.ref for job in view.proxies if not is_serving(job) and job.status.phase != "dormant"), None)
+
+
+def _explain_absence(node: Node) -> str:
+    if node.status.phase == "lost":
+        return f"{node.name} is lost"
+    if is_present(node.status):
+        return f"it was stopped on {node.name}"
+    return f"{node.name} has not connected" if node.status.terminate is None else f"{node.name} is being terminated"

@@ -120,7 +120,8 @@ class Assumptions:
             return _change_copy(tx, effect)
         if effect.kind == SET_RANK and (facts := nodes.facts(tx, effect.target)) is not None:
             rank = set_rank_command(effect).rank
-            ranks = (replace(rank, held=each.held) if each.ip == rank.ip else each for each in facts.ranks)
+            granted = partial(replace, rank=rank.rank, instances=rank.instances)
+            ranks = (granted(each) if each.ip == rank.ip else each for each in facts.ranks)
             nodes.put_facts(tx, replace(facts, ranks=tuple(ranks)))
             self._at(tx.now + VRRP_SECONDS, self._elect)
         if effect.kind in (START, PREPARE):
@@ -133,11 +134,12 @@ class Assumptions:
         return Applied(effect.key)
 
     def _elect(self, tx: Tx) -> None:
-        """Give each floating address to the live node with the highest rank, as VRRP does."""
+        """Give each floating address to the live keepalived with the highest rank, as VRRP does."""
         if not listing.list_refs(tx, "address"):
             return
         live = [facts for facts in nodes.all_facts(tx) if facts.ranks and facts.node not in self.dead]
-        claims = sorted((each.rank, each.held, facts.node, each.ip) for facts in live for each in facts.ranks)
+        voters = ((facts.node, each) for facts in live for each in facts.ranks if not each.stopped)
+        claims = sorted((each.rank, each.held, node, each.ip) for node, each in voters)
         holders = {ip: node for rank, _, node, ip in claims if rank}
         for facts in live:
             ranks = tuple(replace(each, held=holders.get(each.ip) == facts.node) for each in facts.ranks)

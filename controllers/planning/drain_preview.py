@@ -17,6 +17,7 @@ from rmctl.controllers.kinds.drain.targets import MoveTarget
 from rmctl.controllers.kinds.drain.view import observe_jobs
 from rmctl.controllers.kinds.drain.volumes import read_volume_moves
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
+from rmctl.controllers.planning.traffic_preview import EdgeDrainPreview
 from rmctl.controllers.scheduling.placement_requests import owner_of
 from rmctl.controllers.scheduling.queue_messages import name_victims, victims_of
 from rmctl.controllers.workloads import disruption
@@ -24,12 +25,14 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.drain import DrainSpec, DrainStatus, ObstacleReason
+from rmctl.resources.kinds.drain import DrainSpec, DrainStatus, ObstacleReason, StayingAddress
+from rmctl.resources.kinds.edge import SERVICE
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.node_service import PROJECT, job_name_on
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
-from rmctl.resources.names import Ref, job_ref
+from rmctl.resources.names import Ref, job_display_name, job_ref
 
 MIN_OUTAGE_SECONDS = 5.0
 CANNOT_RESTART: Mapping[ObstacleReason | None, str] = {
@@ -99,6 +102,7 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
             return MoveTarget(None, late.message), obstacle
         return None, obstacle or (late if has_stayed else None)
 
+    edge = sandbox.read(partial(EdgeDrainPreview, sandbox, nodes))
     sandbox.on_reconcile.extend((note_stuck_jobs, note_victims))
     siblings = (other for on_node in jobs.values() for seen in on_node for other in seen.siblings)
     sandbox.enqueue(sorted({job.ref for job in siblings if _is_restarting(job)}))
@@ -113,7 +117,14 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
     outages = _outage_warnings(planned, sandbox, booted) if spec.force else ()
     incomplete = {"incomplete": sandbox.problem} if sandbox.problem else {}
     previews = [asdict(_with_victims(job.preview, victims.get(job.seen.ref, {}))) for job in planned]
-    return {"jobs": previews, "warnings": [*outages, *staying], **incomplete}
+    if not spec.force:  # as a job, so that every client treats it as an obstacle
+        previews += [asdict(_held_by_address(node, address)) for node, address in edge.staying.items()]
+    return {"jobs": previews, "warnings": [*outages, *edge.warnings(forced=spec.force), *staying], **incomplete}
+
+
+def _held_by_address(node: str, address: StayingAddress) -> DrainedJobPreview:
+    proxy, reason = job_display_name(job_name_on(SERVICE, node)), f"{address.ref} {address.reason}"
+    return DrainedJobPreview(node, proxy, PROJECT, reason=reason, fits=False, obstacle=address.obstacle)
 
 
 def _with_victims(preview: DrainedJobPreview, victims: Mapping[str, str]) -> DrainedJobPreview:

@@ -1,33 +1,34 @@
-"""Reads from a sandbox where routes and addresses would go after a loss, and how long they would be without service."""
+"""Reads from a sandbox what a loss or a drain would do to routes and addresses."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.traffic import find_edge
+from rmctl.controllers.fleet.traffic import describe_obstacles, find_edge, find_edge_address, served_routes
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
+from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.address import Address, AddressStatus
-from rmctl.resources.kinds.route import Route
-from rmctl.resources.names import Ref
+from rmctl.resources.kinds.drain import DrainStatus, StayingAddress
+from rmctl.resources.kinds.edge import service_name
+from rmctl.resources.kinds.node_service import PROJECT
+from rmctl.resources.kinds.route import HTTP, Route
+from rmctl.resources.records.allocation import DRAINING
 
 NO_JOB = "no ready job is left for it"
 
 
 class TrafficPreview:
-    """Create it before the nodes are lost."""
+    """Where routes and addresses would go after a loss, and when. Create it before the nodes are lost."""
 
     def __init__(self, sandbox: Sandbox, lost: Collection[str], reader: FleetReader) -> None:
         self._sandbox, self._lost, self._lost_at = sandbox, set(lost), reader.now
-        edge = find_edge(reader)
-        self._front = Ref("address", edge.spec.address) if edge and edge.spec.address else None
-        addresses = (each for each in reader.list_all(Address) if self._lost.intersection(each.status.holders))
-        routes = (each for each in reader.list_all(Route) if self._lost & {*_backends(each), *each.status.edges})
-        self._before: list[Address | Route] = [*addresses, *routes]
-        self._back_at = {
-            each.ref: reader.now for each in self._before if isinstance(each, Route) and _backends(each) - self._lost
-        }
+        self._front, routes = find_edge_address(reader), reader.list_all(Route)
+        self._edges = {proxy: _edge_nodes(proxy, reader) for proxy in {route.spec.proxy for route in routes}}
+        self._addresses = [each for each in reader.list_all(Address) if self._lost.intersection(each.status.holders)]
+        self._routes = [each for each in routes if self._lost & (_backends(each) | self._edges[each.spec.proxy])]
+        self._back_at = {each.ref: reader.now for each in self._routes if _backends(each) - self._lost}
         sandbox.on_reconcile.append(self._note)
 
     def _note(self, reconcile: Reconcile) -> None:
@@ -38,23 +39,85 @@ class TrafficPreview:
             self._back_at.setdefault(resource.ref, reconcile.reader.now)
 
     def rows(self, reader: FleetReader) -> Iterator[Document]:
-        for before in self._before:
-            after, row = reader.find(before.ref), {"name": str(before.ref), "project": before.project}
-            nodes = _backends(after) if isinstance(after, Route) else set(after.status.holders if after else ())
-            edges = set(before.status.edges) if isinstance(before, Route) else set()
-            if edges and edges <= self._lost:
-                yield row | {"outcome": "down", "reason": "no edge node is left"}
-            elif not nodes - self._lost or before.ref not in self._back_at:
-                problem = self._sandbox.problem
-                yield row | {"outcome": "unknown" if problem else "down", "reason": problem or NO_JOB}
-            else:
-                back_at = max(
-                    self._back_at[before.ref], self._back_at.get(self._front, 0.0) if edges and self._front else 0.0
-                )
-                target = ", ".join(sorted(map(self._sandbox.launches.describe, nodes - self._lost)))
-                if (unreachable := edges & self._lost) and self._front is None:
-                    target += f"; clients that DNS sends to {', '.join(sorted(unreachable))} still fail"
-                yield row | {"outcome": "back", "backAfterSeconds": round(back_at - self._lost_at, 1), "target": target}
+        for address in self._addresses:
+            after = reader.by_name(Address, address.name) or address
+            yield {"name": str(address.ref), "project": address.project} | self._address_outcome(after)
+        front = find_edge_address(reader)
+        for route in self._routes:
+            outcome = self._route_outcome(reader.by_name(Route, route.name, route.project) or route, front)
+            yield {"name": str(route.ref), "project": route.project} | outcome
+
+    def _address_outcome(self, address: Address) -> Document:
+        if (holders := set(address.status.holders) - self._lost) and address.ref in self._back_at:
+            return self._back(self._back_at[address.ref], holders)
+        if others := {node: each for node, each in address.status.obstacles.items() if node not in self._lost}:
+            return self._down(f"no edge node can take it: {describe_obstacles(address.spec, others)}")
+        return self._down(NO_JOB)
+
+    def _route_outcome(self, route: Route, front: Address | None) -> Document:
+        edges, backends = self._edges[route.spec.proxy], _backends(route) - self._lost
+        if not edges or (self._front is not None and edges.isdisjoint(self._front.status.holders)):
+            return {"outcome": "idle", "reason": "is already unreachable"}
+        if edges <= self._lost:
+            return {"outcome": "down", "reason": "no edge node is left"}
+        if front is not None:
+            holders = set(front.status.holders) - self._lost
+            if not holders:
+                return self._down(f"no edge node can take {front.ref}")
+            if not holders <= edges:
+                return self._down(f"its proxy is not running on {min(holders - edges)}, which takes {front.ref}")
+        if not backends or route.ref not in self._back_at:
+            return self._down(NO_JOB)
+        back_at = self._back_at[route.ref]
+        if front is not None:
+            has_moved = any(address.ref == front.ref for address in self._addresses)
+            return self._back(max(back_at, self._back_at.get(front.ref, 0.0)) if has_moved else back_at, backends)
+        outcome = self._back(back_at, backends)
+        if unreachable := edges & self._lost:
+            outcome["target"] += f"; clients that DNS sends to {', '.join(sorted(unreachable))} still fail"
+        return outcome
+
+    def _back(self, at: float, nodes: Collection[str]) -> Document:
+        target = ", ".join(sorted(map(self._sandbox.launches.describe, nodes)))
+        return {"outcome": "back", "backAfterSeconds": round(at - self._lost_at, 1), "target": target}
+
+    def _down(self, reason: str) -> Document:
+        problem = self._sandbox.problem
+        return {"outcome": "unknown" if problem else "down", "reason": problem or reason}
+
+
+class EdgeDrainPreview:
+    """Whether the edge could do without the drained nodes. Create it before the drains."""
+
+    def __init__(self, sandbox: Sandbox, nodes: Sequence[str], reader: FleetReader) -> None:
+        self.staying: dict[str, StayingAddress] = {}
+        """The edge's address by node, where no other edge node would take it."""
+        edge, serving = find_edge(reader), _edge_nodes(HTTP, reader)
+        others = serving.difference(nodes)
+        is_replaced = any(all(block.reason != DRAINING for block in reader.blocks(node)) for node in others)
+        is_needed = edge is not None and not is_replaced and bool(served_routes(reader, edge))
+        self._last_nodes = sorted(serving - others) if is_needed else []
+        sandbox.on_reconcile.append(self._note)
+        self._nodes = nodes
+
+    def _note(self, reconcile: Reconcile) -> None:
+        node, status = reconcile.resource.name, reconcile.decision.status
+        if isinstance(status, DrainStatus) and node in self._nodes:
+            self.staying.pop(node, None)
+            if status.address is not None and status.address.obstacle is not None:
+                self.staying[node] = status.address
+
+    def warnings(self, *, forced: bool) -> Iterator[str]:
+        for node, address in self.staying.items() if forced else ():
+            yield f"every route goes down with {node}: {address.ref} {address.reason}"
+        if self._last_nodes and not self.staying:
+            yield f"every route goes down with {', '.join(self._last_nodes)}: no other edge node is in service"
+
+
+def _edge_nodes(proxy: str, reader: FleetReader) -> set[str]:
+    """Return the nodes that run the proxy. A route's `status.edges` omits those that are still reloading."""
+    jobs = reader.bundle_jobs(service_name(proxy), PROJECT)
+    return {job.spec.job_name for job in jobs if job.spec.proxy and is_serving(job)}
 
 
 def _backends(route: Route) -> set[str]:

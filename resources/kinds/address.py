@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field, model_validator
 
@@ -10,6 +10,8 @@ from rmctl.resources.kinds.route import Name
 from rmctl.resources.model import Frozen, Instant, Text
 from rmctl.resources.records.floating import check_ip
 from rmctl.resources.resource import Resource, Spec, Status
+
+AddressObstacle = Literal["NotSetUp", "Unheard", "NoProxy", "NoKeepalived", "Drained"]
 
 
 class ElasticIp(Frozen):
@@ -49,8 +51,12 @@ class AddressStatus(Status):
     """The bundle or edge that uses the address, such as `bundle/news`."""
     listed: tuple[str, ...] = ()
     """The nodes that should hold the address: those with a ready job in the active replica."""
+    obstacles: dict[str, AddressObstacle] = Field(default_factory=dict)
+    """Why each other edge node cannot take the edge's address. If none can, the holder stays listed."""
     holders: tuple[str, ...] = ()
     """The responding nodes that hold the address. There is one, except during a move or a network fault."""
+    contested_since: Instant | None = None
+    """Since when several nodes' latest reports have claimed the address."""
     ranks: dict[str, int] = Field(default_factory=dict)
     """The nonzero rank that each node has or may still have. The highest rank with a ready job holds the address."""
     steps: int = 0

@@ -25,6 +25,7 @@ DEFAULT_DELAYS: dict[str, float] = {
     "RemediationHeld": 0,
     "BackupOverdue": 0,
     "Contested": 30,
+    "NoHolder": 30,
     "NoStandby": 60,
     "NoEdge": 300,
     "CertificateFailed": 3600,

@@ -27,6 +27,7 @@ ObstacleReason = Literal[
     "UpdateBlocked",
     "OutsideWindow",
     "NodeSilent",
+    "HoldsAddress",
 ]
 
 
@@ -127,6 +128,21 @@ class StayingReservation(Frozen):
     """Why the reservation remains on the node."""
 
 
+class StayingAddress(Frozen):
+    """The edge's address, which has yet to leave the node."""
+
+    name: str
+    """The name of the address."""
+    reason: str
+    """Where it is moving, or why it cannot."""
+    obstacle: Literal["HoldsAddress"] | None = None
+    """Set if no other edge node can take it."""
+
+    @property
+    def ref(self) -> Ref:
+        return Ref("address", self.name)
+
+
 class DrainCounts(Frozen):
     """Job totals for a drain."""
 
@@ -161,6 +177,8 @@ class DrainStatus(Status):
     reservations: tuple[StayingReservation, ...] = ()
     """The reservations that still hold capacity on the node because they fit nowhere else. They prevent the instance
     from being terminated."""
+    address: StayingAddress | None = None
+    """The edge's address, until another edge node reports that it holds it."""
     reason: str = ""
     """`spec.reason` while the drain is in progress, and its result afterwards."""
     counts: DrainCounts = DrainCounts()

@@ -95,6 +95,8 @@ class EdgeStatus(Status):
 
     nodes: tuple[str, ...] = ()
     """The nodes on which the proxy for host names is running."""
+    holders: tuple[str, ...] = ()
+    """Those of them that hold the edge's address."""
     thumbprint: str = ""
     """The thumbprint of the ACME account's key, with which the proxies answer challenges."""
 

@@ -114,6 +114,8 @@ class RouteSpec(RouteEntry, Spec):
     """Whether the entry has reached its `endDateTime`."""
     has_standby: Bool = False
     """Whether the bundle has a backup replica. If so, a port route closes its connections to former backends."""
+    held_switch: str = ""
+    """Why the backends cannot serve, while a recent switch is holding back the bundle's failover."""
 
 
 class Issuance(Frozen):

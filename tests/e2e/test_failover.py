@@ -178,6 +178,9 @@ def test_traffic_problems_raise_alerts(fleet: TrafficFleet) -> None:
     fleet.set_ready(BACKUP, ready=False)
     fleet.facts.ranks(node_of(fleet, BACKUP), (Rank(IP, held=True),))
     fleet.write(lambda _: None)
+    fleet.clock.time += 1
+    fleet.facts.heartbeats(list(fleet.agents))
+    fleet.write(lambda _: None)
     alerts += [first_alert(fleet, name) for name in (f"route/{HOST}", "bundle/tv", "address/ingest")]
     assert alerts == [("NoEdge", 10), ("Failed", 120), ("NoStandby", 2), ("Contested", 1)]
 

@@ -13,7 +13,7 @@ from rmctl.controllers.providers.certificate_errors import Unusable
 from rmctl.controllers.providers.certificates import CertificateDriver
 from rmctl.controllers.providers.elastic_ips import ElasticIpDriver
 from rmctl.resources.records.agent_report import Driver
-from rmctl.resources.records.effect import Applied
+from rmctl.resources.records.effect import Applied, Deferred
 from rmctl.resources.records.floating import Rank, address_driver
 from rmctl.store.auth.secrets import SecretFiles
 from tests.support.builders import a_pool
@@ -82,14 +82,29 @@ class TrafficFleet(ElasticFleet):
         self.agents[status.node].report(status.instance_id, ready=ready)
         self._settle()
 
+    def stop_keepalived(self, node: str) -> None:
+        self._report_rank(node, held=False, stopped=True)
+
+    def start_keepalived(self, node: str) -> None:
+        self._report_rank(node, stopped=False)
+
+    def _report_rank(self, node: str, **fields: Any) -> None:
+        self.ranks[node] = replace(self.ranks[node], **fields)
+        self.facts.ranks(node, (self.ranks[node],))
+        self._settle()
+
     def _execute_commands(self) -> None:
         while self.commands:
             agent, command = self.commands.pop(0)
+            if isinstance(command, SetRank) and agent.name in self.unheard:
+                self._connections.resolve(agent.name, command.effect, Deferred("the agent has not responded", 1.0))
+                continue
             self.executed.append(type(command).__name__)
             if isinstance(command, StartJob | WriteFiles):
                 self.files[command.instance] = {file.path: file.text for file in command.files}
             if isinstance(command, SetRank):
-                self.ranks[agent.name] = replace(command.rank, held=self.ranks[agent.name].held)
+                before = self.ranks[agent.name]
+                self.ranks[agent.name] = replace(command.rank, held=before.held, stopped=before.stopped)
                 self.facts.ranks(agent.name, (self.ranks[agent.name],))
             result = Applied("") if isinstance(command, SetRank) else agent.execute(command)
             if isinstance(command, StartJob) and command.instance in agent.instances:
@@ -99,7 +114,8 @@ class TrafficFleet(ElasticFleet):
     def _elect(self) -> None:
         def is_ready(node: str) -> bool:
             instances = self.agents[node].instances if node in self.agents and node not in self.unheard else {}
-            return any(instances[name].state == "ready" for name in self.ranks[node].instances if name in instances)
+            granted = () if self.ranks[node].stopped else self.ranks[node].instances
+            return any(instances[name].state == "ready" for name in granted if name in instances)
 
         holder = max(
             filter(is_ready, self.ranks), key=lambda node: (self.ranks[node].rank, self.ranks[node].held), default=None

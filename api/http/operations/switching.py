@@ -16,8 +16,10 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.failover import Role, SwitchRequest
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.model import Bool, Frozen, updated
 from rmctl.resources.names import Ref
+from rmctl.resources.records.progress import ENDED_PHASES
 from rmctl.resources.validation import parse
 from rmctl.store import pauses, queue, resources
 from rmctl.store.db.transaction import Tx
@@ -51,8 +53,9 @@ def request_switch(tx: Tx, ref: Ref, request: SwitchRequest) -> Document:
     if active is None or is_idle or bundle.status.observed_generation != bundle.generation:
         raise conflict(ref, "is paused, is being deleted, or has not been reconciled yet", hint=command("why", ref))
     is_new = request.role != active.role
-    if is_new and active.standby_problem and not request.force:
-        message = f"the {request.role} replica cannot serve: {active.standby_problem}"
+    problem = active.standby_problem or _find_idleness(tx, bundle, request.role)
+    if is_new and problem and not request.force:
+        message = f"the {request.role} replica cannot serve: {problem}"
         raise conflict(ref, message, hint=f"{command('why', ref)}, or use --force")
     if is_new or active.request is not None:
         resources.replace_status(tx, bundle, updated(bundle.status, active=updated(active, request=request)))
@@ -60,3 +63,11 @@ def request_switch(tx: Tx, ref: Ref, request: SwitchRequest) -> Document:
         audit.record(tx, ref, bundle.uid, f"requested a switch to the {request.role} replica", by=request.by)
     outcome = "requested" if is_new else "unchanged"
     return {"kind": ref.kind, "name": ref.name, "project": ref.project, "outcome": outcome}
+
+
+def _find_idleness(tx: Tx, bundle: Bundle, role: str) -> str:
+    """A replica in which nothing should be running lacks no job, so it has no `standbyProblem`."""
+    jobs = [job for job in resources.children(tx, bundle.uid) if isinstance(job, Job) and job.spec.role == role]
+    if all(job.status.ended or job.status.phase in (*ENDED_PHASES, "dormant") for job in jobs):
+        return "its jobs have ended or been stopped"
+    return ""

@@ -30,6 +30,8 @@ class DrainPresenter(Presenter[Drain]):
         if self.ready.reason not in MOVING_REASONS:
             return self.ready.message
         parts = [f"{counts.moved} of {counts.total} moved", f"{counts.stuck} stuck" if counts.stuck else ""]
+        if status.address is not None:
+            parts.append(f"waiting for {status.address.ref}")
         if status.ends_at is not None:
             remaining = status.ends_at - self.now
             parts.append(f"{format_duration(remaining)} left" if remaining > 0 else "timed out")
@@ -47,6 +49,8 @@ class DrainPresenter(Presenter[Drain]):
         yield Fact("Stuck", str(status.counts.stuck))
         yield Fact("Started", utc_time(status.started) if status.started else "-")
         yield Fact("Ends", (utc_time(status.ends_at) if status.ends_at else "-") + forced)
+        if (address := status.address) is not None:
+            yield Fact("Address", f"{address.name} {address.reason}", address.ref, wide=True)
         if spec.reason:
             yield Fact("Reason", spec.reason, wide=True)
 
@@ -79,6 +83,8 @@ class DrainPresenter(Presenter[Drain]):
         if has_ended and node is not None and not node.spec.cordoned:
             return (command("describe", node.ref),)
         if status.phase in ("waiting", "partial", "failed") and not status.cancelled:
+            if status.address is not None:
+                return (command("why", status.address.ref), f"rmctl uncordon {name}")
             first = f"rmctl drain {name} --force --reason TEXT" if status.force_helps else "rmctl secret set NAME KEY"
             return (first, f"rmctl uncordon {name}")
         return (f"rmctl uncordon {name}",) if status.is_finished else (command("get", self.resource.ref, "-w"),)

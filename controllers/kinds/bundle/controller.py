@@ -9,7 +9,7 @@ from typing import NamedTuple
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.bundle import status as bundle_status
 from rmctl.controllers.kinds.bundle.addresses import with_addresses
-from rmctl.controllers.kinds.bundle.failover import FailoverPlan, plan_failover
+from rmctl.controllers.kinds.bundle.failover import FailoverPlan, plan_failover, with_held_switch
 from rmctl.controllers.kinds.bundle.jobs import (
     ExpansionCache,
     added_document,
@@ -112,9 +112,9 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     children = changes(bundle, retained, specs, jobs)
     status = _status(bundle, view, expected, broken, changed(plan, waiting=addressing.waiting), problem)
     if failover.active is not None:
-        status = updated(
-            status, active=failover.active, conditions=(*status.conditions, *filter(None, [failover.condition]))
-        )
+        ready, *others = status.conditions
+        reported = (with_held_switch(ready, failover), *others, *filter(None, [failover.condition]))
+        status = updated(status, active=failover.active, conditions=reported)
     # `after` waits for a job that is listed as held, so a problem with the spec must not add any.
     held = bundle.status.held if problem else tuple(sorted(map(job_display_name, plan.held | addressing.held)))
     status = updated(status, uses=addressing.uses, images=update.images, held=held, data=data.replicas)
@@ -127,7 +127,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     return Decision(
         status,
         finalizers=_with_finalizer(bundle.finalizers),
-        children=(*children, *route_changes(bundle, expected, failover.role, view)),
+        children=(*children, *route_changes(bundle, expected, failover, view)),
         texts=texts_of(children, expected),
         events=(*_events(bundle, status, children), *data.events, *failover.events),
         enqueue=(*data.enqueue, *plan.surplus.enqueue, *changed_volumes(bundle, data.replicas)),

@@ -15,7 +15,7 @@ from rmctl.controllers.workloads.disruption import is_available, is_serving
 from rmctl.controllers.workloads.expansion import ExpectedJob
 from rmctl.controllers.workloads.traffic_fields import is_service
 from rmctl.resources.conditions import Condition, condition, find
-from rmctl.resources.instants import next_after
+from rmctl.resources.instants import next_after, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.failover import Active, SwitchReason, other_role
 from rmctl.resources.kinds.job import Job
@@ -29,7 +29,6 @@ STARTUP_SECONDS = 60.0
 HOLD_SECONDS, HELD_UNFIT_SECONDS = 60.0, 15.0
 """The hold-down after a switch, and the unfitness that overrides it. An exit always does."""
 TERMS_PER_EPOCH = 1_000_000
-RECHECK_SECONDS = 0.5
 
 
 class Gap(NamedTuple):
@@ -50,6 +49,10 @@ class FailoverPlan:
     condition: Condition | None = None
     events: tuple[Event, ...] = ()
     next_check: float | None = None
+    held_back: str = ""
+    """Why the active replica cannot serve, while a recent switch is holding back the next one."""
+    unserved: frozenset[str] = frozenset()
+    """The entries that have no usable job meanwhile."""
 
     @property
     def role(self) -> str:
@@ -79,6 +82,7 @@ def plan_failover(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleV
     problem = standby_gaps[0].message if standby_gaps and bundle.spec.replica_count == 2 else ""
     if (unfit := active.unfit_since) is not None:
         replicas.checks += [unfit + HELD_UNFIT_SECONDS, unfit + STARTUP_SECONDS, active.since + HOLD_SECONDS]
+    held_back = "" if standby_gaps else _describe_hold(active, replicas, gaps)
     return FailoverPlan(
         updated(active, standby_problem=problem),
         replicas.vital,
@@ -86,7 +90,27 @@ def plan_failover(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleV
         _standby_condition(bundle, problem) if replicas.after_seconds is not None else None,
         tuple(events),
         next_after(now, replicas.checks),
+        held_back,
+        frozenset(gap.entry for gap in gaps if held_back),
     )
+
+
+def _describe_hold(active: Active, replicas: _Replicas, gaps: Sequence[Gap]) -> str:
+    """A proven entry's gap outlasts a reconcile with a fit standby only because of the hold-down."""
+    gap = next((gap for gap in gaps if gap.entry in active.proven), None)
+    if gap is None or replicas.after_seconds is None or active.unfit_since is None:
+        return ""
+    until = min(active.unfit_since + HELD_UNFIT_SECONDS, active.since + HOLD_SECONDS)
+    return f"{gap.message}; after the last switch, the next is held back until {rfc3339(int(until))}"
+
+
+def with_held_switch(ready: Condition, plan: FailoverPlan) -> Condition:
+    """The jobs on an overdue node still count as running, so only this says that the bundle does not serve."""
+    if not plan.held_back:
+        return ready
+    if ready.status == "True":
+        return condition("Ready", False, "SwitchHeld", f"is not serving: {plan.held_back}")
+    return updated(ready, message=f"{ready.message}; {plan.held_back}")
 
 
 def _track(active: Active, replicas: _Replicas, gaps: Sequence[Gap], now: float) -> Active:
@@ -202,29 +226,21 @@ class _Replicas:
                 yield self._gap(role, entry)._replace(has_node=has_node)
 
     def _is_overdue(self, job: Job) -> bool:
-        """Silence counts only while the other replica's nodes are being heard, because the server itself may stall.
-
-        After an interruption of theirs, a server start or an agent's clean exit, the pool's `silentSeconds` applies.
-        """
+        """The witnesses are the other replica's nodes."""
         hearing = self._view.hearing
         facts = hearing.facts.get(job.status.node or "")
-        if facts is None or not (_is_silent(job) or (facts.pace_seconds and self.now >= facts.late_at)):
+        if facts is None:
             return False
         others = (each for each in self.jobs(other_role(job.spec.role)) if each.spec.entry in self.vital)
         witnesses = [
             each for other in filter(is_serving, others) if (each := hearing.facts.get(other.status.node or ""))
         ]
-        since = max(facts.last_heartbeat, hearing.started_at, *(each.steady_since for each in witnesses))
-        is_fast = since == facts.last_heartbeat and all(each.pace_seconds for each in (facts, *witnesses))
-        due = max(facts.overdue_at, since + (self.after_seconds or 0)) if is_fast else since + facts.silent_seconds
-        if not all(each.pace_seconds for each in witnesses):  # they cannot reveal a stall, so await its backlog
-            ready = ready_of(job) if _is_silent(job) else None
-            due = max(due, (self.now if ready is None else ready.last_transition_time) + (self.after_seconds or 0))
-        is_doubtful = any(each.pace_seconds and self.now > each.late_at for each in witnesses)
-        is_doubtful |= is_fast and not _is_silent(job) and not hearing.has_live_server(facts, witnesses)
-        if self.now < due or is_doubtful:
-            self.checks.append(max(due, self.now + RECHECK_SECONDS))
-        return self.now >= due and not is_doubtful
+        ready = ready_of(job) if _is_silent(job) else None
+        silent_since = None if ready is None else ready.last_transition_time
+        verdict = hearing.judge(facts, witnesses, self.now, self.after_seconds or 0.0, silent_since)
+        if verdict.next_check is not None:
+            self.checks.append(verdict.next_check)
+        return verdict.is_overdue
 
     def _gap(self, role: str, entry: str) -> Gap:
         jobs = self.jobs(role, entry)

@@ -44,7 +44,7 @@ def with_replica_state(
 
 
 def route_changes(
-    bundle: Bundle, expected: Sequence[ExpectedJob], role: str, view: BundleView
+    bundle: Bundle, expected: Sequence[ExpectedJob], plan: FailoverPlan, view: BundleView
 ) -> Iterator[Apply | Delete]:
     existing = {route.name: route for route in view.routes}
     for entry in bundle.spec.jobs:
@@ -56,10 +56,12 @@ def route_changes(
                 "bundle": bundle.name,
                 "job": entry.job_name,
                 "hasStandby": bundle.spec.replica_count == 2,
-                **_backends(route, entry.job_name, port_index(route, ports) or 0, role, before, view),
+                **_backends(route, entry.job_name, port_index(route, ports) or 0, plan.role, before, view),
             }
             if any(job.status.ended for job in view.jobs if job.spec.entry == entry.job_name):
                 document["hasEnded"] = True
+            if entry.job_name in plan.unserved:
+                document["heldSwitch"] = plan.held_back
             if before is None or before.document != document:
                 labels = {BUNDLE_LABEL: bundle.name, ROUTE_LABEL: digest_of(route.claim)[:32]}
                 yield Apply(Ref("route", route_name(route.claim), bundle.project), document, labels)

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from rmctl.controllers.fleet.hearing import Hearing
 from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import observe_change
@@ -29,9 +30,7 @@ from rmctl.resources.kinds.template import Template, TemplateSpec
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.labels import uses_label
 from rmctl.resources.names import job_key
-from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.values import changed
-from rmctl.store.cluster.servers import Server
 
 EXITED: Final = "Exited"
 """The reason of a job that serves a port, and has exited with code 0."""
@@ -57,23 +56,6 @@ class Peers:
     addresses: Mapping[str, str] = field(default_factory=dict)
     active: Mapping[str, str] = field(default_factory=dict)
     """The active replica of each other bundle, unless it has a backup and has not chosen yet."""
-
-
-@dataclass(frozen=True)
-class Hearing:
-    """When the nodes of a bundle with failover were last heard."""
-
-    facts: Mapping[str, NodeFacts] = field(default_factory=dict)
-    started_at: float = 0.0
-    """Since when the server has been listening."""
-    servers: Mapping[str, Server | None] = field(default_factory=dict)
-    """If there are several servers, the one that holds each node's stream."""
-
-    def has_live_server(self, node: NodeFacts, witnesses: Sequence[NodeFacts]) -> bool:
-        """Return False if the node may be unheard only because its server has failed."""
-        server = self.servers.get(node.node)
-        heard = (each.last_heartbeat for each in witnesses if self.servers.get(each.node) == server)
-        return server is None or max((server.renewed_at, *heard)) > node.late_at
 
 
 @dataclass(frozen=True)
@@ -143,13 +125,12 @@ def _with_replicas(bundle: Bundle, view: BundleView, reader: FleetReader) -> Bun
         if (reference := reference_of(key)).bundle == bundle.name
     ]
     roles = {key.role for _, places in used for place in places if (key := job_key(place.job))}
-    nodes = sorted({job.status.node for job in view.jobs if job.status.node and job.spec.failover_seconds})
-    facts = {name: each for name in nodes if (each := reader.facts(name))}
+    nodes = {job.status.node for job in view.jobs if job.status.node and job.spec.failover_seconds}
     return changed(
         view,
         references=sorted({reference for reference, _ in used}),
         used_role="backup" if roles == {"backup"} else "primary",
-        hearing=Hearing(facts, reader.server_started_at, {name: reader.server_of(name) for name in facts}),
+        hearing=Hearing.read(nodes, reader),
         epoch=reader.epoch(),
     )
 

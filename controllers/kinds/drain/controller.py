@@ -10,6 +10,7 @@ from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volume_requests import MoveVolume
 from rmctl.controllers.kinds.drain import fixed_targets, jobs, report
+from rmctl.controllers.kinds.drain.address import find_staying_address
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, find_obstacles
 from rmctl.controllers.kinds.drain.targets import MoveTarget, find_targets
@@ -18,9 +19,11 @@ from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.controllers.workloads.move_phases import is_irreversible
 from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain, DrainCounts, DrainedJob, DrainPhase, DrainStatus
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.values import changed
 from rmctl.store import resources
@@ -37,6 +40,10 @@ DEBOUNCE_SECONDS_PER_JOB = 0.005
 
 def _drain_of_source(tx: Tx, migration: Migration) -> list[Ref]:
     return _drain_named(tx, migration.status.source_node or "")
+
+
+def _drains_of_edge_nodes(tx: Tx, address: Address) -> list[Ref]:
+    return [drain for node in address.status.obstacles for drain in _drain_named(tx, node)]
 
 
 def _drain_named(tx: Tx, node: str) -> list[Ref]:
@@ -61,6 +68,7 @@ class DrainController:
     watches = (
         Watches(Migration, _drain_of_source, on=("status",), debounce_seconds=_debounce_seconds),
         Watches(Node, lambda tx, node: _drain_named(tx, node.name), on=("removal",)),
+        Watches(Address, _drains_of_edge_nodes, on=("status",)),
     )
     hooks = Hooks(spec=drains.sync_block, removal=drains.lift_own_block)
 
@@ -76,7 +84,7 @@ class DrainController:
         has_targets = resource.spec.targets is not None
         if has_targets and not resource.is_active:
             return Decision()
-        status = _with_limits(resource, now)
+        status = updated(_with_limits(resource, now), address=find_staying_address(resource, view.edge_address))
         view = _without_abandoned_arrivals(view, status)
         context = _ReconcileContext(resource, view, status, now)
         entries, migrations = _entries(context)
@@ -130,7 +138,7 @@ class _ReconcileContext:
 
 def _cancelled(drain: Drain, view: DrainView) -> Decision:
     update = {"cancelled": True, "phase": "partial" if drain.status.phase not in DRAIN_ENDS else drain.status.phase}
-    status = drain.status.model_copy(update={**update, "jobs": (), "counts": DrainCounts()})
+    status = drain.status.model_copy(update={**update, "jobs": (), "address": None, "counts": DrainCounts()})
     status = report.with_conditions(drain, status, view)
     return Decision(status, events=() if drain.status.cancelled else report.events(drain, status))
 
@@ -258,8 +266,8 @@ class DrainState(NamedTuple):
     """The inputs to a drain's phase transitions."""
 
     occupied: bool = True
-    """The node still has jobs. If its machine is to be terminated, reservations count as well. With `targets`, so does
-    a job that has left but is not ready yet, because it may have to come back."""
+    """The node still has jobs, or the edge's address. If its machine is to be terminated, reservations count as well.
+    With `targets`, so does a job that has left but is not ready yet, because it may have to come back."""
     moving: bool = False
     """A job is moving or stopping."""
     timed_out: bool = False
@@ -308,7 +316,7 @@ def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) 
     node = view.node
     keep_machine = keeps_machine(context.drain, view)
     occupied = any(observed.on_node for observed in view.jobs)
-    occupied |= bool(view.volume_moves) and not (context.late and status.force)
+    occupied |= bool(view.volume_moves or status.address) and not (context.late and status.force)
     is_unproven = context.drain.spec.targets is not None and any(observed.active_migration for observed in view.jobs)
     since = status.terminating_since
     leaving = [
@@ -316,9 +324,10 @@ def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) 
         for entry, observed in zip(entries, view.jobs, strict=True)
         if observed.on_node and entry.status != "stuck"
     ]
+    is_address_moving = status.address is not None and status.address.obstacle is None
     return DrainState(
         occupied=occupied or is_unproven or (not keep_machine and bool(view.reservations)),
-        moving=bool(leaving) or is_unproven or any(not move.problem for move in view.volume_moves),
+        moving=bool(leaving) or is_unproven or is_address_moving or any(not move.problem for move in view.volume_moves),
         timed_out=context.late,
         forced=status.force,
         keep_machine=keep_machine,

@@ -19,7 +19,7 @@ def end(drain: Drain, status: DrainStatus, view: DrainView, now: float) -> Decis
     phase, problem = (None if is_terminated else _find_problem(drain, status, view, now)) or (status.phase, "")
     if phase not in DRAIN_ENDS:
         return None
-    status = updated(status, phase=phase, cancelled=True, jobs=()) if problem else status
+    status = updated(status, phase=phase, cancelled=True, jobs=(), address=None) if problem else status
     status = report.with_conditions(drain, status, changed(view, cordoned=False), problem)
     uncordon = () if is_terminated else (Unblock(drain.spec.node, DRAINING, str(drain.ref)),)
     waiting = (observed.ref for observed in view.jobs if observed.on_node)
@@ -29,6 +29,8 @@ def end(drain: Drain, status: DrainStatus, view: DrainView, now: float) -> Decis
 def _find_problem(drain: Drain, status: DrainStatus, view: DrainView, now: float) -> tuple[DrainPhase, str] | None:
     if drain.spec.when_empty == "terminate" and (view.has_data or view.reservations):
         return "partial", f"{drain.spec.node} holds {'data' if view.has_data else view.reservations[0].ref}"
+    if status.address is not None and status.address.obstacle is not None:
+        return "partial", f"{status.address.ref} {status.address.reason}"
     for observed, entry in zip(view.jobs, status.jobs, strict=True):
         job = observed.job
         if job is None or job.deleting:

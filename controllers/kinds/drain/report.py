@@ -78,7 +78,8 @@ def _ready(drain: Drain, status: DrainStatus, view: DrainView, problem: str) -> 
         case "done":
             return condition("Ready", True, "Done", _describe_done(drain, view))
         case "migrating":
-            return condition("Ready", False, "Migrating", f"is moving jobs{until}: {progress}")
+            address = "" if status.address is None else f"; {status.address.ref} {status.address.reason}"
+            return condition("Ready", False, "Migrating", f"is moving jobs{until}: {progress}{address}")
         case "waiting":
             return condition("Ready", False, "Waiting", f"is waiting{until} for {_describe_remaining(status, view)}")
         case "terminating" if any(job.status == "terminated" for job in status.jobs) and counts.total:
@@ -118,6 +119,8 @@ def _describe_remaining(status: DrainStatus, view: DrainView) -> str:
             reasons.setdefault(job.reason, []).append(job.job_id)
     for reservation in status.reservations:
         reasons.setdefault(reservation.reason, []).append(f"reservation/{reservation.name}")
+    if status.address is not None:
+        reasons.setdefault(status.address.reason, []).append(str(status.address.ref))
     for move in view.volume_moves:
         reasons.setdefault(move.progress, []).append(str(move.volume.ref))
     return "; ".join(f"{join_names(names)} ({reason})" for reason, names in reasons.items())
@@ -136,6 +139,8 @@ def _remedy(drain: Drain, status: DrainStatus) -> str:
     if not status.force_helps:
         return f"{retry}, or `rmctl uncordon {node}` to make the node schedulable"
     force = "add `--force --reason TEXT` to evict the remaining jobs"
+    if status.address is not None and status.counts.moved == status.counts.total:
+        force = "add `--force --reason TEXT` to leave the address on the node"
     return f"{retry} ({force}), or `rmctl uncordon {node}` to make the node schedulable"
 
 

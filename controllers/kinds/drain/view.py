@@ -8,12 +8,14 @@ from dataclasses import dataclass, field
 from rmctl.controllers.cloud.provider_requests import TERMINATE
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.retained_volumes import must_stay
+from rmctl.controllers.fleet.traffic import find_edge_address
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.volumes import VolumeMove, read_volume_moves
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.turn import Turn
 from rmctl.controllers.workloads.disruption import Budget
 from rmctl.placement import FleetView
+from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
@@ -47,6 +49,7 @@ class DrainView:
     has_persistent_data: bool = False
     """Whether persistent volumes stay on the node, and so keep its instance."""
     has_data: bool = False
+    edge_address: Address | None = None
 
 
 def keeps_machine(drain: Drain, view: DrainView) -> bool:
@@ -75,6 +78,7 @@ def observe(drain: Drain, reader: FleetReader) -> DrainView:
         volume_moves=moves,
         has_persistent_data=node is not None and must_stay(node, data),
         has_data=bool(data),
+        edge_address=None if node is None else find_edge_address(reader),
         reservations=tuple(resource for resource in reservations if isinstance(resource, Reservation)),
         fleet=reader.fleet(),
         provisioners={name: reader.provisioner(pool) for name in pools if (pool := reader.by_name(Pool, name))},

@@ -14,7 +14,7 @@ from rmctl.controllers.runtime.decision import Decision, Facts, ForgetEffects
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.resources.commands import quoted
-from rmctl.resources.conditions import Condition, condition, find
+from rmctl.resources.conditions import Cause, Condition, condition, find
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import next_after, rfc3339, whole_milliseconds
 from rmctl.resources.kinds.edge import Edge
@@ -76,11 +76,12 @@ class RouteController:
         status = RouteStatus(certificate=certificate, issuance=step and step.issuance, in_use=in_use, edges=edges)
         reason, message = _state(resource, status, view, now)
         ready = condition("Ready", is_ready_reason("route", reason), reason, message)
-        failed = _failure(resource, status, now)
+        ready = ready.because_of(_cause(resource, reason, view))
+        reported = (ready, *filter(None, (_failure(resource, status, now), _no_holder(ready))))
         expiry = () if certificate is None else (_warn_at(certificate), certificate.not_after)
         next_check = next_after(now, (step and step.next_check, *expiry))
         return Decision(
-            updated(status, observed_generation=resource.generation, conditions=(ready, *filter(None, [failed]))),
+            updated(status, observed_generation=resource.generation, conditions=reported),
             changes=(ForgetEffects(tuple(record for record in view.effects if record.final)),),
             effects=step.effects if step else (),
             cancel=step.cancel if step else (),
@@ -103,8 +104,12 @@ def _state(route: Route, status: RouteStatus, view: RouteView, now: float) -> tu
     problem = f"; {waiting[0].node}: {waiting[0].reason}" if waiting else ""
     if not view.proxies:
         return "NoEdge", f"has no running proxy{problem or '; see `rmctl get edges`'}"
+    if broken := _find_broken_path(status, view):
+        return "Unreachable", f"is unreachable, because {broken}"
     if status.issuance is not None and (certificate is None or now >= certificate.not_after):
         return "NoCertificate", f"has no valid certificate: {status.issuance.message or 'it has expired'}"
+    if spec.held_switch:
+        return "NoBackend", f"has no usable job: {spec.held_switch}"
     if not spec.is_ready:
         why = quoted("why", Ref("bundle", spec.bundle, route.project))
         return "NoBackend", f"has no ready job of {spec.bundle}/{spec.job}; see {why}"
@@ -114,6 +119,43 @@ def _state(route: Route, status: RouteStatus, view: RouteView, now: float) -> tu
         return "Reloading", f"is waiting for the proxy on {behind.spec.job_name} to reload"
     served = f"leads to {counted(len(spec.backends), 'job')} through {counted(len(status.edges), 'edge node')}"
     return "Serving", served + problem
+
+
+def _cause(route: Route, reason: str, view: RouteView) -> Ref | Cause | None:
+    """The edge's status covers the proxy for host names and the address. A port's proxy has its own node service."""
+    edge = None if view.edge is None else view.edge.ref
+    if reason == "NoBackend":
+        return Ref("bundle", route.spec.bundle, route.project)
+    if reason == "NoCertificate" and not view.source:
+        own = route.spec.certificate
+        return edge if own is None else Cause.of(Ref("secret", own.secret, route.project), "Missing")
+    if reason not in ("NoEdge", "Unreachable"):
+        return None
+    is_edge_up = view.edge is not None and bool(view.holders if view.address else view.edge.status.nodes)
+    return view.service.ref if is_edge_up and route.spec.listen and view.service else edge
+
+
+def _find_broken_path(status: RouteStatus, view: RouteView) -> str:
+    """Return why clients of the edge's address do not get to the route. A reload in progress is no such reason."""
+    if view.address is None:
+        return ""
+    if not view.holders:
+        return f"no edge node holds {view.address}; see {quoted('why', view.address)}"
+    proxies = {job.spec.job_name: job for job in view.proxies}
+    for node in (node for node in view.holders if node not in status.edges):
+        holder = f"{node}, which holds {view.address}"
+        if node not in proxies:
+            waiting = view.service.status.waiting if view.service else ()
+            problems = (f"; {node}: {each.reason}" for each in waiting if each.node == node)
+            return f"its proxy is not running on {holder}{next(problems, '')}"
+        if (deferred := proxies[node].status.deferred) is not None and deferred.cause == "reload":
+            return f"it is out of date on {holder}: {deferred.message}"
+    return ""
+
+
+def _no_holder(ready: Condition) -> Condition | None:
+    """Alert rules need this condition, because nodes and pools use the reason `Unreachable` too."""
+    return condition("NoHolder", True, "Unreachable", ready.message) if ready.reason == "Unreachable" else None
 
 
 def _warn_at(certificate: StoredCertificate) -> float:

@@ -77,5 +77,7 @@ def _find_obstacle(route: Route, view: RouteView) -> str:
         return "set `certificate` in the route, or `acme` in the edge"
     if not view.source:
         return "waiting for the edge's ACME account; see `rmctl get edges`"
+    if view.address is not None and not view.holders:
+        return f"waiting until an edge node holds {view.address}"
     is_prepared = view.proxies and all(job.status.proxied.get(CHALLENGES) == view.source for job in view.proxies)
     return "" if is_prepared else "waiting until every edge node can answer the challenge"

@@ -13,6 +13,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY, Route
 from rmctl.resources.labels import ROUTE_LABEL
+from rmctl.resources.names import Ref
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.store.auth.certificates import name_for
@@ -33,6 +34,14 @@ class RouteView:
     """The certificate in the route's status, if it is still stored."""
     source: str
     """The revision of the route's own secret, or the edge's account. Empty while that is missing."""
+
+    @property
+    def address(self) -> Ref | None:
+        return Ref("address", self.edge.spec.address) if self.edge and self.edge.spec.address else None
+
+    @property
+    def holders(self) -> tuple[str, ...]:
+        return self.edge.status.holders if self.edge and self.address else ()
 
 
 def observe(route: Route, reader: FleetReader) -> RouteView:

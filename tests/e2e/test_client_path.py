@@ -1,0 +1,271 @@
+"""Readiness, drains and previews follow a client's path: the edge's address, its holder's proxy, and the route."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.api.http.problems import Problem
+from rmctl.controllers.fleet import drains
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.names import Ref
+from rmctl.store import queue, resources
+from rmctl.store.db.transaction import Tx
+from tests.e2e.test_failover import ACME, BACKUP, HOST, PRIMARY, active, clouds, first_alert, node_of, run, switch
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.cloud_stage import Clouds
+from tests.support.elastic_fleet import ref_of
+from tests.support.traffic_fleet import IP, TrafficFleet, traffic_fleet
+
+__all__ = ["clouds"]
+EDGE, FRONT, ROUTE = "edge/edge", "address/front", "route/7000-tcp"
+LISTEN = [{"listen": "7000/tcp"}]
+
+
+@pytest.fixture
+def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[TrafficFleet]:
+    with traffic_fleet(tmp_path, clouds) as instance:
+        instance.set_up(3)
+        yield instance
+
+
+def a_site(port: int) -> Document:
+    requirements = {"requiredCapacity": 0.5, "requiredHostPorts": [f"{port}/tcp"]}
+    return a_bundle(a_job_entry(node="c", requirements=requirements, routes=LISTEN))
+
+
+def label(tx: Tx, name: str) -> None:
+    node = resources.get(tx, Ref("node", name))
+    resources.replace(tx, node, labels={**node.labels, "edge": "yes"})
+
+
+def serve(fleet: TrafficFleet, nodes: str = "ab", **edge: Any) -> None:
+    """Run an edge whose address is held by `a`, and a site on `c`."""
+    for node in nodes:
+        fleet.write(lambda tx, node=node: label(tx, node))
+    fleet.apply(FRONT, {"ip": IP})
+    fleet.apply(EDGE, {"nodes": "edge=yes", "address": "front", **edge})
+    fleet.apply("bundle/shop", a_site(8101))
+    fleet.advance(2)
+
+
+def reasons(fleet: TrafficFleet) -> list[str]:
+    return [fleet.condition(name)[0] for name in (FRONT, EDGE, ROUTE)]
+
+
+def cause(fleet: TrafficFleet, name: str) -> str | None:
+    found = fleet.get(name).status.conditions[0].cause
+    return None if found is None else str(found.ref)
+
+
+def holders(fleet: TrafficFleet) -> tuple[str, ...]:
+    return fleet.get(FRONT).status.holders
+
+
+def drain(fleet: TrafficFleet, node: str, **spec: Any) -> None:
+    fleet.write(lambda tx: drains.request(tx, node, spec))
+
+
+def traffic_after_losing(fleet: TrafficFleet, node: str) -> list[tuple[str, str, str]]:
+    rows = fleet.lose(f"node/{node}")["traffic"]
+    return [(row["name"], row["outcome"], row.get("reason") or row["target"]) for row in rows]
+
+
+def no_keepalived(nodes: str) -> str:
+    return f"keepalived is not running on {nodes}: run `systemctl start rmctl-address@{IP}.service` there"
+
+
+def test_without_keepalived_the_edge_and_its_routes_are_unready_and_alert(fleet: TrafficFleet) -> None:
+    serve(fleet)
+    fleet.stop_keepalived("a")
+    fleet.advance(1)
+    assert (holders(fleet), reasons(fleet)) == (("b",), ["Held", "Serving", "Serving"])
+    fleet.stop_keepalived("b")
+    nowhere = f"has nowhere to go, because {no_keepalived('a, b')}"
+    assert [fleet.condition(name) for name in (FRONT, EDGE, ROUTE)] == [
+        ("NoBackend", nowhere),
+        ("NoHolder", f"is unreachable: address/front {nowhere}"),
+        ("Unreachable", "is unreachable, because no edge node holds address/front; see `rmctl why address/front`"),
+    ]
+    assert [cause(fleet, name) for name in (ROUTE, EDGE, FRONT)] == [EDGE, FRONT, None]
+    assert [first_alert(fleet, name) for name in (EDGE, ROUTE)] == [("NoHolder", 1), ("Unreachable", 1)]
+    fleet.start_keepalived("a")
+    fleet.advance(1)
+    assert (reasons(fleet), first_alert(fleet, ROUTE)) == (["Held", "Serving", "Serving"], ("", 0))
+
+
+def test_a_port_that_the_holder_cannot_open_is_unreachable(fleet: TrafficFleet) -> None:
+    serve(fleet)
+    for node, port in (("a", 5432), ("b", 5433)):
+        requirements = {"requiredCapacity": 0.5, "requiredHostPorts": [f"{port}/tcp"]}
+        entry = a_job_entry(node=node, requirements=requirements, routes=[{"listen": f"{port}/tcp"}])
+        fleet.apply(f"bundle/on-{node}", a_bundle(entry))
+    fleet.advance(2)
+    holder = "a, which holds address/front"
+    assert [fleet.condition(f"route/{port}-tcp") for port in (5432, 5433)] == [
+        (
+            "Unreachable",
+            f"is unreachable, because its proxy is not running on {holder}; a: has port 5432/tcp in use",
+        ),
+        ("Serving", "leads to 1 job through 1 edge node; b: has port 5433/tcp in use"),
+    ]
+    assert cause(fleet, "route/5432-tcp") == "node-service/rmctl-edge-5432-tcp"
+    assert traffic_after_losing(fleet, "a")[2:] == [
+        ("route/5433-tcp", "down", "no edge node is left"),
+        ("route/7000-tcp", "back", "c"),
+    ]
+
+
+def test_a_holder_whose_agent_reconnects_keeps_the_routes_ready(fleet: TrafficFleet) -> None:
+    serve(fleet)
+    fleet.facts.disconnected("a")
+    fleet.write(lambda tx: queue.enqueue(tx, ref_of(FRONT)))
+    assert (holders(fleet), reasons(fleet)) == (("a",), ["Held", "Serving", "Serving"])
+
+
+def test_no_certificate_is_ordered_without_a_holder(fleet: TrafficFleet) -> None:
+    fleet.stop_keepalived("a")
+    serve(fleet, "a", acme=ACME)
+    run(fleet, {}, routes=[{"host": HOST}])
+    assert (fleet.orders, fleet.get(f"route/{HOST}").status.issuance.message) == (
+        [],
+        "waiting until an edge node holds address/front",
+    )
+    fleet.start_keepalived("a")
+    fleet.advance(1)
+    assert len(fleet.orders) == 1
+
+
+def test_a_drain_waits_until_another_node_reports_the_address(fleet: TrafficFleet) -> None:
+    serve(fleet)
+    assert fleet.preview_drain("a") == {"jobs": [], "warnings": []}
+    drain(fleet, "a")
+    assert fleet.get("drain/a").status.phase == "migrating"
+    fleet.advance(0.5)
+    assert (fleet.get("drain/a").status.phase, holders(fleet)) == ("done", ("b",))
+
+
+@pytest.mark.parametrize("fault", ["keepalived", "drain"])
+def test_a_drain_and_the_previews_know_that_no_other_node_can_take_the_address(fleet: TrafficFleet, fault: str) -> None:
+    serve(fleet)
+    if fault == "drain":
+        drain(fleet, "b")
+        problem = "b is drained: run `rmctl uncordon b`"
+    else:
+        fleet.stop_keepalived("b")
+        problem = no_keepalived("b")
+    fleet.advance(1)
+    reason = f"cannot move, because {problem}"
+    (row,) = fleet.preview_drain("a")["jobs"]
+    assert (row["fits"], row["obstacle"], row["reason"]) == (False, "HoldsAddress", f"address/front {reason}")
+    assert traffic_after_losing(fleet, "a") == [
+        (FRONT, "down", f"no edge node can take it: {problem}"),
+        (ROUTE, "down", "no edge node can take address/front"),
+    ]
+    drain(fleet, "a", timeoutMs=3000)
+    fleet.advance(5)
+    assert fleet.get("drain/a").status.phase == "partial"
+    assert f"remaining: address/front ({reason})" in fleet.condition("drain/a", "Stalled")[1]
+    assert (holders(fleet), reasons(fleet)) == (("a",), ["Held", "Serving", "Serving"])
+
+
+def test_a_forced_drain_warns_and_leaves_the_address_behind(fleet: TrafficFleet) -> None:
+    serve(fleet)
+    fleet.stop_keepalived("b")
+    forced = {"force": True, "reason": "fire", "timeoutMs": 1000}
+    warning = f"every route goes down with a: address/front cannot move, because {no_keepalived('b')}"
+    assert fleet.preview_drain("a", **forced) == {"jobs": [], "warnings": [warning]}
+    drain(fleet, "a", **forced)
+    fleet.advance(5)
+    assert fleet.get("drain/a").status.phase == "done"
+
+
+def test_the_only_edge_node_is_drained_with_a_warning_and_keeps_the_address(fleet: TrafficFleet) -> None:
+    serve(fleet, "a")
+    warning = "every route goes down with a: no other edge node is in service"
+    assert fleet.preview_drain("a") == {"jobs": [], "warnings": [warning]}
+    drain(fleet, "a")
+    fleet.exit("job/rmctl-edge/primary/a", 1)
+    fleet.advance(7)
+    assert (fleet.get("drain/a").status.phase, reasons(fleet)) == ("done", ["Held", "Serving", "Serving"])
+
+
+def test_a_plan_right_after_a_change_still_knows_that_a_route_needs_the_edge(fleet: TrafficFleet) -> None:
+    serve(fleet, "a", address=None)
+    fleet.disconnect("a")  # it cannot confirm the new backend
+    fleet.apply("bundle/shop", a_site(8102))
+    assert fleet.get(ROUTE).status.edges == ()
+    assert traffic_after_losing(fleet, "a") == [(ROUTE, "down", "no edge node is left")]
+
+
+def serve_a_channel(fleet: TrafficFleet, edges: str) -> None:
+    """The active replica runs on `a`, which also holds the address."""
+    run(fleet, {}, routes=[{"host": HOST}])
+    serve(fleet, edges)
+    assert (node_of(fleet, PRIMARY), node_of(fleet, BACKUP), holders(fleet)) == ("a", "b", ("a",))
+
+
+@pytest.mark.parametrize("edges", ["ab", "ac"])
+def test_a_node_that_loses_its_replica_loses_the_address_too(fleet: TrafficFleet, edges: str) -> None:
+    serve_a_channel(fleet, edges)
+    fleet.unheard = {"a"}
+    fleet.advance(2)
+    status = fleet.get(FRONT).status
+    assert (active(fleet)[2], status.listed, status.ranks) == ("Overdue", (edges[1],), {"a": 100, edges[1]: 101})
+    assert (status.holders, fleet.condition(FRONT)[0]) == ((edges[1],), "Held")
+
+
+def test_the_address_stays_while_no_node_is_heard(fleet: TrafficFleet) -> None:
+    serve_a_channel(fleet, "ac")
+    fleet.unheard = set("abc")
+    fleet.advance(4)
+    fleet.unheard = {"a"}
+    fleet.advance(3)
+    assert fleet.get(FRONT).status.listed == ("a", "c")
+
+
+def test_a_dead_holder_does_not_contest_the_address(fleet: TrafficFleet) -> None:
+    serve(fleet)
+    fleet.unheard = {"a"}
+    fleet.advance(3)
+    assert (holders(fleet), [each.type for each in fleet.get(FRONT).status.conditions]) == (("b",), ["Ready"])
+
+
+def test_a_switch_that_is_held_back_makes_the_bundle_and_its_route_unready(fleet: TrafficFleet) -> None:
+    fleet.apply(EDGE, {"nodes": ""})
+    run(fleet, {}, routes=LISTEN)
+    switch(fleet, "backup")
+    fleet.unheard = {node_of(fleet, BACKUP)}
+    fleet.advance(2)
+    until = rfc3339(int(fleet.clock.time + 15))
+    held = (
+        f"b, which runs tv/backup/web, is not being heard; after the last switch, the next is held back until {until}"
+    )
+    assert [fleet.condition(name) for name in ("bundle/tv", ROUTE)] == [
+        ("SwitchHeld", f"is not serving: {held}"),
+        ("NoBackend", f"has no usable job: {held}"),
+    ]
+    fleet.unheard = set()
+    fleet.advance(1)
+    assert [fleet.condition(name)[0] for name in ("bundle/tv", ROUTE)] == ["AllRunning", "Serving"]
+
+
+def test_a_bundle_that_has_ended_switches_only_with_force(fleet: TrafficFleet) -> None:
+    run(fleet, {"failover": {}, "endDateTime": rfc3339(int(fleet.clock.time + 5))})
+    fleet.advance(5)
+    with pytest.raises(Problem, match="the backup replica cannot serve: its jobs have ended or been stopped"):
+        switch(fleet, "backup")
+    switch(fleet, "backup", force=True)
+    assert active(fleet) == ("backup", 2, "Requested")
+
+
+def test_an_edge_names_its_lost_node(fleet: TrafficFleet) -> None:
+    serve(fleet, "a")
+    fleet.unheard = {"a"}
+    fleet.advance(120, step=10)
+    assert fleet.condition(EDGE) == ("NoNodes", "has no running proxy: a is lost")
+    assert [cause(fleet, name) for name in (ROUTE, EDGE, FRONT)] == [EDGE, "node/a", "node/a"]
