@@ -66,7 +66,7 @@ def _describe_obstacle(ip: str | None, obstacle: AddressObstacle, nodes: Sequenc
     is_, has = ("is", "has") if len(nodes) == 1 else ("are", "have")
     match obstacle:
         case "NotSetUp" if ip is None:
-            return f"rmctl has not launched {names} on AWS"
+            return f"{names} {is_} not among the instances that rmctl has launched on AWS"
         case "NotSetUp":
             return f"{names} {has} not been set up: run `rmctl node address {ip}` there, as root"
         case "Unheard":

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from rmctl.resources import conditions
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_references import Place, reference_of
@@ -35,6 +36,7 @@ class TrafficLaws(Laws):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._routes: dict[str, Route] = {}
+        self._front: Address | None = None
         self._former_roles: set[tuple[str | None, str]] = set()
         """By bundle UID, the roles that stopped being active in the current commit."""
         self._tables: list[dict[str, list[str]]] = [{}]
@@ -53,10 +55,24 @@ class TrafficLaws(Laws):
                 del self._routes[route.uid]
                 self.world.authority.abandoned.add(route.name)
                 self._note_table()
+            case ResourceWritten(resource=Drain() as drain, before=Drain() as before):
+                if drain.status.phase == "done" != before.status.phase:
+                    self._check_drained(drain)
+            case ResourceWritten(resource=Address() as address):
+                self._front = address if address.status.user.startswith("edge/") else None
             case ResourceDeleted(resource=Edge()):
                 self.world.authority.abandoned.update(route.name for route in self._routes.values())
             case _:
                 pass
+
+    def _check_drained(self, drain: Drain) -> None:
+        """A drain does not leave the edge's address on a node that the server knows to be its only holder."""
+        name, proxies = drain.spec.node, [job for job in self.world.watcher.jobs.values() if job.spec.proxy == HTTP]
+        if self._front is None or self._front.status.holders != (name,) or drain.status.force or drain.spec.targets:
+            return
+        holders = [node.name for node in self.world.nodes if node.ranks.held]
+        if holders == [name] and any(job.spec.job_name != name and ready_instance(job) for job in proxies):
+            self.world.fail(f"{drain.ref} is done, although {name} still holds {self._front.ref}")
 
     def _note_table(self) -> None:
         self._tables.append({name: list(map(str, route.spec.backends)) for name, route in self._owned().items()})
@@ -109,11 +125,11 @@ class TrafficLaws(Laws):
                 yield f"{bundle.ref} claims {claimed}, but owns {routes}"
         for edge in resources.list_all(tx, "edge"):
             for route in self._routes.values():
-                yield from self._route_problems(route, has_acme=edge.spec.acme is not None)
+                yield from self._route_problems(route, edge)
         for address in resources.list_all(tx, "address"):
             yield from self._address_problems(address, tx)
 
-    def _route_problems(self, route: Route, *, has_acme: bool) -> Iterator[str]:
+    def _route_problems(self, route: Route, edge: Edge) -> Iterator[str]:
         """Every proxy has the ready jobs of the active replica, and the latest certificate."""
         backends = sorted(
             f"{self.world.node(process.facts.node).inventory.address}:{process.facts.ports[0].partition('/')[0]}"
@@ -121,6 +137,9 @@ class TrafficLaws(Laws):
             if (job.owner, job.spec.entry) == (route.owner, route.spec.job)
         )
         proxies = [(job, process) for job, process in self._serving() if job.spec.proxy == route.spec.proxy]
+        has_acme = edge.spec.acme is not None
+        holders = {node.name for node in self.world.nodes if node.ranks.held}
+        is_reachable = any(edge.spec.address is None or process.facts.node in holders for _, process in proxies)
         issued = self.world.authority.latest.get(route.name)
         if not any(job.spec.proxy == route.spec.proxy for job in self.world.watcher.jobs.values()):
             yield f"{route.ref} has no proxy"
@@ -129,10 +148,12 @@ class TrafficLaws(Laws):
             if backends and listed != backends:
                 yield f"{job.ref} lists {listed}, but {backends} are ready"
             has_latest = issued is not None and any(issued.chain in file.text for file in process.command.files)
-            if has_acme and route.spec.host and not has_latest:
+            if has_acme and is_reachable and route.spec.host and not has_latest:
                 yield f"{job.ref} lacks the latest certificate of {route.name}"
         ready = conditions.find(route.status.conditions, "Ready")
-        if backends and proxies and (has_acme or route.spec.listen) and (ready is None or ready.status != "True"):
+        if not is_reachable and ready is not None and ready.reason == "Serving":
+            yield f"{route.ref} is unreachable, but reports {ready}"
+        if backends and is_reachable and (has_acme or route.spec.listen) and (ready is None or ready.status != "True"):
             yield f"{route.ref} is served, but reports {ready}"
 
     def _address_problems(self, address: Address, tx: Tx) -> Iterator[str]:

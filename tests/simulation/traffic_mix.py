@@ -13,9 +13,11 @@ from rmctl.api.http.problems import Problem
 from rmctl.controllers.kinds.bundle.failover import HELD_UNFIT_SECONDS, HOLD_SECONDS
 from rmctl.controllers.workloads.traffic_fields import is_service
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.health import health_of
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.failover import Role, SwitchRequest
 from rmctl.resources.names import Ref
+from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation import features, stories
 from tests.simulation.failover_laws import active_role
@@ -34,6 +36,7 @@ ACTIONS: list[Feature] = [*features.ACTIONS]
 EDGE, ADDRESS, CONSUMER = Ref("edge", "edge"), Ref("address", "ingest"), Ref("bundle", "consumer", "default")
 HOST = "app.example.com"
 SWITCH_MARGIN_SECONDS = 2.5
+OUTAGE_SECONDS = 5.0
 
 
 class TrafficMix(Mix):
@@ -120,7 +123,17 @@ def _lose_the_active_replica(mix: Mix) -> None:
     has_address = any(entry.address for entry in bundle.spec.jobs)  # an undo may have removed it
     if has_address and max(holders, default=0) <= max(world.node(name).ranks.value for name in lost):
         world.fail(f"{ADDRESS} is not held by the new active replica with a rank above those of {sorted(lost)}")
+    if "edge_address" in mix.traits and not is_held:
+        _check_front_has_left(mix, lost)
     heal()
+
+
+def _check_front_has_left(mix: Mix, lost: set[str]) -> None:
+    """The nodes that have lost their replica are outranked, so they do not keep the edge's address after the split."""
+    ranks = {node.name: node.ranks.value for node in mix.world.nodes}
+    others = [rank for name, rank in ranks.items() if rank and name not in lost]
+    if others and max(others) <= max(ranks[name] for name in lost):
+        mix.world.fail(f"{sorted(lost)} have lost their replica, but not {ADDRESS}: {ranks}")
 
 
 @register(TRAITS, 0.5)
@@ -156,6 +169,21 @@ def port_route(mix: Mix) -> None:
 def edge_address(mix: Mix) -> None:
     _others(mix)[ADDRESS] = {"ip": IP}
     _others(mix)[EDGE]["address"] = ADDRESS.name
+    mix.finales.append(partial(_lose_every_keepalived, mix))
+
+
+def _lose_every_keepalived(mix: Mix) -> None:
+    """In a healthy fleet, neither the edge nor a route stays Ready once no node can hold the address."""
+    world = mix.world
+    start = _stop_keepalived(mix, [node.name for node in world.nodes])
+    world.counts["final outages"] += 1
+    world.scheduler.sleep(OUTAGE_SECONDS)
+    for each in (
+        world.client.write(lambda tx: (*resources.list_all(tx, "edge"), *resources.list_all(tx, "route"))) or ()
+    ):
+        if health_of(each).reason == "Serving":
+            world.fail(f"{each.ref} is serving, although no node holds {ADDRESS}")
+    start()
 
 
 # Actions
@@ -239,6 +267,27 @@ def _cut_off(mix: Mix, names: list[str]) -> Callable[[], None]:
     world.lan.call_election()
     world.disturb()
     return heal
+
+
+@register(ACTIONS, 5, requires=("edge", "edge_address"))
+def stop_keepalived(mix: Mix) -> None:
+    everywhere = [node.name for node in mix.world.nodes]
+    holders = [node.name for node in mix.world.nodes if node.ranks.held]
+    names = mix.pick(everywhere, holders, [name for name in everywhere if name not in holders])
+    mix.later(_stop_keepalived(mix, names), seconds=mix.pick(1.0, 6.0, 12.0))
+
+
+def _stop_keepalived(mix: Mix, names: list[str]) -> Callable[[], None]:
+    """Return the function that starts it again."""
+    files = [mix.world.node(name).ranks for name in names]
+
+    def run(*, running: bool) -> None:
+        for file in files:
+            file.run_keepalived(running=running)
+        mix.world.disturb()
+
+    run(running=False)
+    return partial(run, running=True)
 
 
 @register(ACTIONS, 3)

@@ -24,10 +24,18 @@ class RankFile:
         self.granted = Rank(IP)
         self.value = 0
         self.held = False
+        self.stopped = False
+        """Whether keepalived is not running."""
 
     @property
     def reports(self) -> tuple[Rank, ...]:
-        return (replace(self.granted, held=self.held),) if self._machine.world.profile.traffic else ()
+        report = replace(self.granted, held=self.held, stopped=self.stopped)
+        return (report,) if self._machine.world.profile.traffic else ()
+
+    def run_keepalived(self, *, running: bool) -> None:
+        self.stopped, self.held = not running, self.held and running
+        self._on_change()
+        self._machine.world.lan.call_election()
 
     def grant(self, rank: Rank) -> None:
         self.granted = rank if rank.rank else Rank(IP)
@@ -63,7 +71,7 @@ class Lan:
 
     def _elect(self) -> None:
         """An equal rank does not preempt the holder."""
-        candidates = [node for node in self._world.nodes if node.ranks.value]
+        candidates = [node for node in self._world.nodes if node.ranks.value and not node.ranks.stopped]
         connected = (node for node in candidates if node.name not in self.isolated)
         winner = max(connected, key=lambda node: (node.ranks.value, node.ranks.held, node.name), default=None)
         for node in candidates:
