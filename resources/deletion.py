@@ -6,10 +6,6 @@ from collections.abc import Sequence
 
 MAX_DELETIONS_PER_REQUEST = 1000
 DELETING_PREFIX = "is being deleted"
-CAUSES = frozenset(
-    {"Deleting", "ReconcileFailed", "NoDefinition", "DefinitionUnusable", "EffectUnknown", "EffectDeferred"}
-)
-"""The Ready reasons that explain what a deletion is waiting for. Any other reason predates the deletion."""
 
 
 def progress(detail: str = "") -> str:

@@ -8,9 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rmctl.resources import deletion
-from rmctl.resources.reasons import UNRECONCILED, Nature, nature_of
-from rmctl.resources.records import progress
+from rmctl.resources.reasons import QUEUED, UNRECONCILED, Meaning, Nature, meaning_of
 from rmctl.resources.records.messages import on_one_line
 
 if TYPE_CHECKING:  # the CLI does not load the models
@@ -43,9 +41,13 @@ class Health(NamedTuple):
     stalled: bool = False
 
     @property
+    def meaning(self) -> Meaning:
+        return meaning_of(self.kind, self.reason)
+
+    @property
     def nature(self) -> Nature:
         """The nature of the reason, except that a stall needs an operator, and that Ready True is healthy."""
-        declared = nature_of(self.kind, self.reason)
+        declared = self.meaning.nature
         if declared == "ended":
             return declared
         if self.stalled:
@@ -64,7 +66,8 @@ class Health(NamedTuple):
 
     @property
     def is_queued(self) -> bool:
-        return progress.is_queued(self.kind, self.reason)
+        """True if the resource is waiting its turn. Custom kinds may use the same reason for something else."""
+        return self.reason == QUEUED and self.meaning.nature == "waiting"
 
     @property
     def is_unready(self) -> bool:
@@ -85,7 +88,7 @@ def assess(
     ready, stall, loop = by_type.get("Ready"), by_type.get("Stalled"), by_type.get("CrashLooping")
     stalled = stall is not None and stall.status == "True" and not outdated
     if deleting:
-        cause = ready.message if ready is not None and ready.reason in deletion.CAUSES else ""
+        cause = ready.message if ready is not None and meaning_of(kind, ready.reason).explains_deletion else ""
         return Health(kind, "False", "Deleting", on_one_line(cause), stalled)
     if ready is None or outdated:
         return Health(kind, stalled=stalled)

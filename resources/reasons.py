@@ -8,7 +8,7 @@ kinds are free text.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Final, Literal, NamedTuple, TypeAlias, get_args, get_origin
+from typing import Annotated, Final, Literal, NamedTuple, TypeAlias, cast, get_args, get_origin
 
 Nature = Literal["healthy", "changing", "waiting", "blocked", "needsOperator", "ended"]
 """
@@ -25,52 +25,112 @@ class Meaning(NamedTuple):
     """What a Ready reason says about its resource."""
 
     nature: Nature
+    is_quiet: bool = False
+    """No alert reports it, not even one that names it."""
+    is_frozen: bool = False
+    """The controller is not acting on the resource, so no capacity is held or released for it."""
+    explains_deletion: bool = False
+    """It can be what a deletion is waiting for. Any other reason predates the deletion."""
+
+    # The rest applies to jobs.
+    for_owner: str = ""
+    """The reason under which its bundle or node service reports it, if that is another one."""
+    slurm: str = ""
+    """The reason that `squeue` shows, if that is another one."""
+    needs_capacity: bool = False
+    """It would start if other jobs released capacity."""
+    holds_back: bool = False
+    """It is waiting for another resource, and is not competing for capacity yet."""
+    is_refusal: bool = False
+    """The nodes that have enough capacity have rejected it."""
+    cannot_start: bool = False
+    """A new instance could not start now, so the current one must not be stopped."""
+    is_preparation: bool = False
+    """An update is finding out whether its new instance can start."""
+    is_collateral: bool = False
+    """It follows from the state of another job."""
+    is_slow: bool = False
+    """It is a normal step, but takes so long that `wait` reports it."""
+    awaits_turn: bool = False
+    """A disruption is waiting until another job has had its turn, or the bundle has switched."""
 
 
 HEALTHY, CHANGING, WAITING = Meaning("healthy"), Meaning("changing"), Meaning("waiting")
 BLOCKED, NEEDS_OPERATOR, ENDED = Meaning("blocked"), Meaning("needsOperator"), Meaning("ended")
 
+QUIET = Meaning("waiting", is_quiet=True)
+
 # The Ready reasons, by kind. A name that occurs with both statuses is in a HEALTHY row, and in one other row.
 
 CommonReason = (
-    Annotated[Literal["Deleting"], CHANGING]
-    | Annotated[Literal["ReconcileFailed", "EffectDeferred", "EffectUnknown", "NotReported"], BLOCKED]
-    | Annotated[Literal["Paused", "NoDefinition", "DefinitionUnusable"], NEEDS_OPERATOR]
+    Annotated[Literal["Deleting"], Meaning("changing", explains_deletion=True)]
+    | Annotated[Literal["NotReported"], BLOCKED]
+    | Annotated[
+        Literal["EffectDeferred", "EffectUnknown"], Meaning("blocked", explains_deletion=True, for_owner="JobNotReady")
+    ]
+    | Annotated[
+        Literal["ReconcileFailed"], Meaning("blocked", is_frozen=True, explains_deletion=True, for_owner="JobNotReady")
+    ]
+    | Annotated[Literal["NoDefinition", "DefinitionUnusable"], Meaning("needsOperator", explains_deletion=True)]
+    | Annotated[Literal["Paused"], Meaning("needsOperator", is_frozen=True)]
 )
+# Of two jobs whose reasons have the same nature, the one with the earlier reason speaks for their owner.
 JobReason = (
     Annotated[Literal["Running", "Moving", "Dormant", "Scheduled"], HEALTHY]
-    | Annotated[Literal["Starting", "Stopping", "Scheduled"], CHANGING]
-    | Annotated[Literal["Busy", "Active", "Pulling", "Reloading", "Replacing", "Moving"], CHANGING]
-    | Annotated[Literal["Queued", "WaitingForJob", "WaitingForGang", "WaitingForReservation"], WAITING]
-    | Annotated[Literal["Protected", "RunningToCompletion"], WAITING]
-    | Annotated[Literal["CrashLooping", "NoFit", "Recovering", "Broken", "NotReady", "NodeSilent"], BLOCKED]
-    | Annotated[Literal["Provisioning", "WaitingForVolume", "WaitingForNode", "LastReady", "NoSecret"], BLOCKED]
-    | Annotated[Literal["RunFailed", "RunMissed", "UpdateBlocked"], BLOCKED]
-    | Annotated[Literal["DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused"], NEEDS_OPERATOR]
-    | Annotated[Literal["Exited", "OutputPaused", "ReplacementFailed", "DependencyFailed", "Dropped"], NEEDS_OPERATOR]
+    | Annotated[Literal["Starting", "Reloading", "Moving"], CHANGING]
+    | Annotated[Literal["Pulling", "Replacing"], Meaning("changing", is_preparation=True)]
+    | Annotated[Literal["Stopping"], Meaning("changing", is_collateral=True)]
+    | Annotated[Literal["Busy", "Active"], Meaning("changing", awaits_turn=True)]
+    | Annotated[Literal["Provisioning"], Meaning("changing", is_slow=True)]
+    | Annotated[Literal["WaitingForVolume"], Meaning("changing", holds_back=True)]  # Stalled unless it ends by itself
+    | Annotated[Literal["Queued"], Meaning("waiting", is_quiet=True, needs_capacity=True, slurm="Resources")]
+    | Annotated[Literal["WaitingForJob"], Meaning("waiting", holds_back=True, cannot_start=True, slurm="Dependency")]
+    | Annotated[Literal["WaitingForReservation"], Meaning("waiting", holds_back=True)]
+    | Annotated[Literal["WaitingForGang"], Meaning("waiting", holds_back=True, is_collateral=True)]
+    | Annotated[Literal["Scheduled"], WAITING]
+    | Annotated[Literal["Protected"], Meaning("waiting", is_quiet=True, for_owner="RollingOut")]
+    | Annotated[Literal["RunningToCompletion"], Meaning("waiting", for_owner="RollingOut")]
+    | Annotated[Literal["CrashLooping"], BLOCKED]
+    | Annotated[Literal["NoFit"], Meaning("blocked", needs_capacity=True, cannot_start=True, slurm="Resources")]
+    | Annotated[Literal["Recovering"], BLOCKED]
+    | Annotated[Literal["Broken"], Meaning("blocked", is_collateral=True, for_owner="Recovering")]
+    | Annotated[Literal["NotReady"], Meaning("blocked", for_owner="JobNotReady")]
+    | Annotated[Literal["NodeSilent", "RunFailed", "RunMissed"], BLOCKED]
+    | Annotated[Literal["LastReady", "UpdateBlocked"], Meaning("blocked", for_owner="RollingOut")]
+    | Annotated[Literal["NoSecret", "WaitingForNode"], Meaning("blocked", cannot_start=True, for_owner="RollingOut")]
+    | Annotated[Literal["Dropped"], Meaning("needsOperator", for_owner="JobDropped")]
+    | Annotated[Literal["DataLost"], NEEDS_OPERATOR]
+    | Annotated[
+        Literal["NoProgram", "NoImage", "NotShared"], Meaning("needsOperator", is_refusal=True, cannot_start=True)
+    ]
+    | Annotated[Literal["FilesRefused", "Exited", "OutputPaused"], NEEDS_OPERATOR]
+    | Annotated[
+        Literal["ReplacementFailed", "DependencyFailed"],
+        Meaning("needsOperator", cannot_start=True, for_owner="RollingOut"),
+    ]
     | Annotated[Literal["Completed", "Cancelled"], ENDED]
 )
+# Bundles and node services also report the reasons of their jobs.
 BundleReason = (
     Annotated[Literal["AllRunning", "Dormant", "Scheduled"], HEALTHY]
     | Annotated[Literal["Starting", "Stopping", "RollingOut"], CHANGING]
-    | Annotated[Literal["Queued", "WaitingForJob", "WaitingForReservation", "Protected"], WAITING]
-    | Annotated[Literal["CrashLooping", "NoFit", "Recovering", "JobNotReady", "NodeSilent"], BLOCKED]
-    | Annotated[Literal["SwitchHeld"], BLOCKED]
-    | Annotated[Literal["DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused"], NEEDS_OPERATOR]
-    | Annotated[Literal["Exited", "OutputPaused", "RolloutFailed", "JobDropped", "Broken"], NEEDS_OPERATOR]
+    | Annotated[Literal["Scheduled"], WAITING]
+    | Annotated[Literal["Protected"], QUIET]
+    | Annotated[Literal["JobNotReady", "SwitchHeld"], BLOCKED]
+    | Annotated[Literal["RolloutFailed", "JobDropped", "Broken"], NEEDS_OPERATOR]
     | Annotated[Literal["Completed", "Cancelled"], ENDED]
 )
 NodeServiceReason = (
     Annotated[Literal["AllRunning"], HEALTHY]
     | Annotated[Literal["Starting", "RollingOut"], CHANGING]
-    | Annotated[Literal["Protected"], WAITING]
-    | Annotated[Literal["CrashLooping"], BLOCKED]
-    | Annotated[Literal["RolloutFailed", "InvalidSpec"], NEEDS_OPERATOR]
+    | Annotated[Literal["Protected"], QUIET]
+    | Annotated[Literal["CrashLooping", "JobNotReady"], BLOCKED]
+    | Annotated[Literal["RolloutFailed", "JobDropped", "InvalidSpec"], NEEDS_OPERATOR]
 )
 TemplateReason = (
     Annotated[Literal["Valid"], HEALTHY]
     | Annotated[Literal["RollingOut"], CHANGING]
-    | Annotated[Literal["Protected"], WAITING]
+    | Annotated[Literal["Protected"], QUIET]
 )
 VolumeReason = (
     Annotated[Literal["New", "InUse", "Unused", "Filling"], HEALTHY]
@@ -100,13 +160,15 @@ PoolReason = (
 )
 SparePoolReason = (
     Annotated[Literal["AtTarget"], HEALTHY]
-    | Annotated[Literal["Provisioning", "BackingOff"], BLOCKED]
+    | Annotated[Literal["Provisioning"], CHANGING]
+    | Annotated[Literal["BackingOff"], BLOCKED]
     | Annotated[Literal["Underflow"], NEEDS_OPERATOR]
 )
 NodeReason = (
     Annotated[Literal["Connected"], HEALTHY]
-    | Annotated[Literal["Booting"], CHANGING]
-    | Annotated[Literal["Provisioning", "ProvisionFailed", "NoInventory", "Unheard", "Silent", "Lost"], BLOCKED]
+    | Annotated[Literal["Provisioning", "Booting"], CHANGING]
+    | Annotated[Literal["Unheard"], Meaning("blocked", is_quiet=True)]  # every node is, briefly, after a server restart
+    | Annotated[Literal["ProvisionFailed", "NoInventory", "Silent", "Lost"], BLOCKED]
     | Annotated[Literal["AgentFailed", "StaleDatabase", "ForeignDatabase"], NEEDS_OPERATOR]
 )
 InterruptionReason = (
@@ -127,13 +189,19 @@ MigrationReason = (
 )
 ReservationReason = (
     Annotated[Literal["Active"], HEALTHY]
-    | Annotated[Literal["NotYet", "Queued"], WAITING]
+    | Annotated[Literal["NotYet"], WAITING]
+    | Annotated[Literal["Queued"], QUIET]
     | Annotated[Literal["NoFit", "Preempting"], BLOCKED]
     | Annotated[Literal["Expired"], ENDED]
 )
 AlertReason = Annotated[Literal["Watching"], HEALTHY] | Annotated[Literal["Undeliverable"], BLOCKED]
 ScheduleReason = Annotated[Literal["Scheduled"], HEALTHY]
 WebhookReason = Annotated[Literal["Receiving"], HEALTHY]
+# A custom kind that borrows one of these words gets the same grace period.
+CustomReason = (
+    Annotated[Literal["Starting", "Stopping", "Scheduled", "RollingOut", "Booting"], CHANGING]
+    | Annotated[Literal["Busy", "Active", "Reloading", "Replacing"], CHANGING]
+)
 
 DECLARATIONS: Mapping[str, object] = {
     "job": JobReason,
@@ -186,7 +254,7 @@ DetailType = Literal[
 ]
 DetailReason = Literal[
     # jobs and bundles
-    "RestartCeiling", "TasksFailed", "TimeLimit", "GangFailed", "DependencyBlocked",
+    "RestartCeiling", "TasksFailed", "TimeLimit", "GangFailed", "DependencyBlocked", "VolumeUnavailable",
     "Placed", "NoPool", "ProjectLimit", "SpendCeiling", "ProvisionedTooOften",
     "RepeatedExit", "Interrupted", "NotStarted", "NotFinished",
     "PrimaryRunning", "BackupRunning", "NoCopyRunning", "NoStandby", "Ready",
@@ -210,6 +278,8 @@ DetailReason = Literal[
 # fmt: on
 Reason: TypeAlias = "ReadyReason | DetailReason"
 
+QUEUED: Final = "Queued"
+PROTECTED: Final = "Protected"
 UNRECONCILED: Final = "-"
 """The reason that is shown while the status lags behind the spec."""
 
@@ -227,9 +297,12 @@ def _index(declaration: object) -> dict[str, Meaning]:
 
 
 _COMMON = {UNRECONCILED: CHANGING, **_index(CommonReason)}
+_JOB = _index(JobReason) | _COMMON
 _MEANINGS = {kind: _COMMON | _index(declaration) for kind, declaration in DECLARATIONS.items()}
-_CUSTOM = _COMMON | {name: CHANGING for table in _MEANINGS.values() for name in table if table[name] == CHANGING}
-"""A custom kind that borrows a word such as `Starting` gets the same grace period."""
+_MEANINGS |= {owner: _JOB | _MEANINGS[owner] for owner in ("bundle", "node-service")}
+_CUSTOM = _COMMON | _index(CustomReason)
+_POSITIONS = {name: position for position, name in enumerate(_JOB)}
+_MOST_SEVERE_FIRST: tuple[Nature, ...] = ("needsOperator", "blocked", "waiting", "changing", "ended", "healthy")
 
 
 def meaning_of(kind: str, reason: str) -> Meaning:
@@ -240,6 +313,18 @@ def meaning_of(kind: str, reason: str) -> Meaning:
 def nature_of(kind: str, reason: str) -> Nature:
     """Return the nature of a Ready reason alone. `Health.nature` also considers the status and a stall."""
     return meaning_of(kind, reason).nature
+
+
+def reason_for_owner(job_reason: str) -> ReadyReason:
+    """Return the reason under which a bundle or node service reports this Ready reason of a job."""
+    if job_reason not in _JOB:
+        return "JobNotReady"
+    return cast("ReadyReason", _JOB[job_reason].for_owner or job_reason)
+
+
+def severity_of(nature: Nature, job_reason: str) -> tuple[int, int]:
+    """Return a sort key for unready jobs. The first one speaks for their owner."""
+    return _MOST_SEVERE_FIRST.index(nature), _POSITIONS.get(job_reason, len(_POSITIONS))
 
 
 def is_ready_reason(kind: str, reason: str) -> bool:

@@ -19,9 +19,9 @@ from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.views.wire import Document, is_status_stale, spec, status
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_duration
+from rmctl.resources.endings import ending_of
 from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import entry_name
-from rmctl.resources.records.progress import ENDED_PHASES
 
 CONFIRM_SECONDS = 10.0
 
@@ -60,7 +60,7 @@ def extend(session: Session, job: Target, seconds: float) -> float:
 def set_time_limit(session: Session, job: Target, seconds: float) -> None:
     """Change `timeLimitSeconds` in the job's entry, and wait until it is in force. Raises CliError if it is not."""
     document = fetch(session, job)
-    if _has_ended(document):
+    if ending_of(document) is not None:
         raise CliError(f"{job} has ended, so its time limit cannot change")
     fields = spec(document)
     body = {"spec": {"jobs": [{"jobName": entry_name(fields), "timeLimitSeconds": seconds}]}}
@@ -82,7 +82,7 @@ def _select_affected(job: Target, jobs: list[Document]) -> list[Document]:
     if document is None:
         raise Gone(job)
     peers = (other for other in jobs if entry_name(spec(other)) == entry_name(spec(document)))
-    return [other for other in peers if other is document or not _has_ended(other)]
+    return [other for other in peers if other is document or ending_of(other) is None]
 
 
 def _find_obstacle(jobs: list[Document], seconds: float) -> str:
@@ -94,7 +94,3 @@ def _find_obstacle(jobs: list[Document], seconds: float) -> str:
         if pending := status(job).get("timeLimitPending"):
             return str(pending)
     return ""
-
-
-def _has_ended(job: Document) -> bool:
-    return status(job).get("phase") in ENDED_PHASES

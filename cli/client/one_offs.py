@@ -24,10 +24,10 @@ from rmctl.cli.errors import ApiStatusError, CliError, UsageError
 from rmctl.cli.manifests.file_inlining import LocalBlob
 from rmctl.cli.manifests.one_off import GANG_PORTS, JOB_NAME, OneOff, Resolved, bundle_of
 from rmctl.cli.output.terminal import warn
-from rmctl.cli.views.wire import Document, is_status_stale, metadata, name, spec, status, uid_of
+from rmctl.cli.views.wire import Document, metadata, name, spec, status, uid_of
+from rmctl.resources.endings import has_ended_for_good
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.records.blobs import ROOT
-from rmctl.resources.records.progress import ENDED_PHASES
 
 if TYPE_CHECKING:
     from rmctl.cli.manifests.archives import Archive
@@ -130,7 +130,7 @@ def await_end(
 
     `report` is called for each change. Raises TimeoutError, and Gone if the bundle is deleted.
     """
-    return await_jobs(session, bundle, deadline, _has_ended, report)
+    return await_jobs(session, bundle, deadline, _needs_no_wait, report)
 
 
 def await_jobs(
@@ -186,10 +186,9 @@ def owns(bundle: Target, job: Document) -> bool:
     return not bundle.uid or any(owner["uid"] == bundle.uid for owner in metadata(job).get("ownerReferences", ()))
 
 
-def _has_ended(job: Document) -> bool:
-    if status(job).get("requests"):  # a requeue may run it again
-        return False
-    return not is_status_stale(job) and (status(job).get("phase") in ENDED_PHASES or bool(stalled_condition(job)))
+def _needs_no_wait(job: Document) -> bool:
+    """Return True if the job has ended, or is stalled. A requeue may still run it again."""
+    return has_ended_for_good(job) or (bool(stalled_condition(job)) and not status(job).get("requests"))
 
 
 def list_tasks(session: Session, bundle: Target, state: str) -> Iterator[Document]:

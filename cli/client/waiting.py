@@ -30,21 +30,10 @@ from rmctl.cli.views.wire import (
 )
 from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
+from rmctl.resources.health import Health
 from rmctl.resources.records.messages import ask_administrator
 
 DEFAULT_TIMEOUT = "10m"
-BLOCKING_REASONS = (
-    "NoFit",
-    "Queued",
-    "Provisioning",
-    "CrashLooping",
-    "Recovering",
-    "NotReady",
-    "Dropped",
-    "Exited",
-    "NodeSilent",
-)
-"""Reasons on a job's Ready condition that explain why its bundle is not ready."""
 TROUBLED_STARTS = ("Starting", "StartDelayed", "StartFailed")
 """Reasons on a starting job's blocker, which tell a troubled start from a normal one."""
 BUNDLE_LABEL = "rmctl/bundle"
@@ -248,8 +237,16 @@ def _is_blocking(job: Document) -> bool:
 
     A job that is being deleted counts only while an unresponsive node is delaying the deletion.
     """
-    reason, cause = ready(job).reason, blocker(job).get("reason")
-    return reason in BLOCKING_REASONS or cause == "Deleting" or (reason == "Starting" and cause in TROUBLED_STARTS)
+    state, cause = ready(job), blocker(job).get("reason")
+    return is_held_up(state) or cause == "Deleting" or (state.reason == "Starting" and cause in TROUBLED_STARTS)
+
+
+def is_held_up(job: Health) -> bool:
+    """Return True if the job's message explains a long wait, and its bundle's message does not repeat it."""
+    meaning = job.meaning
+    if job.status == "True" or meaning.is_collateral or meaning.holds_back or meaning.for_owner == "RollingOut":
+        return False
+    return job.nature in ("blocked", "needsOperator") or meaning.needs_capacity or meaning.is_slow
 
 
 def _is_retrying_start(job: Document, blocked: Document) -> bool:

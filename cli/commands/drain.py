@@ -28,10 +28,11 @@ from rmctl.cli.views.previews import refuse_incomplete
 from rmctl.cli.views.wire import Document, metadata, ready, status, uid_of
 from rmctl.controllers.messages import counted
 from rmctl.resources.names import JobKey
+from rmctl.resources.reasons import PROTECTED
 
 STRATEGIES = ("stopThenStart", "overlap", "handover")
 CANCELLED = "Cancelled"
-SELF_EXPLANATORY = ("LastReady", "RunningToCompletion", "Protected")
+SELF_EXPLANATORY = ("LastReady", "RunningToCompletion", PROTECTED)
 """Obstacles whose reason is a complete statement about the job and needs no status prefix."""
 Names = Annotated[list[str], typer.Argument(metavar="NODE...", help="nodes")]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="wait for the drain to finish, showing its progress")]

@@ -22,7 +22,7 @@ from rmctl.cli.client.outages import RETRY_SECONDS, Deadline, Outage
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.tunnels import forwarding_if_possible, parse_forward
-from rmctl.cli.client.waiting import BLOCKING_REASONS, stalled_condition
+from rmctl.cli.client.waiting import is_held_up, stalled_condition
 from rmctl.cli.client.watching import Gone
 from rmctl.cli.commands.exec import require_terminal, run_in_job
 from rmctl.cli.commands.run_array import follow_array, parse_array, stop_if_it_has_results
@@ -34,17 +34,16 @@ from rmctl.cli.output.progress import LineProgress
 from rmctl.cli.output.terminal import on_terminal, out, print_info, safe_lines, warn
 from rmctl.cli.views.wire import Document, blocker, ready, spec, status
 from rmctl.resources.durations import format_duration
+from rmctl.resources.endings import ending_of
 from rmctl.resources.owners import PERSONAL_PREFIX
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.container_options import check_signal
 from rmctl.resources.records.exits import legacy_cause, signal_name
-from rmctl.resources.records.progress import ENDED_PHASES
 from rmctl.resources.streams import Exec
 
 TIME_LIMIT_EXIT_CODE = 124
 """As in timeout(1)."""
 STARTED = ("running", "stopping", "completed", "dropped")
-REPORTED_REASONS = (*BLOCKING_REASONS, "WaitingForJob")
 START_BLOCKERS = ("StartDelayed", "StartFailed", "EffectUnknown")
 EVICTIONS = ("evicted", "reclaimed", "preempted")
 OUTPUT_TIMEOUT_SECONDS = 30.0
@@ -297,7 +296,7 @@ def _interact(session: Session, bundle: Target, request: Exec, *, stdin: bool) -
         code = run_in_job(session, job_of(bundle), request, stdin=stdin)
     except ApiStatusError:
         job = fetch(session, job_of(bundle))
-        if status(job).get("phase") in ENDED_PHASES:  # for example, it has never started because a dependency failed
+        if ending_of(job) is not None:  # for example, it has never started because a dependency failed
             return _exit_code(job) or FAILED
         raise
     try:
@@ -344,7 +343,7 @@ def _print_output(session: Session, bundle: Target, output: OutputPrinter) -> Do
                     raise
                 lost = error
                 break
-            if status(document).get("phase") in ENDED_PHASES:
+            if ending_of(document) is not None:
                 output_deadline = output_deadline or Deadline(OUTPUT_TIMEOUT_SECONDS)
                 if _is_complete(output, output_deadline):
                     output.print_stored_end()
@@ -377,9 +376,9 @@ def _await_start(session: Session, bundle: Target, timeout_seconds: float | None
                 raise Stalled(str((cause or stall).get("message")))
             explanation, reason = state.message, cause.get("reason")
             # A delay is reported once, since its message changes with the progress of an image pull.
-            if state.reason in REPORTED_REASONS or (
-                reason in START_BLOCKERS and not reason == previous == "StartDelayed"
-            ):
+            is_delayed = reason in START_BLOCKERS and not reason == previous == "StartDelayed"
+            is_held_back = state.meaning.holds_back and not state.meaning.is_collateral
+            if is_held_up(state) or is_held_back or is_delayed:
                 progress.update(str(job), explanation)
             previous = reason or previous
     except TimeoutError:

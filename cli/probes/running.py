@@ -25,9 +25,9 @@ from rmctl.cli.errors import ApiStatusError, CliError, UsageError
 from rmctl.cli.output.terminal import print_info
 from rmctl.cli.probes.checks import SHELL_IMAGE, Probe, plan_probes
 from rmctl.cli.views.wire import Document, blocker, is_condition_true, ready, spec, status
+from rmctl.resources.endings import ending_of
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.quantities import format_price
-from rmctl.resources.records.progress import ENDED_PHASES
 
 HOLDER = "instance"
 PROBES_SECONDS, HOLD_SECONDS, LAUNCH_SECONDS, TERMINATE_SECONDS = 300, 600, 1200, 120
@@ -76,20 +76,20 @@ def _run_probes(session: Session, bundle: _Bundle, node: str, image: str, placem
     probes = {f"probe{number}": each for number, each in enumerate(plan) if isinstance(each, Probe)}
     bundle.add([probe.entry(image) | placement | {"jobName": name, "node": node} for name, probe in probes.items()])
     print_info(f"running {len(probes)} probe jobs on {node}")
-    jobs = bundle.wait(list(probes), _has_ended, PROBES_SECONDS)
+    jobs = bundle.wait(list(probes), _has_result, PROBES_SECONDS)
     for name, probe in probes.items():
         yield from probe.judge(jobs[name], bundle.output(jobs[name]))
     yield from (each for each in plan if isinstance(each, Finding))
 
 
-def _has_ended(job: Document) -> bool:
+def _has_result(job: Document) -> bool:
     """A start that has failed, such as a pull, would be retried, but the probe has found something."""
     has_failed = bool(stalled_condition(job)) or blocker(job).get("reason") in ("StartFailed", "NodeSilent")
-    return has_failed or status(job).get("phase") in ENDED_PHASES
+    return has_failed or ending_of(job) is not None
 
 
 def _has_launched(job: Document) -> bool:
-    return status(job).get("phase") == "running" or _has_ended(job) or is_condition_true(job, "Unschedulable")
+    return status(job).get("phase") == "running" or _has_result(job) or is_condition_true(job, "Unschedulable")
 
 
 def _describe_launch(session: Session, document: Document) -> str:

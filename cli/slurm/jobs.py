@@ -13,6 +13,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.errors import ApiStatusError, CliError
 from rmctl.cli.slurm.allocation import INDEXES_NOTE, NAME_PREFIX, format_ranges, parse_ranges
+from rmctl.resources.reasons import meaning_of
 
 Row = dict[str, Any]
 STATES = {
@@ -37,13 +38,8 @@ FAILURE_STATES = {
     "outOfMemory": "OUT_OF_MEMORY",
 }
 """By verdict, or else by exit cause."""
-REASONS = {
-    "WaitingForJob": "Dependency",
-    "NoFit": "Resources",
-    "Queued": "Resources",
-    "NodeUnavailable": "ReqNodeNotAvail",
-}
-"""The other reasons of the Ready condition are shown unchanged."""
+NODE_UNAVAILABLE = "NodeUnavailable"
+"""What the server reports, in place of the Ready reason, for a job that is pinned to an unschedulable node."""
 CREATION_SECONDS = 10.0
 POLL_SECONDS = 0.1
 
@@ -198,7 +194,7 @@ def _jobs_of(rows: list[Row], now: float) -> Iterator[Job]:
     is_unfinished = state not in ACTIVE_STATES and any(each["phase"] in ("running", "stopping") for each in rows)
     if row["gangSize"] and (row["rank"] or is_unfinished):
         state = "COMPLETING"  # rank 0 has ended
-    reason = "JobHeldUser" if row["phase"] == "dormant" else REASONS.get(row["reason"]) or row["reason"] or "None"
+    reason = _reason_of(row)
     if row["tasks"]:
         yield from _tasks_of(row, state, reason, now)
     elif state == "PENDING":
@@ -207,6 +203,15 @@ def _jobs_of(rows: list[Row], now: float) -> Iterator[Job]:
         started_at, nodes = row["startedAt"], [node for each in rows for node in each["nodes"]]
         elapsed = (row["endedAt"] or now) - started_at if started_at else 0
         yield Job(row, state, nodes, started_at, elapsed, row["attempt"], decisive["exit"])
+
+
+def _reason_of(row: Row) -> str:
+    """Return Slurm's name for the job's reason. One that Slurm does not have is shown unchanged."""
+    if row["phase"] == "dormant":
+        return "JobHeldUser"
+    if row["reason"] == NODE_UNAVAILABLE:
+        return "ReqNodeNotAvail"
+    return meaning_of("job", row["reason"]).slurm or row["reason"] or "None"
 
 
 def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[Job]:

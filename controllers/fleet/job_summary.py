@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from rmctl.resources.conditions import Condition
 from rmctl.resources.kinds.job import Blocker, Clock, Deferral, Job, JobStatus, LastExit, Permit, Restarts, Verdict
-from rmctl.resources.kinds.job_control import Cancellation
+from rmctl.resources.kinds.job_control import Cancellation, Control
 from rmctl.resources.values import changed
 
 
@@ -39,6 +39,7 @@ class JobSummary(NamedTuple):
     verdict: Verdict | None
     terminal: str | None
     cancellation: Cancellation | None
+    requests: tuple[Control, ...]
     ended: bool
     blocker: Blocker | None
     restarts: Restarts

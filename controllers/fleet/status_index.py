@@ -20,13 +20,12 @@ from rmctl.controllers.fleet.incident_text import describe
 from rmctl.resources import deletion, health
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import pool_of
-from rmctl.resources.health import UNHEARD, Health
+from rmctl.resources.health import Health
 from rmctl.resources.incidents import Incident, Link, State, find_incidents
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.drain import DrainStatus
 from rmctl.resources.names import Ref, display_ref
-from rmctl.resources.reasons import UNRECONCILED
-from rmctl.resources.records import progress
+from rmctl.resources.reasons import UNRECONCILED, meaning_of
 from rmctl.resources.records.messages import on_one_line
 from rmctl.resources.records.problem import POSITIVE_CONDITIONS, Problem, Root
 from rmctl.store import changes, listing
@@ -100,7 +99,7 @@ class StatusEntry(NamedTuple):
 
     @property
     def is_queued(self) -> bool:
-        return progress.is_queued(self.kind, self.reason)
+        return self.health.is_queued
 
     @property
     def is_settled(self) -> bool:
@@ -386,11 +385,7 @@ def _condition_keys(kind: str, states: tuple[tuple[str, str, str], ...]) -> tupl
 
 
 def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str, str]) -> tuple[Problem, ...]:
-    """Return one problem per abnormal condition, unless the resource is finished or being deleted.
-
-    Every node is briefly unheard after a restart. A node that stays away is reported once it is silent. A job whose
-    change is waiting for a protection is still serving.
-    """
+    """Return one problem per abnormal condition, unless the resource is finished or being deleted."""
     ready = conditions.get("Ready", {})
     if row.deletion_timestamp is not None or Health(row.kind, reason=ready.get("reason", "")).is_finished:
         return ()
@@ -408,9 +403,7 @@ def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str
         )
         for type_, condition in conditions.items()
         if (condition["status"] != "True") == (type_ in POSITIVE_CONDITIONS)
-        and not progress.is_queued(row.kind, condition["reason"])
-        and not progress.is_protected(row.kind, condition["reason"])
-        and (row.kind, condition["reason"]) != ("node", UNHEARD)
+        and not meaning_of(row.kind, condition["reason"]).is_quiet
     )
 
 

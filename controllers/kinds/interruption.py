@@ -14,6 +14,7 @@ from rmctl.controllers.runtime.decision import Decision, Facts, Label
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain
 from rmctl.resources.kinds.interruption import (
@@ -180,7 +181,7 @@ def _track_jobs(resource: Interruption, view: InterruptionView, status: Interrup
             lost.add(job_display_name(ref.name))
         elif not is_here and (job.status.node not in (None, resource.name) or (job.spec.tasks and not gone)):
             moved.add(job_display_name(ref.name))
-        elif is_here or job.status.phase not in ("dormant", "scheduled", "completed", "dropped"):
+        elif is_here or (job.status.phase not in ("dormant", "scheduled") and ending_of(job) is None):
             remaining.append(HostedJob(name=ref.name, project=ref.project, reclaims=before))
     remaining_names = {job_display_name(hosted.name) for hosted in remaining}
     return updated(

@@ -13,7 +13,7 @@ from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
 from rmctl.controllers.scheduling.placement_requests import request_for
 from rmctl.controllers.workloads.causes import find_culprit
-from rmctl.controllers.workloads.disruption import is_held_by_protection, is_serving
+from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.expansion import (
     INSTANCE_FINALIZER,
     JOB_LABEL,
@@ -22,6 +22,7 @@ from rmctl.controllers.workloads.expansion import (
     KeptJob,
 )
 from rmctl.controllers.workloads.image_pins import pin_service, with_digest
+from rmctl.controllers.workloads.job_troubles import Trouble, find_stall, is_held_by_protection, list_troubles
 from rmctl.controllers.workloads.last_good import GoodVersion, expand_good_service, find_good_version
 from rmctl.controllers.workloads.rollout import Member, Version, next_batch
 from rmctl.controllers.workloads.rollout_cause import cause_of
@@ -57,8 +58,9 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.rollout import AwaitedJob, Halt, RolloutProgress
 from rmctl.resources.kinds.template import Template, TemplateSpec
 from rmctl.resources.labels import BUNDLE_LABEL
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
-from rmctl.resources.reasons import NodeServiceReason
+from rmctl.resources.reasons import PROTECTED, ReadyReason
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.validation import Invalid
@@ -340,9 +342,13 @@ def _with_conditions(
     stalled = _stalled(service, status, problem, held)
     looping = _crash_looping(list(nodes.items()), len(nodes))
     stopped = len(jobs) - len(nodes)
-    ready = _ready(service, status, stalled, stopped=stopped, looping=looping is not None, held=held, wait=wait)
+    worst = _find_worst(service, [job for _, job in down if job is not None])
+    reason: ReadyReason | None = "CrashLooping" if looping is not None else worst and worst.reason
+    ready = _ready(service, status, stalled, reason, stopped=stopped, held=held, wait=wait)
+    if stalled is None and worst is not None and not status.rollout.is_active and (stall := find_stall(worst.job)):
+        stalled = updated(stall, message=f"{worst.job.spec.job_name}: {stall.message}")
     if ready.reason == "RollingOut" and is_held_by_protection(filter(None, nodes.values())):
-        ready = condition("Ready", False, "Protected", ready.message)
+        ready = condition("Ready", False, PROTECTED, ready.message)
     if problem and (template := service.spec.job.template) is not None and template not in view.templates:
         ready = ready.because_of(Cause.of(Ref("template", template, PROJECT), "Missing"))
     elif not problem:
@@ -350,6 +356,12 @@ def _with_conditions(
     return status.model_copy(
         update={"conditions": tuple(candidate for candidate in (ready, stalled, looping) if candidate is not None)}
     )
+
+
+def _find_worst(service: NodeService, down: Sequence[Job]) -> Trouble | None:
+    """Return the most severe problem of these jobs. A job that has yet to see the service's spec will be retried."""
+    current = (job for job in down if job.status.history_generation >= service.generation and not job.deleting)
+    return next((trouble for trouble in list_troubles(current) if trouble.is_problem), None)
 
 
 def _crash_looping(jobs: Sequence[tuple[str, Job | None]], desired: int) -> Condition | None:
@@ -375,9 +387,9 @@ def _ready(
     service: NodeService,
     status: NodeServiceStatus,
     stalled: Condition | None,
+    trouble: ReadyReason | None,
     *,
     stopped: int,
-    looping: bool,
     held: int,
     wait: str,
 ) -> Condition:
@@ -390,9 +402,9 @@ def _ready(
     if stalled is not None:
         not_updated = f"; {counted(held, 'node')} not updated" if held else ""
         return condition("Ready", False, "RolloutFailed", f"failed on {status.rollout.failed}{not_updated}")
-    if running < desired or looping:
-        reason: NodeServiceReason = "CrashLooping" if looping else "Starting"
-        return condition("Ready", False, reason, f"is running on {running} of {counted(desired, 'node')}{first}{more}")
+    if running < desired or trouble:
+        message = f"is running on {running} of {counted(desired, 'node')}{first}{more}"
+        return condition("Ready", False, trouble or "Starting", message)
     if status.updated < desired or status.rollout.is_active:
         updated = f"{status.updated} of {counted(desired, 'node')} updated"
         return condition("Ready", False, "RollingOut", f"{updated}; {wait}" if wait else updated)

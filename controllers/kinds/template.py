@@ -22,6 +22,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.template import Template, TemplateStatus
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import PROTECTED
 
 Users = Sequence[Bundle | NodeService]
 
@@ -72,7 +73,7 @@ def _conditions(template: Template, unfinished: Users, paused: Sequence[str]) ->
     more = f" and {len(unfinished) - 1} more" if len(unfinished) > 1 else ""
     if all(stage_of(user, template) == "protected" for user in unfinished):
         message = f"is waiting for {unfinished[0].ref}{more}: {protection_wait(unfinished[0].status)}"
-        return (condition("Ready", False, "Protected", message),)
+        return (condition("Ready", False, PROTECTED, message),)
     promote = quoted("promote", unfinished[0].ref)
     pause = f"; paused after the canary: run {promote} to continue" if paused else ""
     message = f"is being rolled out to {unfinished[0].ref}{more}{pause}"

@@ -13,6 +13,7 @@ from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.workloads.expansion import ExpectedJob, KeptJob, expand, needs_new_instance, template_names
 from rmctl.controllers.workloads.last_good import GoodVersion, read_good_version
 from rmctl.controllers.workloads.one_offs import jobs_in_force
+from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -82,12 +83,7 @@ class BundleChange:
         entries = {job.spec.entry for job, _ in self.updated if job.status.phase == "completed" and not job.spec.tasks}
         for name, desired in self._by_name.items():
             job, tasks = self.jobs.get(name), desired.spec.tasks
-            if (
-                job is None
-                or job.spec.tasks is None
-                or tasks is None
-                or job.status.phase not in ("completed", "dropped")
-            ):
+            if job is None or job.spec.tasks is None or tasks is None or ending_of(job) is None:
                 continue
             if tasks.size > job.spec.tasks.size or is_new(self.bundle.spec.rerun_at, job.spec.rerun_at):
                 entries.add(job.spec.entry)

@@ -10,7 +10,7 @@ from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.controllers.workloads.dependencies import entries_of
 from rmctl.controllers.workloads.disruption import Budget, Request, Wait, explain, is_serving, may_disrupt
 from rmctl.controllers.workloads.expansion import KeptJob
-from rmctl.resources import merge
+from rmctl.resources import merge, reasons
 from rmctl.resources.canonical_json import without
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.instants import is_new
@@ -147,7 +147,7 @@ def _update_warnings(change: BundleChange, job: Job, desired: JobSpec, *, is_cro
     match may_disrupt(job, siblings, request, Budget.of(change.bundle)):
         case Wait(reason="RunningToCompletion"):
             yield "is a run-to-completion job: it will finish with its old spec, and then run again with the new one"
-        case Wait(reason="LastReady" | "Protected" | "NodeSilent") as wait:
+        case Wait(reason="LastReady" | reasons.PROTECTED | "NodeSilent") as wait:
             yield f"will wait: {explain(wait, 'update')}"
         case _:
             pass

@@ -30,6 +30,7 @@ from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
+from rmctl.resources.endings import ENDED_PHASES
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.job_dependencies import GOAL_VERBS, EntryKey
@@ -183,7 +184,7 @@ class JobPreviews:
         if subject.node is not None and (not subject.is_changed or job.spec.tasks):
             assert before is not None
             return _with_tasks(reader, job, self._unchanged(reader, subject, before, job))
-        if status.phase in ("completed", "dropped"):
+        if status.phase in ENDED_PHASES:
             return _ended(reader, subject, job)
         if allocations and (latest := self._sandbox.jobs[job.ref].allocations):
             node, (payload, tree) = latest[0 if job.spec.tasks else -1].node, self._decisions.get(job.ref, ({}, ""))

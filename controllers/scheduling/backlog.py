@@ -21,14 +21,13 @@ from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import QueuePolicy
 from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
 
 MAX_REFRESHED = 64
 """The largest backlog in which every entry is reconciled after a round of offers, to refresh its status message."""
-FROZEN_REASONS = ("Paused", "ReconcileFailed")
-"""The Ready reasons of an entry that cannot take any capacity, so that nothing is held or released for it."""
 Pending = Job | Reservation
 Rank = tuple[Any, ...]
 """A sort key that begins with the two elements of `_rank` that outweigh a project's share."""
@@ -212,7 +211,7 @@ class Backlog:
 
     def _contender(self, resource: Pending) -> Contender:
         queued, backfills = resource.status.queue, self.policy is not None and self.policy.backfill
-        applies = queued is not None and backfills and _reason(resource) not in FROZEN_REASONS
+        applies = queued is not None and backfills and not _is_frozen(resource)
         nomination = queued.nomination if queued is not None and applies else None
         if isinstance(resource, Reservation):
             return Contender(resource.uid, resource.ref, resource.status.priority, resource.uid, nomination)
@@ -427,11 +426,15 @@ def is_unschedulable(resource: Pending) -> bool:
     return unschedulable is not None and unschedulable.status == "True"
 
 
+def _is_frozen(resource: Pending) -> bool:
+    return meaning_of(resource.ref.kind, _reason(resource)).is_frozen
+
+
 def _lacks_capacity(resource: Pending) -> bool:
     """Return True if the entry's last placement failed, or if it is a running array that needs more slots."""
     status = resource.status
     has_missed = status.phase != "pending" or status.queue is not None or is_unschedulable(resource)
-    return has_missed and _reason(resource) not in FROZEN_REASONS
+    return has_missed and not _is_frozen(resource)
 
 
 def shape_of(

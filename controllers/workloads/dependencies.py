@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.disruption import co_located, is_serving
 from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.resources.endings import ending_of
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_dependencies import GOAL_VERBS, EntryKey, Goal
@@ -136,7 +137,7 @@ def progress_of(job: Job) -> Progress:
         return "unready"
     if status.run_fingerprint != run_fingerprint(spec):
         return "outdated"
-    if status.phase in ("completed", "dropped"):
+    if ending_of(job) is not None:
         return "completed" if status.phase == "completed" else "dropped"
     if is_serving(job) and not status.kept:
         return "ready"

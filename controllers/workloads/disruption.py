@@ -17,17 +17,14 @@ from rmctl.controllers.workloads.disruption_causes import (
     ALL_RULES,
     CAUSES,
     CIRCUMSTANCES,
-    PREPARING,
     ROLLED_OUT,
-    UNSTARTABLE,
     Cause,
     Circumstance,
     Rule,
 )
 from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.resources import conditions
+from rmctl.resources import conditions, reasons
 from rmctl.resources.commands import Name, quoted
-from rmctl.resources.health import assess
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
@@ -37,6 +34,7 @@ from rmctl.resources.kinds.job_protection import Protection, protection_of
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import job_display_name
+from rmctl.resources.reasons import PROTECTED, meaning_of
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
@@ -119,7 +117,7 @@ class Wait:
         """Whether the wait ends by itself, after a preparation, another job's turn or the bundle's switch."""
         if self.reason == "UpdateBlocked":
             return _is_preparing_update(self.job)
-        return self.reason in ("Busy", "Active")
+        return meaning_of("job", self.reason).awaits_turn
 
 
 def may_disrupt(
@@ -205,8 +203,8 @@ def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget)
     waived = waived_rules(job, request, budget)
     if "RunningToCompletion" not in waived and is_running_to_completion(job):
         return Wait("RunningToCompletion", job)
-    if "Protected" not in waived and _is_protected(job):
-        return Wait("Protected", job)
+    if PROTECTED not in waived and _is_protected(job):
+        return Wait(PROTECTED, job)
     if "NodeSilent" not in waived and is_unheard(job):
         return Wait("NodeSilent", job)
     if not is_serving(job):
@@ -238,13 +236,13 @@ def _is_preparing_update(job: Job) -> bool:
     status = job.status
     if status.observed_generation != job.generation:
         return status.run_fingerprint not in ("", run_fingerprint(job.spec))
-    return status.deferred is not None and status.deferred.reason in PREPARING
+    return status.deferred is not None and meaning_of("job", status.deferred.reason).is_preparation
 
 
 def _would_stay_down(job: Job) -> bool:
     """Every start uses the current spec, so any stop applies a pending update."""
     deferred = job.status.deferred
-    return deferred is not None and (deferred.reason in UNSTARTABLE or bool(deferred.needs))
+    return deferred is not None and (meaning_of("job", deferred.reason).cannot_start or bool(deferred.needs))
 
 
 def find_successor(job: Job, others: Sequence[Job]) -> Job | None:
@@ -319,12 +317,6 @@ def is_unheard(job: Job) -> bool:
     return ready is not None and ready.reason == "NodeSilent" and ready.status == "Unknown"
 
 
-def is_held_by_protection(jobs: Iterable[Job]) -> bool:
-    """Return True if a job is waiting for a protection to end, and no job is unready for another reason."""
-    healths = (assess("job", job.status.conditions) for job in jobs if job.status.conditions)
-    return {health.reason for health in healths if health.status != "True"} == {"Protected"}
-
-
 def is_running_to_completion(job: Job) -> bool:
     """Return True if the job runs to completion and may already have started."""
     was_service = job.spec.is_cron and job.status.schedule is None and not job.spec.run_to_completion
@@ -395,7 +387,7 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
     match wait.reason:
         case "RunningToCompletion":
             return f"{name} has not completed yet; run {quoted('stop', Name(wait.job.ref), '--now')} to stop it"
-        case "Protected":
+        case reasons.PROTECTED:
             protection = wait.job.status.protection
             assert protection is not None
             holder = wait.job.ref if protection.by == str(wait.job.ref) else wait.job.belongs_to

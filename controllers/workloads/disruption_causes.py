@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal, NamedTuple, get_args
 
-from rmctl.resources.kinds.job import DeferralReason, DisruptionCause
+from rmctl.resources.kinds.job import DisruptionCause
 
 Rule = Literal["RunningToCompletion", "Protected", "NodeSilent", "UpdateBlocked", "Busy", "LastReady", "Active"]
 """In the order in which they are checked."""
@@ -41,22 +41,6 @@ Circumstance = Literal["nodeService", "overlap", "allAtOnce", "switchOnly", "for
 NO_RULES: frozenset[Rule] = frozenset()
 ALL_RULES: frozenset[Rule] = frozenset(get_args(Rule))
 PEER_RULES: frozenset[Rule] = frozenset({"Busy", "LastReady", "Active"})
-
-UNSTARTABLE: frozenset[DeferralReason] = frozenset(
-    {
-        "NoFit",
-        "NoImage",
-        "NoProgram",
-        "NoSecret",
-        "ReplacementFailed",
-        "WaitingForJob",
-        "DependencyFailed",
-        "WaitingForNode",
-    }
-)
-"""The deferrals that invoke `UpdateBlocked`: the job keeps its old instance because the new one could not run."""
-PREPARING: frozenset[DeferralReason] = frozenset({"Pulling", "Replacing"})
-"""The deferrals that invoke it briefly, until it is known whether the new instance can run."""
 
 
 class CauseTerms(NamedTuple):

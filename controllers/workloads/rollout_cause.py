@@ -27,14 +27,12 @@ from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.rollout import LastGood, Restart, RolloutCause, RolloutProgress, SpecChange
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import PROTECTED, nature_of
 from rmctl.resources.records.origin import Revision
 
 Owner = Bundle | NodeService
 ReadRevisions = Callable[[Owner | Template, int], Sequence[Revision]]
 """Returns a resource's recorded specs from the given generation to the current one."""
-
-WAITING_ITS_TURN = ("WaitingForJob", "WaitingForReservation", "Queued")
-"""The Ready reasons of a resource that is not ready, although nothing is wrong with it."""
 
 
 @dataclass(frozen=True)
@@ -87,10 +85,16 @@ def cause_of(owner: Owner, trail: Trail | None, jobs: Collection[Job], rollout: 
 def _has_worked(owner: Owner, trail: Trail, jobs: Collection[Job], rollout: RolloutProgress) -> bool:
     """Return True if the version that a new rollout replaces has been ready, at least in the entries that change."""
     first = trail.own[0]
-    if (first.number == trail.last_good.generation and first.was_ready) or _ready_reason(owner) in WAITING_ITS_TURN:
+    was_ready = first.number == trail.last_good.generation and first.was_ready
+    if was_ready or is_waiting_to_start(owner.ref.kind, _ready_reason(owner)):
         return True
     changing = {_entry_of(job) for job in jobs} & rollout.groups.keys()
     return changing <= {_entry_of(job) for job in jobs if is_serving(job)}
+
+
+def is_waiting_to_start(kind: str, reason: str) -> bool:
+    """Return True if a version that is not ready for this reason has yet to start, and nothing is wrong with it."""
+    return nature_of(kind, reason) == "waiting" and reason != PROTECTED
 
 
 def _ready_reason(owner: Owner) -> str:

@@ -18,6 +18,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec, LastExit
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutCause, RolloutProgress
+from rmctl.resources.reasons import PROTECTED, meaning_of
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import FAILURE_CAUSES, exit_status
 from rmctl.resources.records.image_pin import ImagePin
@@ -99,7 +100,7 @@ def _state(job: Job) -> State:
     status = job.status
     if status.deferred is not None and status.deferred.cause != "move":
         reason = status.deferred.reason
-        is_busy = reason in ("Busy", "Active", "Protected")
+        is_busy = meaning_of("job", reason).awaits_turn or reason == PROTECTED
         return "busy" if is_busy else "lastReady" if reason == "LastReady" else "unready"
     ready = conditions.find(status.conditions, "Ready")
     is_ready = ready is not None and ready.status == "True" and status.run_fingerprint == run_fingerprint(job.spec)

@@ -12,6 +12,7 @@ from rmctl.resources.kinds.bundle import Bundle, BundleStatus
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, NodeServiceStatus
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import PROTECTED
 
 Stage = Literal["rolling", "paused", "protected", "halted", "done"]
 
@@ -45,7 +46,7 @@ def templates_to_enqueue(
 def protection_wait(status: BundleStatus | NodeServiceStatus) -> str:
     """Return the message of a user that is waiting for nothing but a protection, or an empty string."""
     ready = conditions.find(status.conditions, "Ready")
-    return ready.message if ready is not None and ready.reason == "Protected" else ""
+    return ready.message if ready is not None and ready.reason == PROTECTED else ""
 
 
 def _stage(status: BundleStatus | NodeServiceStatus) -> Stage:

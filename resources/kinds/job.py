@@ -32,15 +32,13 @@ from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.names import Ref, bundle_of
 from rmctl.resources.ports import is_range
+from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause, legacy_cause
 from rmctl.resources.resource import Resource, Spec, Status
 
 REFUSAL_SECONDS = 3600.0
 Phase = Literal["dormant", "scheduled", "pending", "starting", "running", "stopping", "backoff", "dropped", "completed"]
-
-WAITING_REASONS = frozenset({"WaitingForJob", "WaitingForGang", "WaitingForReservation", "WaitingForVolume"})
-"""The Ready reasons of a pending job that is not competing for capacity yet."""
 
 
 class Forbid(Frozen):
@@ -887,7 +885,7 @@ class Job(Resource[JobSpec, JobStatus]):
     def is_held_back(self) -> bool:
         """Whether the job is waiting for something other than capacity, such as another job."""
         ready = conditions.find(self.status.conditions, "Ready")
-        return ready is not None and ready.reason in WAITING_REASONS
+        return ready is not None and meaning_of("job", ready.reason).holds_back
 
     @property
     def data_node(self) -> str | None:

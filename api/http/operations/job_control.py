@@ -19,13 +19,13 @@ from rmctl.controllers.workloads.gang_fields import gang_of, rerun_time
 from rmctl.controllers.workloads.task_ledger import TaskLedger
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
+from rmctl.resources.endings import has_ended_for_good
 from rmctl.resources.instants import latest
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_control import Cancellation, Control
 from rmctl.resources.kinds.job_tasks import TaskProgress
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
-from rmctl.resources.records.progress import ENDED_PHASES
 from rmctl.resources.records.task_rows import TaskRow
 from rmctl.resources.validation import parse
 from rmctl.store import pauses, queue, resources, tasks
@@ -95,7 +95,7 @@ def _control_gang(tx: Tx, job: Job, members: list[Job], request: Control, by: st
     if job.status.cancellation is not None or request.attempt not in (None, attempt):
         return False
     if request.action == "cancel":
-        if all(map(_has_ended, members)):
+        if all(map(has_ended_for_good, members)):
             return False
         restarted_at = latest(rerun_time(member.spec) for member in members)
         cancellation = Cancellation(at=tx.now, by=by, restarted_at=restarted_at)
@@ -109,12 +109,6 @@ def _control_gang(tx: Tx, job: Job, members: list[Job], request: Control, by: st
     for member in members:
         _store(tx, member, requests=(*member.status.requests, request))
     return True
-
-
-def _has_ended(job: Job) -> bool:
-    status = job.status
-    is_settled = status.observed_generation == job.generation and not status.requests
-    return is_settled and status.phase in ENDED_PHASES
 
 
 def _latest_attempt(job: Job) -> int | None:

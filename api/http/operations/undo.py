@@ -37,7 +37,7 @@ from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.undo_guarding import undone_fields
 from rmctl.controllers.workloads.expansion import template_names
-from rmctl.controllers.workloads.rollout_cause import WAITING_ITS_TURN
+from rmctl.controllers.workloads.rollout_cause import is_waiting_to_start
 from rmctl.controllers.workloads.spec_fields import (
     ALWAYS_KEPT_FIELDS,
     ONE_SHOT_FIELDS,
@@ -333,7 +333,7 @@ def _newest_ready(live: AnyResource, history: Sequence[Generation]) -> Generatio
     ]
     candidates = [other for other in different if other.undone_at is None]
     ready = (other for other in candidates if other.ready_at is not None)
-    waiting = (other for other in candidates if other.reason in WAITING_ITS_TURN)
+    waiting = (other for other in candidates if is_waiting_to_start(live.ref.kind, other.reason))
     if (target := next(ready, None) or next(waiting, None)) is not None:
         return target
     if not different and not same(undone_fields(earlier[0].document), current_fields):

@@ -17,12 +17,12 @@ from rmctl.api.http.services import Caller
 from rmctl.controllers.scheduling.placement_requests import asks_of
 from rmctl.placement import WHOLE
 from rmctl.resources import conditions
+from rmctl.resources.endings import ENDED_PHASES, ending_of
 from rmctl.resources.kinds.job import Job, LastExit
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool_queue import GPU
 from rmctl.resources.labels import BUNDLE_LABEL, ID_LABEL, PERSONAL_LABEL
 from rmctl.resources.names import Ref
-from rmctl.resources.records.progress import ENDED_PHASES
 from rmctl.resources.records.task_rows import TaskRow, TaskState
 from rmctl.resources.records.workload import (
     NOTE_PREFIX,
@@ -92,7 +92,7 @@ def list_workload(tx: Tx, caller: Caller, filters: Filters) -> list[WorkloadRow]
         for job in RESOURCES.load_all(tx, [row for row in rows if row.owner in submitters])
         if isinstance(job, Job)
         and job.owner is not None
-        and (filters.ended or job.status.phase not in ENDED_PHASES)
+        and (filters.ended or ending_of(job) is None)
         and (not filters.pools or job.spec.pool in filters.pools)
     ]
     return sorted(selected, key=lambda row: (row["createdAt"], row["id"] or 0, row["rank"]))
@@ -122,9 +122,10 @@ def _row(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> WorkloadRo
     annotations, is_anonymous = submitter.annotations or {}, submitter.annotations is None
     ready = conditions.find(status.conditions, "Ready")
     started_at, ended_at, node = status.started_at, None, status.node
-    if status.phase in ENDED_PHASES and last is not None:
+    has_ended = ending_of(job) is not None
+    if has_ended and last is not None:
         started_at, ended_at, node = last.at - last.ran_seconds, last.at, last.node
-    elif status.phase in ENDED_PHASES:
+    elif has_ended:
         ended_at = (status.tasks and status.tasks.updated_at) or (ready and ready.last_transition_time) or None
     return {
         "id": submitter.id,

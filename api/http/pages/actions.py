@@ -23,10 +23,10 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_duration
+from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref, display_ref, entry_name, job_display_name
 from rmctl.resources.records.allocation import DRAINING
-from rmctl.resources.records.progress import ENDED_PHASES
 from rmctl.resources.registry import stored_kind
 from rmctl.store.pauses import PAUSED
 
@@ -415,7 +415,7 @@ def _is_batch_work(target: Target) -> bool:
 
 
 def _is_cancellable(target: Target) -> bool:
-    return _is_batch_work(target) and target.field("status", "phase") not in ENDED_PHASES
+    return _is_batch_work(target) and ending_of(target.document) is None
 
 
 def _is_abortable(target: Target) -> bool:

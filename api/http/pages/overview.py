@@ -23,7 +23,7 @@ from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.resources.kind import Kind
-from rmctl.resources.records import progress
+from rmctl.resources.reasons import QUEUED
 from rmctl.resources.registry import BUILT_IN, all_kinds, stored_kind
 from rmctl.store import events
 from rmctl.store.capacity import fleet_capacity
@@ -151,7 +151,7 @@ def _summary(lines: StatusSnapshot, ranked: Sequence[Cause]) -> tuple[str, str, 
 def _metrics(lines: StatusSnapshot, pools: UsageByName, prices: Mapping[str, float | None]) -> tuple[Metric, ...]:
     jobs, nodes = lines.of("job"), lines.of("node")
     running = sum(line.reason == "Running" for line in jobs)
-    desired = sum(line.reason not in ("Dormant", "Completed", "Cancelled") for line in jobs)
+    desired = sum(line.reason != "Dormant" and line.health.nature != "ended" for line in jobs)
     connected = sum(line.ready == "True" for line in nodes)
     scarcest = find_scarcest(pools.values())
     moving = sum(not line.is_finished for line in lines.of("migration"))
@@ -169,7 +169,7 @@ def _metrics(lines: StatusSnapshot, pools: UsageByName, prices: Mapping[str, flo
     ]
     if queued := sum(line.is_queued for line in lines.pending_jobs):
         note = f"{sum(line.reason == 'NoFit' for line in lines.pending_jobs):,} unschedulable"
-        metrics.insert(1, Metric("Jobs queued", f"{queued:,}", note, f"{HOME}/jobs?state={progress.QUEUED}"))
+        metrics.insert(1, Metric("Jobs queued", f"{queued:,}", note, f"{HOME}/jobs?state={QUEUED}"))
     if prices:
         spent = sum(price or 0.0 for price in prices.values())
         machines = counted(len(prices), "instance", "instances")

@@ -15,7 +15,7 @@ from rmctl.resources.commands import Name, command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
-from rmctl.resources.records.progress import QUEUED
+from rmctl.resources.reasons import QUEUED
 from rmctl.resources.records.task_rows import TaskRow, describe_counts, describe_parameters
 from rmctl.store import tasks
 from rmctl.store.db.transaction import Tx
@@ -92,11 +92,12 @@ class ArrayPresenter(JobPresenter):
 
     def _next_steps(self, tx: Tx, failed: list[TaskRow]) -> tuple[str, ...]:
         job = self.resource
-        if failed and self.ready.reason in ("Running", "Dropped", "Broken"):
+        has_failed = self.ready.reason in ("Dropped", "Broken")
+        if failed and (has_failed or self.ready.reason == "Running"):
             return (command("logs", Name(job.ref), "--task", str(failed[0].task)), retry_command(job))
         if self.ready.reason in ACTIVE_REASONS and job.spec.active:
             return (command("tasks", Name(job.ref)),)
-        if self.ready.reason in ("NoProgram", "NoImage", "NotShared", "Dropped", "Broken"):
+        if self.ready.meaning.is_refusal or has_failed:
             return (retry_command(job),)
         return (command("start", Name(job.ref)),) if not job.spec.active else next_steps(tx, job)
 

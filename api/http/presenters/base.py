@@ -27,11 +27,6 @@ R = TypeVar("R", bound=Resource[Any, Any])
 Tiers = Mapping[str, str]
 """Maps each pool to its fixed tier, which holds the pool's registered nodes."""
 NO_TIERS: Tiers = {}
-RUNTIME_REASONS = ("ReconcileFailed", "Paused", "Deleting")
-"""Ready reasons that have the same meaning for every kind.
-
-Their messages complete a sentence that starts with the resource's name.
-"""
 COMMON_STATUS_FIELDS = {
     "Phase": ("phase",),
     "Address": ("address",),
@@ -169,7 +164,8 @@ class Presenter(Generic[R]):
             return f"{self.title} has not been reconciled since its last change."
         if not message:
             return f"{self.title} is {'ready' if status == 'True' else 'not ready'} ({reason})."
-        colon = ":" if reason not in RUNTIME_REASONS and self.has_subject() else ""
+        is_from_runtime = reason == "Deleting" or self.ready.meaning.is_frozen  # such messages never have a subject
+        colon = ":" if not is_from_runtime and self.has_subject() else ""
         period = "" if message[-1] in ".!?" or ": " in message else "."
         return f"{self.title}{colon} {message}{period}"
 

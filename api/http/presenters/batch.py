@@ -10,10 +10,10 @@ from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import Dependency, awaits_dependencies, find_blocking, read_dependencies
 from rmctl.resources.commands import Name, command
 from rmctl.resources.durations import format_duration
+from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import bundle_of
-from rmctl.resources.records.progress import ENDED_PHASES
 from rmctl.store.db.transaction import Tx
 
 
@@ -71,7 +71,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     """Suggest commands for a job that another resource is holding up. If there are none, the defaults apply."""
     verdict = job.status.verdict
     reason = None if verdict is None else verdict.reason
-    if job.status.ended and job.status.phase in ENDED_PHASES:
+    if job.status.ended and ending_of(job) is not None:
         edit = f"{command('edit', job.belongs_to)}   # to set a later endDateTime"
         return (*[command("logs", Name(job.ref))] * (job.status.ever_ran and job.spec.tasks is None), edit)
     if reason == "Cancelled":

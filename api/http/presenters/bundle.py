@@ -18,6 +18,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_protection import protection_of
 from rmctl.resources.kinds.route import Route, route_name
 from rmctl.resources.names import JobKey, Ref, job_ref
+from rmctl.resources.reasons import PROTECTED
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
@@ -61,7 +62,7 @@ class BundlePresenter(Presenter[Bundle]):
         if spec.end_date_time is not None:
             yield Fact("End", rfc3339(spec.end_date_time))
         if (protection := protection_of(self.resource)) is not None and protection.until > self.now:
-            yield Fact("Protected", f"until {rfc3339(protection.until)}")
+            yield Fact(PROTECTED, f"until {rfc3339(protection.until)}")
         if rollout.phase != "idle":
             paused = "paused after the canary" if rollout.suspended and rollout.suspended.reason == "Canary" else ""
             yield Fact("Rollout", joined(rollout.phase, f"{rollout.updated} of {rollout.total} updated", paused))

@@ -28,6 +28,7 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.labels import uses_label
 from rmctl.resources.names import Ref, job_display_name, job_ref
 from rmctl.resources.quantities import KIB, format_bytes, format_requirements
+from rmctl.resources.reasons import PROTECTED, QUEUED, meaning_of
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.attempts import describe_attempt, generation_of
 from rmctl.resources.records.blobs import short_digest
@@ -35,7 +36,6 @@ from rmctl.resources.records.exits import exit_status
 from rmctl.resources.records.images import SHORT_DIGEST
 from rmctl.resources.records.local_times import format_local_time
 from rmctl.resources.records.messages import shortened
-from rmctl.resources.records.progress import QUEUED
 from rmctl.store import nodes, resources
 from rmctl.store.capacity import ledger, unheard
 from rmctl.store.db.transaction import Tx
@@ -43,8 +43,6 @@ from rmctl.store.db.transaction import Tx
 OUTPUT_LINES = 5
 MAX_RUNS = 5
 RUN_PROBLEMS = ("RunFailed", "RunMissed")
-NON_CAPACITY_REASONS = ("NoProgram", "NoImage", "NotShared")
-"""Unschedulable reasons that more capacity would not fix: some nodes have enough, but fail another requirement."""
 
 
 class JobPresenter(Presenter[Job]):
@@ -100,7 +98,7 @@ class JobPresenter(Presenter[Job]):
             address = f" ({status.address})" if status.address else ""
             yield Fact("Node", f"{status.node}{address}", Ref("node", status.node))
         if status.protection is not None:
-            yield Fact("Protected", f"until {rfc3339(status.protection.until)}, by {status.protection.by}", wide=True)
+            yield Fact(PROTECTED, f"until {rfc3339(status.protection.until)}, by {status.protection.by}", wide=True)
         if status.devices:
             yield Fact("Devices", joined(*status.devices))
         yield from _instance_facts(job)
@@ -200,7 +198,7 @@ class JobPresenter(Presenter[Job]):
         if not plan.position and plan.message.rstrip(".") not in self.headline():
             yield Section("planned", "Current placement result", (plan.message,))
         yield Section("refused-nodes", "Why each node was rejected", tuple(plan.nodes))
-        if _stored_reason(self.resource) not in NON_CAPACITY_REASONS:
+        if not meaning_of("job", _stored_reason(self.resource)).is_refusal:
             rows = (Advice(f"{n}. {text}", command or "") for n, (text, command) in enumerate(plan.would_fit, 1))
             yield Section("would-fit", "Would fit if", tuple(rows))
 
@@ -445,7 +443,8 @@ def _steps_for_reason(tx: Tx, job: Job) -> tuple[str, ...]:
         return (command("edit", job.belongs_to), _restart_command(tx, job))
     if job.status.node and not job.spec.active:
         return (command("start", Name(job.ref)),)
-    match assess("job", job.status.conditions).reason:
+    health = assess("job", job.status.conditions)
+    match health.reason:
         case "Exited":
             return (command("logs", Name(job.ref)), command("restart", job.ref))
         case "NoFit" if job.spec.node_service:
@@ -458,7 +457,7 @@ def _steps_for_reason(tx: Tx, job: Job) -> tuple[str, ...]:
             return (f"rmctl get node/{job.status.node} -w",)
         case "NoFit" | "Provisioning":
             return (command("edit", job.belongs_to), _add_capacity_command(tx, job.spec.pool))
-        case "NoProgram" | "NoImage" | "NotShared":
+        case _ if health.meaning.is_refusal:
             return (command("restart", Name(job.ref)),)
         case "RunFailed":
             return (

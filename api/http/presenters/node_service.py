@@ -12,6 +12,7 @@ from rmctl.api.http.presenters.report import Fact, Section, truncated
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import PROTECTED
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
@@ -24,7 +25,7 @@ class NodeServicePresenter(Presenter[NodeService]):
     def has_subject(self) -> bool:
         if self.ready.reason == "AllRunning":
             return not self.resource.status.desired
-        return self.ready.reason not in ("Starting", "CrashLooping")
+        return self.ready.reason in ("InvalidSpec", "RolloutFailed", "RollingOut", PROTECTED)
 
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.spec, self.resource.status

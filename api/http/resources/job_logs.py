@@ -27,11 +27,12 @@ from rmctl.api.http.resources.tasks import job_in_path
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.controllers.providers.agent_commands import ReadOutput
+from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import instant, rfc3339, rfc3339_milliseconds
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
 from rmctl.resources.records.attempts import generation_of
-from rmctl.resources.records.progress import ENDED_PHASES
 from rmctl.store import effects, nodes, resources
 from rmctl.store.db.transaction import Tx
 
@@ -224,7 +225,7 @@ class LogRoutes:
                 changed.clear()
                 await changed_within(changed, POLL_SECONDS)
                 ended = options.until_end and await self._hub.read(
-                    self._threads, lambda tx: _has_ended(tx, job_info.uid)
+                    self._threads, lambda tx: _is_gone_or_ended(tx, job_info.uid)
                 )
                 written = False
                 with suppress(OutputUnavailable):
@@ -297,7 +298,7 @@ class LogRoutes:
             while not self._hub.closed:
                 changed.clear()
                 await changed_within(changed, POLL_SECONDS)
-                ended = options.until_end and await self._hub.read(self._threads, lambda tx: _has_ended(tx, uid))
+                ended = options.until_end and await self._hub.read(self._threads, lambda tx: _is_gone_or_ended(tx, uid))
                 exists, tail = await self._hub.read(self._threads, lambda tx: _current(tx, uid))
                 if tail is not None and (last is None or tail.text != last.text or tail.instance != last.instance):
                     same = last is not None and tail.instance == last.instance
@@ -462,10 +463,9 @@ def _find(tx: Tx, ref: Ref, attempt: int | str | None) -> JobLogInfo:
     return JobLogInfo(job.uid, running, tail, _newest(tx, job.uid).nodes, job.spec.tasks is not None, current, images)
 
 
-def _has_ended(tx: Tx, uid: str) -> bool:
-    """Return True if the job has finished and will not restart automatically."""
+def _is_gone_or_ended(tx: Tx, uid: str) -> bool:
     job = resources.by_uid(tx, uid)
-    return job is None or job.status.phase in ENDED_PHASES
+    return not isinstance(job, Job) or ending_of(job) is not None
 
 
 def _find_newest(tx: Tx, uid: str) -> LatestInstance | None:

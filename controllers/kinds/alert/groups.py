@@ -8,13 +8,12 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.alert import AlertSpec
 from rmctl.resources.labels import SCHEDULE_LABEL
+from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.problem import Problem
 
 OUTAGE = "Available"
 PRECEDENCE = {OUTAGE: 0, "Stalled": 1}
 """Ranks the conditions that best describe a group. Unlisted conditions rank last."""
-COLLATERAL_REASONS = ("Broken", "Stopping")
-"""Ready reasons that mean a job is down only because another job broke its bundle."""
 
 
 def group_of(problem: Problem) -> str:
@@ -51,7 +50,8 @@ def failing_jobs(problems: Iterable[Problem]) -> Mapping[str, Sequence[Problem]]
     """Return the Ready problems of the jobs that may be causing an outage, keyed by group."""
     jobs = defaultdict(list)
     for problem in problems:
-        if (problem.ref.kind, problem.condition) == ("job", "Ready") and problem.reason not in COLLATERAL_REASONS:
+        is_unready_job = (problem.ref.kind, problem.condition) == ("job", "Ready")
+        if is_unready_job and not meaning_of("job", problem.reason).is_collateral:
             jobs[group_of(problem)].append(problem)
     return jobs
 

@@ -13,6 +13,7 @@ from rmctl.controllers.kinds.bundle.failover import FailoverPlan, plan_failover,
 from rmctl.controllers.kinds.bundle.jobs import (
     ExpansionCache,
     added_document,
+    as_written,
     changes,
     desired_document,
     existing_jobs,
@@ -110,7 +111,8 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     data = plan_data(bundle, expected, view, now)
     specs = with_replica_state(with_replica_data(addressing.documents, data), retained, failover, view)
     children = changes(bundle, retained, specs, jobs)
-    status = _status(bundle, view, expected, broken, changed(plan, waiting=addressing.waiting), problem)
+    written = changed(view, jobs=as_written(view.jobs, children))
+    status = _status(bundle, written, expected, broken, changed(plan, waiting=addressing.waiting), problem)
     if failover.active is not None:
         ready, *others = status.conditions
         reported = (with_held_switch(ready, failover), *others, *filter(None, [failover.condition]))

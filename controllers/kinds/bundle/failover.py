@@ -10,11 +10,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from rmctl.controllers.kinds.bundle.view import SCHEDULED_PHASES, BundleView, has_completed, ready_of
+from rmctl.controllers.kinds.bundle.view import SCHEDULED_PHASES, BundleView, ready_of
 from rmctl.controllers.workloads.disruption import is_available, is_serving
 from rmctl.controllers.workloads.expansion import ExpectedJob
 from rmctl.controllers.workloads.traffic_fields import is_service
 from rmctl.resources.conditions import Condition, condition, find
+from rmctl.resources.endings import has_completed
 from rmctl.resources.instants import next_after, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.failover import Active, SwitchReason, other_role

@@ -9,6 +9,7 @@ from rmctl.controllers.runtime.decision import Apply, Delete
 from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER, ExpectedJob, KeptJob, expand
 from rmctl.controllers.workloads.one_offs import is_one_off
 from rmctl.resources.canonical_json import Document, without
+from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
@@ -16,6 +17,7 @@ from rmctl.resources.kinds.job_tasks import change_problem
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.owners import account_of
+from rmctl.resources.values import changed
 
 USER_OWNED_FIELDS = ("active",)
 """Fields set by `rmctl start` and `rmctl stop`, which the bundle never overwrites."""
@@ -101,6 +103,21 @@ def changes(
         writes.append(Apply(ref, document, labels=expected_job.labels, finalizers=(INSTANCE_FINALIZER,), parsed=parsed))
     writes += [Delete(job.ref) for name, job in jobs.items() if name not in names and not job.deleting]
     return tuple(writes)
+
+
+def as_written(jobs: Iterable[Job], children: Iterable[Apply | Delete]) -> tuple[Job, ...]:
+    """Return the jobs, with the next generation for each one that has ended and whose spec is about to be replaced.
+
+    Otherwise, the bundle would acknowledge its new spec with the result of the old one.
+    """
+    specs = {child.ref.name: child.spec for child in children if isinstance(child, Apply)}
+
+    def is_replaced(job: Job) -> bool:
+        return job.name in specs and without(job.document, *USER_OWNED_FIELDS) != specs[job.name]
+
+    return tuple(
+        changed(job, generation=job.generation + 1) if is_replaced(job) and ending_of(job) else job for job in jobs
+    )
 
 
 def texts_of(children: Iterable[Apply | Delete], expected: Iterable[ExpectedJob]) -> Mapping[str, str]:

@@ -7,34 +7,23 @@ from typing import NamedTuple
 
 from rmctl.controllers.kinds.bundle.members import describe_unready_entries, on_one_node, redundant_entries
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan
-from rmctl.controllers.kinds.bundle.view import EXITED, Domain, has_completed, is_ready, ready_of
+from rmctl.controllers.kinds.bundle.view import EXITED, Domain, is_ready, ready_of
 from rmctl.controllers.messages import counted, dormant, fix_and_restart
-from rmctl.controllers.workloads.disruption import is_held_by_protection, is_serving
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.job_troubles import Trouble, find_stall, is_held_by_protection, list_troubles
 from rmctl.controllers.workloads.one_offs import keeps_result
 from rmctl.controllers.workloads.rollout_cause import helpful_undo
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.endings import ending_of, has_completed, has_ended_for_good
 from rmctl.resources.health import assess
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec, Verdict
 from rmctl.resources.model import updated
 from rmctl.resources.names import JobKey
-from rmctl.resources.reasons import BundleReason, CommonReason, Reason
-from rmctl.resources.records.progress import ENDED_PHASES, QUEUED
+from rmctl.resources.reasons import PROTECTED, QUEUED, BundleReason, Reason, meaning_of
 
-STALLED_REASONS: Mapping[Reason, Reason] = {"Dropped": "JobDropped"}
-"""Maps a job's terminal reason to the reason of the bundle's Stalled condition, where the two differ."""
-NEEDS_OPERATOR_REASONS: tuple[Reason, ...] = (
-    "DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused", "DependencyBlocked", EXITED, "OutputPaused",
-)  # fmt: skip
-"""Reasons that mean a job needs operator action, although it has not failed permanently."""
-REASONS_BY_SEVERITY: tuple[BundleReason | CommonReason, ...] = (
-    "CrashLooping", "DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused", EXITED, "OutputPaused",
-    "NoFit", "Recovering", "JobNotReady", "NodeSilent", "Paused", QUEUED,
-)  # fmt: skip
-"""Job reasons that propagate to the bundle, most severe first."""
-BUNDLE_REASONS = {"NotReady": "JobNotReady", "Broken": "Recovering"}
 RUNNING_REASONS: Mapping[str, Reason] = {"primary": "PrimaryRunning", "backup": "BackupRunning"}
 COMPLIANT_MESSAGE = "both replicas comply with the policy"
 DOWN_PHASES = ("backoff", "dropped")
@@ -102,7 +91,7 @@ def _is_cut_off(job: Job) -> bool:
 def _describe_cancelled(jobs: Sequence[Job]) -> str:
     """Name the cancelled jobs once every job has ended, and otherwise return an empty string."""
     cancelled = [job for job in jobs if job.status.cancellation is not None]
-    if not (cancelled and all(map(_has_ended, jobs))):
+    if not (cancelled and all(map(_will_not_run_again, jobs))):
         return ""
     subject = "was" if len(cancelled) == len(jobs) else f"has ended: {counted(len(cancelled), 'job')} of {len(jobs)}"
     return f"{subject} {cancelled[0].blocker_for('Cancelled')}"
@@ -127,37 +116,35 @@ def ready_condition(
 ) -> Condition:
     """Return the Ready condition. States that last until someone acts come before those that pass."""
     services = _services(jobs)
-    reasons = [_reason(job) for job in services]
-    summary = _describe_counts(job_counts, reasons.count(EXITED)) + describe_unready_entries(bundle, jobs)
+    exited = sum(_reason(job) == EXITED for job in services)
+    summary = _describe_counts(job_counts, exited) + describe_unready_entries(bundle, jobs)
     if broken_by is not None:
         cause = broken_by.verdict.message
         return condition("Ready", False, "Broken", f"is broken because {broken_by.status.job} failed: {cause}")
     if problem:
         reason: BundleReason = "RollingOut" if jobs else "Starting"
         return condition("Ready", False, reason, f"cannot be expanded into jobs: {problem}")
-    worst = next((reason for reason in REASONS_BY_SEVERITY if reason in reasons), None)
+    worst = _find_worst(services)
     if plan.failed:
-        message = f"has halted: {plan.failed}; {summary}{_warnings(worst or '', services, plan)}"
+        message = f"has halted: {plan.failed}; {summary}{_warnings(worst, services, plan)}"
         return condition("Ready", False, "RolloutFailed", message)
     dropped = [job_display_name(job) for job in jobs if has_failed(bundle, job)]
     if dropped:
         return condition("Ready", False, "JobDropped", f"{summary}; {', '.join(dropped)} will not be restarted")
     if cancelled := _describe_cancelled(jobs):
         return condition("Ready", False, "Cancelled", cancelled)
-    if worst is not None:
-        status = None if worst == "NodeSilent" else False
-        return condition("Ready", status, worst, summary + _warnings(worst, services, plan))
+    if worst is not None and (worst.is_problem or worst.meaning.needs_capacity):
+        status = None if worst.reason == "NodeSilent" else False
+        return condition("Ready", status, worst.reason, summary + _quote(worst) + _warnings(worst, services, plan))
     if plan.rolling:
         done = f"{plan.rollout.updated} of {plan.rollout.total} jobs updated"
         progress = "; ".join(filter(None, (done, plan.progress, plan.waiting)))
         is_protected = plan.rollout.halt is None and is_held_by_protection(filter(ready_of, services))
-        return condition("Ready", False, "Protected" if is_protected else "RollingOut", progress)
-    waiting = _find_first_waiting(services)
-    if waiting is not None and (ready := ready_of(waiting)) is not None:
-        reason = "WaitingForJob" if ready.reason == "WaitingForJob" else "WaitingForReservation"
-        return condition("Ready", False, reason, f"{summary}; {waiting.spec.job_name} {ready.message}")
-    unready = [job for job in services if not (is_ready(job) or (_is_cut_off(job) and _has_ended(job)))]
-    if job_counts.total != len(jobs) or not all(map(_is_cut_off, unready)):
+        return condition("Ready", False, PROTECTED if is_protected else "RollingOut", progress)
+    if worst is not None:
+        return condition("Ready", False, worst.reason, summary + _quote(worst))
+    unready = [job for job in services if not _is_in_order(job)]
+    if job_counts.total != len(jobs) or not all(map(_is_stopping, unready)):
         return condition("Ready", False, "Starting", summary)
     if unready:
         return condition("Ready", False, "Stopping", f"{summary}, {len(unready)} stopping")
@@ -170,6 +157,36 @@ def ready_condition(
         return condition("Ready", True, "Completed", _describe_completion(jobs))
     details = _restarts(services) + _zones(services) + _failed_runs(jobs)
     return condition("Ready", True, "AllRunning", summary + details)
+
+
+def _find_worst(jobs: Sequence[Job]) -> Trouble | None:
+    """Return the trouble that speaks for the bundle. Of a chain of waiting jobs, that is the trouble of its head.
+
+    A job with a verdict is left out: it has either failed, which the caller reports, or is about to be retried.
+    """
+    troubles = list_troubles(job for job in jobs if job.status.verdict is None and ready_of(job) is not None)
+    if not troubles or troubles[0].is_problem or not troubles[0].meaning.holds_back:
+        return next(iter(troubles), None)
+    entries = {trouble.job.spec.entry for trouble in troubles}
+    return min(troubles, key=lambda trouble: not entries.isdisjoint(trouble.job.spec.after))
+
+
+def _quote(trouble: Trouble) -> str:
+    """Return a suffix with the job's message, if the reason alone does not say what the job is waiting for."""
+    is_waiting = trouble.meaning.nature == "waiting" and not trouble.meaning.needs_capacity
+    return f"; {trouble.job.spec.job_name} {trouble.health.message}" if is_waiting or trouble.meaning.holds_back else ""
+
+
+def _is_in_order(job: Job) -> bool:
+    """Return True if the job is ready, or has ended as it should. A result of an earlier spec does not count."""
+    ending = ending_of(job)
+    if ending is None:
+        return is_ready(job)
+    return ending.is_final and (is_ready(job) or _is_cut_off(job))
+
+
+def _is_stopping(job: Job) -> bool:
+    return _is_cut_off(job) and ending_of(job) is None
 
 
 def _describe_completion(jobs: Sequence[Job]) -> str:
@@ -187,13 +204,14 @@ def _failed_runs(jobs: Sequence[Job]) -> str:
     return f"; last run failed: {', '.join(failed)}" if failed else ""
 
 
-def _warnings(reason: str, jobs: Sequence[Job], plan: RolloutPlan) -> str:
+def _warnings(worst: Trouble | None, jobs: Sequence[Job], plan: RolloutPlan) -> str:
+    reason = "" if worst is None else worst.health.reason
     breaks = reason == "CrashLooping" and any(map(_next_exit_breaks, jobs))
     text = "; one more exit will break the bundle" if breaks else ""
     if reason == "OutputPaused":
         paused = ((job, ready_of(job)) for job in jobs if _reason(job) == reason)
         text += "".join(f"; {job_display_name(job)} {ready.message}" for job, ready in paused if ready)
-    if reason in ("NoFit", QUEUED) and plan.progress and not plan.backup_problem:
+    if meaning_of("job", reason).needs_capacity and plan.progress and not plan.backup_problem:
         text += f"; {plan.progress}"
     if plan.backup_problem:
         text += f"; the primary keeps its old spec until the backup is ready: {plan.backup_problem}"
@@ -208,13 +226,6 @@ def deletion_hint(jobs: Sequence[Job]) -> str:
         if blocker := job.blocker_for("Deleting"):
             return f"; {job_display_name(job)} {blocker}"
     return ""
-
-
-def _find_first_waiting(jobs: Sequence[Job]) -> Job | None:
-    """Return a job that is waiting for a dependency or a reservation, preferring the head of a chain of such jobs."""
-    waiting = [job for job in jobs if _reason(job) in ("WaitingForJob", "WaitingForReservation")]
-    entries = {job.spec.entry for job in waiting}
-    return min(waiting, key=lambda job: not entries.isdisjoint(job.spec.after), default=None)
 
 
 def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[JobSpec] = ()) -> Condition | None:
@@ -261,9 +272,9 @@ def stalled_condition(
 ) -> Condition | None:
     if broken_by is not None:
         message = fix_and_restart(f"{broken_by.status.job}: {broken_by.verdict.message}", bundle.ref)
-        reason = broken_by.verdict.reason
+        reason: Reason = "JobDropped" if broken_by.verdict.reason == "Dropped" else broken_by.verdict.reason
         message += _undo_advice(bundle, plan)
-        return condition("Stalled", True, STALLED_REASONS.get(reason, reason), message)
+        return condition("Stalled", True, reason, message)
     if problem:
         return condition("Stalled", True, "InvalidSpec", problem)
     for job in () if plan.failed else jobs:  # restarting a job would not help a halted rollout
@@ -271,8 +282,7 @@ def stalled_condition(
             message = fix_and_restart(f"{job_display_name(job)}: {verdict.message}", bundle.ref)
             return condition("Stalled", True, "JobDropped", message)
     for job in _services(jobs):
-        stalled = conditions.find(job.status.conditions, "Stalled") if _is_current(bundle, job) else None
-        if stalled is not None and stalled.status == "True" and stalled.reason in NEEDS_OPERATOR_REASONS:
+        if job.status.verdict is None and _is_current(bundle, job) and (stalled := find_stall(job)) is not None:
             message = f"{job_display_name(job)}: {stalled.message}{_undo_advice(bundle, plan)}"
             return updated(stalled, message=message)
     if plan.failed:
@@ -308,9 +318,9 @@ def _describe_counts(job_counts: JobCounts, exited: int) -> str:
 
 
 def _reason(job: Job) -> str:
-    """Return the reason why the job is not healthy, under the name that its bundle uses, or an empty string."""
+    """Return the reason why the job is not healthy, or an empty string."""
     health = None if ready_of(job) is None else assess("job", job.status.conditions)
-    return "" if health is None or health.status == "True" else BUNDLE_REASONS.get(health.reason, health.reason)
+    return "" if health is None or health.status == "True" else health.reason
 
 
 def _next_exit_breaks(job: Job) -> bool:
@@ -431,7 +441,7 @@ def deletion_time(bundle: Bundle, jobs: Sequence[Job], now: float) -> float | No
     Returns None if the field is not set, or if any job has not ended yet.
     """
     delay = bundle.spec.delete_after_seconds
-    if delay is None or not jobs or not all(map(_has_ended, jobs)):
+    if delay is None or not jobs or not all(map(_will_not_run_again, jobs)):
         return None
     ends = [max(_cut_off_at(job) or 0, job.status.last_exit.at if job.status.last_exit else 0) for job in jobs]
     if not all(ends):  # nothing says when the last job ended
@@ -439,10 +449,6 @@ def deletion_time(bundle: Bundle, jobs: Sequence[Job], now: float) -> float | No
     return max(ends) + delay
 
 
-def _has_ended(job: Job) -> bool:
-    """Return True if the job will not run again. A cron job has to reach its end, and a change to be observed."""
-    return (
-        (not job.spec.is_cron or job.status.ended)
-        and job.status.phase in ENDED_PHASES
-        and job.status.observed_generation == job.generation
-    )
+def _will_not_run_again(job: Job) -> bool:
+    """A cron job that has failed keeps its bundle until it reaches its end."""
+    return has_ended_for_good(job) and (not job.spec.is_cron or job.status.ended)

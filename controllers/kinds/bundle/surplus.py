@@ -17,13 +17,14 @@ from rmctl.controllers.workloads.expansion import ExpectedJob
 from rmctl.controllers.workloads.rollout_inputs import is_exempt
 from rmctl.placement import Placed, place
 from rmctl.resources import conditions
+from rmctl.resources.endings import ending_of
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.rollout import RolloutProgress
 from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.records.progress import QUEUED
 from rmctl.resources.values import changed
 
 MAX_NAMED = 3
@@ -113,7 +114,7 @@ def _may_serve(bundle: Bundle, job: Job, jobs: Collection[Job]) -> bool:
     may_recover = job_display_name(job.name) in bundle.status.surplus or (
         ready is not None and ready.status == "Unknown"
     )
-    return may_recover and job.spec.active and job.status.phase not in ("completed", "dropped")
+    return may_recover and job.spec.active and ending_of(job) is None
 
 
 def _may_run_twice(spec: JobSpec) -> bool:
@@ -165,7 +166,7 @@ def find_obstacles(bundle: Bundle, jobs: Sequence[Job], reader: FleetReader) -> 
 def _needs_capacity(job: Job) -> bool:
     ready, deferred = conditions.find(job.status.conditions, "Ready"), job.status.deferred
     reason = deferred.reason if deferred is not None else "" if ready is None else ready.reason
-    return reason in ("NoFit", QUEUED) and job.status.observed_generation == job.generation
+    return meaning_of("job", reason).needs_capacity and job.status.observed_generation == job.generation
 
 
 def _obstacles_of(job: Job, kept: Sequence[Job], others: Sequence[Job], reader: FleetReader) -> Iterator[Job]:

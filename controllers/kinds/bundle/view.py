@@ -203,7 +203,3 @@ def is_restarting(job: Job) -> bool:
 def is_ready(job: Job) -> bool:
     ready = ready_of(job)
     return ready is not None and ready.status == "True"
-
-
-def has_completed(job: Job) -> bool:
-    return job.status.phase == "completed" and not job.blocker_for(EXITED)

@@ -20,14 +20,12 @@ from rmctl.resources.commands import Name, quoted, set_secret
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainSpec, ObstacleReason
-from rmctl.resources.kinds.job import DeferralReason, Job
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, job_display_name
-
-IN_PROGRESS: frozenset[DeferralReason] = frozenset({"Busy", "Active", "Pulling", "Reloading", "Replacing", "Moving"})
-"""Deferrals that resolve without operator action."""
+from rmctl.resources.reasons import nature_of
 
 
 class Obstacle(NamedTuple):
@@ -196,7 +194,7 @@ def _missing_secret(observed: ObservedJob) -> Obstacle | None:
 
 def _blocked_update(job: Job) -> Obstacle | None:
     deferred = job.status.deferred
-    if deferred is None or deferred.reason in IN_PROGRESS:
+    if deferred is None or nature_of("job", deferred.reason) == "changing":
         return None
     return Obstacle("UpdateBlocked", f"will leave when its update is applied, which is deferred: {deferred.message}")
 

@@ -23,7 +23,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Clock, Job, JobSpec, JobStatus, Run, Verdict
 from rmctl.resources.kinds.job_entry import Schedule
-from rmctl.resources.reasons import JobReason
+from rmctl.resources.reasons import PROTECTED, JobReason
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import exit_status
 from rmctl.resources.values import changed
@@ -62,7 +62,7 @@ def follow_schedule(builder: DecisionBuilder) -> DecisionBuilder:
         return _without_schedule(builder, is_running=is_running)
     if builder.status.schedule is None:
         deferred = builder.status.deferred
-        if builder.outdated and deferred and deferred.reason in ("Protected", "NodeSilent"):
+        if builder.outdated and deferred and deferred.reason in (PROTECTED, "NodeSilent"):
             return builder  # as a run, the service could no longer be stopped
         builder = _initialize_schedule(builder, is_running=is_running)
     builder = _reset_if_changed(builder, schedule)

@@ -192,8 +192,7 @@ def _wait_for_primary(builder: DecisionBuilder) -> DecisionBuilder | None:
 def _wait_for_volume(builder: DecisionBuilder) -> DecisionBuilder | None:
     if (wait := volumes.find_placement_wait(builder)) is None:
         return None
-    blocked = _pending(builder).blocked_by("WaitingForVolume", wait.step)
-    return blocked.holding("Volume", f"is waiting for {wait.subject}", *volumes.list_awaited(builder))
+    return volumes.hold(_pending(builder), wait)
 
 
 def _primaries_to_retry(builder: DecisionBuilder) -> tuple[Ref, ...]:

@@ -9,6 +9,8 @@ from functools import cache, partial
 from typing import NamedTuple
 
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.messages import describe_refusals
+from rmctl.controllers.kinds.job.restart_policy import known_refusals
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.preemption import nominate_bypassing, plan_preemption
 from rmctl.controllers.scheduling.provisioner import Provisioner
@@ -22,12 +24,12 @@ from rmctl.controllers.scheduling.queue_messages import (
 from rmctl.controllers.scheduling.turn import TooLarge, total_demand
 from rmctl.placement import Claim, FleetView, Placed, Request
 from rmctl.placement.usage import demand_of
-from rmctl.resources.conditions import condition
+from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.pool_queue import Nomination, QueueStatus
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import QUEUED, nature_of
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.progress import QUEUED
 
 MAX_PREEMPTING_SLOTS = 16
 """For how many further slots an array preempts at a time."""
@@ -149,7 +151,7 @@ def keep_nomination(builder: DecisionBuilder) -> DecisionBuilder:
     if status.queue is not None or before.phase not in ("running", "stopping") or not victims_of(before.queue):
         return builder
     is_stopping = status.phase == "stopping" and builder.job.spec.active and not (status.verdict or status.ended)
-    is_close = status.deferred is not None and status.deferred.reason in ("Pulling", "Busy", "Active")
+    is_close = status.deferred is not None and nature_of("job", status.deferred.reason) == "changing"
     if builder.active_move is not None or builder.job.deleting or not (is_stopping or is_close):
         return builder
     return builder.with_status(queue=before.queue)
@@ -181,8 +183,19 @@ def report(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:
     if builder.job.status.queue is None or builder.status.planned_at is None:
         event = Event("JobUpdated", f"is queued in pool {builder.job.spec.pool}")
         builder = builder.with_status(plans=builder.status.plans + 1, planned_at=builder.now).adding(events=(event,))
-    ready = condition("Ready", False, QUEUED, f"is queued: {describe_queued(status, turn.project, turn.limits)}")
+    ready = _ready_in_queue(builder, status, describe_queued(status, turn.project, turn.limits))
     return _with_queue(builder, status).with_status(next_start_at=None).report(ready, needs_capacity=True)
+
+
+def _ready_in_queue(builder: DecisionBuilder, status: QueueStatus, wait: str) -> Condition:
+    """A job that nodes have rejected keeps its place, but is a problem unless another node is known to become free."""
+    refusals = describe_refusals(known_refusals(builder.status, builder.now))
+    if not refusals:
+        return condition("Ready", False, QUEUED, f"is queued: {wait}")
+    has_expected_start = status.nomination is not None and status.nomination.start is not None
+    if has_expected_start or status.limit is not None or victims_of(status):
+        return condition("Ready", False, QUEUED, f"is queued: {wait}; rejected: {refusals}")
+    return condition("Ready", False, "NoFit", f"is waiting for a node: {refusals}; it is queued for the others: {wait}")
 
 
 def _with_queue(builder: DecisionBuilder, status: QueueStatus, state: str = "is queued") -> DecisionBuilder:

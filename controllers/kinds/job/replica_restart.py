@@ -9,6 +9,7 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.exits import NODE_CAUSES
+from rmctl.resources.endings import ending_of
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.event import Event
@@ -38,7 +39,7 @@ def find_awaited(builder: DecisionBuilder, node: str) -> Job | None:
 
 def _may_get_ready(job: Job) -> bool:
     is_stopped = job.deleting or not job.spec.active or (job.spec.placing_stopped and not job.status.node)
-    return not is_stopped and job.status.phase not in ("completed", "dropped")
+    return not is_stopped and ending_of(job) is None
 
 
 def _exit_due(builder: DecisionBuilder, dependency: Job) -> float | None:

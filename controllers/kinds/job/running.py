@@ -173,6 +173,8 @@ def issue_start(
 
 def _wait_for_volume(builder: DecisionBuilder, node: str, subject: str, cite: Event | None) -> DecisionBuilder:
     """A new volume is created only on a node that is connected, so a new instance has to boot first."""
+    if (stall := volumes.find_start_stall(builder)) is not None:
+        return volumes.hold(builder, stall, node, cite)
     message = f"is assigned to {node} and is waiting for {subject}"
     ready = _booting(builder, node) if builder.view.node(node).machine else _starting(message)
     waiting = builder.waiting("Volume", *volumes.list_awaited(builder))

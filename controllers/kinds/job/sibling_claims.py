@@ -17,6 +17,7 @@ from rmctl.controllers.workloads.disruption import Request, Wait, co_located, ex
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.kinds.job import DeferralReason, Job
 from rmctl.resources.names import job_display_name
+from rmctl.resources.reasons import PROTECTED, meaning_of
 
 
 class Holdup(NamedTuple):
@@ -75,11 +76,11 @@ def _find_obstacle(builder: DecisionBuilder, job: Job) -> tuple[DeferralReason, 
     deferred = job.status.deferred
     others = [builder.job, *(other for other in builder.view.sibling_jobs if other.uid != job.uid)]
     verdict = may_disrupt(job, others, Request("update"), builder.view.budget)
-    if isinstance(verdict, Wait) and verdict.reason in ("Protected", "NodeSilent"):
+    if isinstance(verdict, Wait) and verdict.reason in (PROTECTED, "NodeSilent"):
         return verdict.reason, f"and {explain(verdict, 'update')}"
     if deferred is None or job.status.observed_generation != job.generation:
         return "Busy", "whose update is being prepared"
-    if deferred.needs or deferred.reason in ("Busy", "Active"):
+    if deferred.needs or meaning_of("job", deferred.reason).awaits_turn:
         return None
     return "Busy", f"whose update is waiting: {deferred.reason}"
 

@@ -34,21 +34,13 @@ from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.pool_queue import Nomination
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
-from rmctl.resources.reasons import JobReason
+from rmctl.resources.reasons import JobReason, nature_of
 from rmctl.resources.records.effect import CANCELLED, NO_PROGRAM, NOT_CONNECTED, PULL_REFUSED, UNSUPPORTED, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.values import changed
 from rmctl.resources.version import is_older
 
-STALLED_REASONS: tuple[DeferralReason, ...] = (
-    "NoImage",
-    "NoProgram",
-    "FilesRefused",
-    "ReplacementFailed",
-    "DependencyFailed",
-)
-"""Deferral reasons that need operator action."""
 FIRST_VERSION_WITH_CHECK = "0.3.0"
 READY_REASON: dict[DeferralReason, JobReason] = {"Pulling": "Starting", "Moving": "Stopping"}
 REPLACEMENT_GOALS: dict[Strategy, str] = {
@@ -425,7 +417,8 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
         return builder.with_status(kept=False) if status.kept else builder
     is_serving = any((existing.type, existing.status) == ("Ready", "True") for existing in status.conditions)
     conditions = tuple(_as_deferred(existing, deferred) for existing in status.conditions)
-    if deferred.reason in STALLED_REASONS and all(existing.type != "Stalled" for existing in conditions):
+    needs_operator = nature_of("job", deferred.reason) == "needsOperator"
+    if needs_operator and all(existing.type != "Stalled" for existing in conditions):
         conditions = (*conditions, condition("Stalled", True, deferred.reason, deferred.message))
     return builder.with_status(conditions=conditions, kept=is_serving)
 

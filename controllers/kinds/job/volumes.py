@@ -14,6 +14,7 @@ from rmctl.controllers.workloads.disruption import Request, co_located
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
+from rmctl.resources.health import health_of
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.records.event import Event
@@ -22,6 +23,8 @@ WATCH = Watches(
     Volume, lambda _tx, volume: [job_ref(name, volume.project) for name in volume.status.users], ("removal",)
 )
 """A job creates its volume again once a deletion has finished. Otherwise, the volume enqueues it."""
+MISSING_GRACE_SECONDS = 5.0
+"""How long a volume may be missing before its job is stalled. One `apply` may create the bundle first."""
 
 
 class Wait(NamedTuple):
@@ -29,6 +32,8 @@ class Wait(NamedTuple):
 
     subject: str
     step: str = ""
+    stalls_after: float | None = None
+    """The seconds after which the job is stalled. None if the wait can end by itself."""
 
 
 class Mounted(NamedTuple):
@@ -117,7 +122,8 @@ def find_placement_wait(builder: DecisionBuilder) -> Wait | None:
         return None
     for name, ref, volume in _list(builder):
         if volume is None and name in builder.job.spec.used_volumes:
-            return Wait(f"{ref}, which does not exist; apply it, or import its data", "rmctl get volumes")
+            subject = f"{ref}, which does not exist; apply it, or import its data"
+            return Wait(subject, "rmctl get volumes", MISSING_GRACE_SECONDS)
         if volume is not None and _is_unavailable(builder, volume):
             return _wait_for(volume)
     homes, spec = _homes(builder), builder.job.spec
@@ -128,7 +134,9 @@ def find_placement_wait(builder: DecisionBuilder) -> Wait | None:
     if len(homes) > 1:
         (_, first), (node, _), *_ = sorted(homes.items(), key=lambda home: home[0] == spec.data_node)
         places = " and ".join(f"{ref} is on {name}" for name, ref in homes.items())
-        return Wait(f"its volumes to be on one node: {places}", command("migrate", first, "--to", node))
+        volumes = (*filter(None, builder.view.volumes.values()), *builder.view.neighbor_volumes)
+        stalls_after = None if any(volume.status.operation for volume in volumes) else 0.0
+        return Wait(f"its volumes to be on one node: {places}", command("migrate", first, "--to", node), stalls_after)
     moved = _new_home(builder)
     home = next(iter(homes), None) or (moved and moved.node)
     bound = spec.data_node if spec.bundle_volumes or not _homes(builder) else None
@@ -146,7 +154,35 @@ def list_awaited(builder: DecisionBuilder) -> Iterator[Ref]:
 
 
 def _wait_for(volume: Volume) -> Wait:
-    return Wait(_describe(volume), command("why", volume.ref))
+    return Wait(_describe(volume), command("why", volume.ref), 0.0 if _needs_operator(volume) else None)
+
+
+def _needs_operator(volume: Volume) -> bool:
+    """An operation is stored before the conditions reflect it. A volume that is ready holds up no job."""
+    health = health_of(volume)
+    return health.stalled and health.status == "False" and volume.status.operation is None
+
+
+def find_start_stall(builder: DecisionBuilder) -> Wait | None:
+    """Return the wait for a volume that the job cannot mount on its node until an operator acts."""
+    own = (volume for name, _, volume in _list(builder) if volume and volume.is_for(builder.job.claim_on(name)))
+    return next((_wait_for(volume) for volume in own if _needs_operator(volume)), None)
+
+
+def hold(builder: DecisionBuilder, wait: Wait, node: str | None = None, cite: Event | None = None) -> DecisionBuilder:
+    """Report the wait. `node` is the node on which the job holds capacity."""
+    message, since = f"is waiting for {wait.subject}", builder.status.waiting_since or builder.now
+    stalls_at = None if wait.stalls_after is None else since + wait.stalls_after
+    is_stalled = stalls_at is not None and builder.now >= stalls_at
+    return builder.blocked_by("WaitingForVolume", wait.step).holding(
+        "Volume",
+        message,
+        *list_awaited(builder),
+        until=stalls_at,
+        node=node,
+        stalled=("VolumeUnavailable", f"it {message}") if is_stalled else None,
+        cite=cite,
+    )
 
 
 def _is_unavailable(builder: DecisionBuilder, volume: Volume) -> bool:

@@ -46,10 +46,9 @@ from rmctl.resources.kinds.reservation import (
     ref_within,
 )
 from rmctl.resources.names import Ref
-from rmctl.resources.reasons import Reason
+from rmctl.resources.reasons import QUEUED, Reason
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.progress import QUEUED
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 

@@ -14,6 +14,7 @@ from rmctl.controllers.kinds.volume import copies, retention
 from rmctl.controllers.kinds.volume.clearance import Clearance, backup_stops_users
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Action, Backup, Copy, Operation, OperationPhase, Volume
@@ -64,7 +65,7 @@ def restore_after_loss(builder: DecisionBuilder) -> DecisionBuilder:
     if delay is None or current is None or backup is None or status.operation is not None or status.unclaimed:
         return builder
     site = builder.site(current)
-    if not site.is_lost or any(job.spec.on_disconnect != "stop" for job in users):
+    if not site.is_lost or not restores_itself(builder):
         return builder
     if builder.view.may_have_writers or not any(map(_wants_to_run, users)):
         return builder
@@ -73,8 +74,14 @@ def restore_after_loss(builder: DecisionBuilder) -> DecisionBuilder:
     return _begin(builder, "restore", backup.id) if due <= builder.now else builder.requeue_at(due)
 
 
+def restores_itself(builder: DecisionBuilder) -> bool:
+    """Return True if `restoreAfterSeconds` applies to the loss of the volume's node."""
+    is_configured = builder.volume.spec.restore_after_seconds is not None and builder.status.last_backup is not None
+    return is_configured and all(job.spec.on_disconnect == "stop" for job in builder.view.users)
+
+
 def _wants_to_run(job: Job) -> bool:
-    return job.spec.active and not job.deleting and job.status.phase not in ("completed", "dropped")
+    return job.spec.active and not job.deleting and ending_of(job) is None
 
 
 def _begin(builder: DecisionBuilder, action: Action, snapshot: str = "") -> DecisionBuilder:

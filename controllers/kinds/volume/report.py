@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rmctl.controllers.fleet.volumes import old_engine_name
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.kinds.volume.operations import restores_itself
 from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.resources import deletion
 from rmctl.resources.backups import OVERDUE
@@ -56,7 +57,8 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     if builder.volume.deleting and status.copies:
         ready = condition("Ready", False, "Deleting", deletion.progress(_removal(builder, status.copies[0])))
     ready = ready.because_of(_find_lost_node(builder))
-    builder = builder.with_status(state=state, users=users, conditions=(ready, *filter(None, (_stalled(builder),))))
+    stalled = condition("Stalled", True, state, message) if _needs_operator(builder, state) else _stalled(builder)
+    builder = builder.with_status(state=state, users=users, conditions=(ready, *filter(None, [stalled])))
     return _report_loss(_report_backups(builder))
 
 
@@ -144,6 +146,22 @@ def _removal(builder: DecisionBuilder, copy: Copy) -> str:
     if not site.connected:
         return f"waiting for {copy.node} to return, or to be deleted"
     return builder.waiting or f"removing its copy from {copy.node}"
+
+
+def _needs_operator(builder: DecisionBuilder, state: VolumeReason) -> bool:
+    """Return True if the data is unavailable, and neither an operation nor the return of its node will change that."""
+    status = builder.status
+    if status.operation is not None or builder.volume.deleting:
+        return False
+    if state != "Lost" or status.current is None:
+        return state == "Unclaimed"
+    site = builder.site(status.current)
+    if not site.is_lost:
+        return True
+    last_restore = next((past for past in status.finished if past.action == "restore"), None)
+    will_restore = restores_itself(builder) and not (last_restore is not None and last_restore.error)
+    # Scoped data is left behind on such a node, and its jobs start without it.
+    return builder.volume.is_persistent and (site.abandoned or not site.exists) and not will_restore
 
 
 def _stalled(builder: DecisionBuilder) -> Condition | None:

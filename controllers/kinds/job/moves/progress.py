@@ -39,7 +39,7 @@ from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.job import FailedReplacement, LastExit, Move, MovePhase
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
-from rmctl.resources.reasons import Reason
+from rmctl.resources.reasons import PROTECTED, Reason
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 from rmctl.resources.records.machine import are_planned
@@ -315,7 +315,7 @@ def _abort_reason(builder: DecisionBuilder, move: Move) -> str:
     if reason or not (is_grouped or builder.status.protection) or move.phase == "preparing":
         return reason
     verdict = permits.check(builder, move_start.request_of(builder))
-    if isinstance(verdict, Wait) and (is_grouped or verdict.reason == "Protected"):
+    if isinstance(verdict, Wait) and (is_grouped or verdict.reason == PROTECTED):
         return explain(verdict, "move")
     return ""
 

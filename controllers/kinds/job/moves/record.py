@@ -7,6 +7,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.move_phases import has_had_turn
+from rmctl.resources.endings import ENDED_PHASES
 from rmctl.resources.kinds.job import Move, MovePhase, MoveStep
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.pool import Disruption, MigrationDeadlines
@@ -46,7 +47,7 @@ def abort_reason(builder: DecisionBuilder) -> str:
         return f"the drain of {builder.status.node} has ended"
     if not job.spec.active:
         return "the job was stopped and will not be restarted"
-    if builder.status.phase in ("completed", "dropped"):
+    if builder.status.phase in ENDED_PHASES:
         return f"the job has {'completed' if builder.status.phase == 'completed' else 'failed'}"
     if run_fingerprint(job.spec) != (move.fingerprint or builder.status.run_fingerprint):
         return "the job's spec has changed"
