@@ -42,8 +42,8 @@ Every command accepts these options, anywhere on the command line:
 | 8 | stalled: a resource needs attention |
 | 130 | interrupted |
 
-A command that waits or follows output retries for a minute if the server goes down, and then exits 4. A resource that was
-deleted in the meantime counts as deleted, even if another one now has its name.
+A command that waits or follows output retries for a minute if the server goes down, and then exits 4. A resource that
+was deleted in the meantime counts as deleted, even if another one now has its name.
 
 `exec` exits with the command's exit code, 126 if the command cannot be run, or 128 plus the signal number if it was
 killed by a signal.

@@ -245,11 +245,16 @@ class Client:
         partial: list[bytes] = []
         mark = response.headers.get(KEEPALIVE_MARK_HEADER)
         while True:
+            timeout_seconds = left()
+            expects_keepalive = mark is not None and timeout_seconds is None  # a dead machine closes no connection
             if connection.sock is not None:
-                connection.sock.settimeout(left())
+                silence_seconds = self._keepalive_seconds + RESPONSE_TIMEOUT_SECONDS
+                connection.sock.settimeout(silence_seconds if expects_keepalive else timeout_seconds)
             try:
                 data = response.read1(CHUNK_BYTES)
             except TimeoutError:
+                if expects_keepalive:
+                    raise Unreachable(messages.LOST.format(address=self.address, why="it has gone silent")) from None
                 raise
             except (OSError, HTTPException) as error:
                 raise self._connection_lost(error) from None

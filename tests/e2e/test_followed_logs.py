@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import json
 import signal
+from contextlib import closing
+from itertools import islice
 
 import pytest
 
+from rmctl.cli.client import paths
+from rmctl.cli.client.address import Address
+from rmctl.cli.client.http import Client
 from tests.support.fleet import a_fleet
 from tests.support.waiting import until
 
@@ -53,3 +58,25 @@ def test_every_line_is_printed_once_across_a_restart_of_the_server(tmp_path, end
                 own = [line.removeprefix(prefix).strip() for line in lines if line.startswith(prefix)]
                 assert own == [*map(str, range(len(own) - 1)), "last"], args
         assert (fleet.directory / "logs.log").read_text().count("; retrying") == len(FOLLOWERS)
+
+
+@pytest.mark.night
+def test_a_cursor_leads_through_every_attempt_that_has_run_since():
+    """Other servers keep restarting a job while the follower's own server is down."""
+    path, query = f"{paths.ROOT}/jobs/shop.primary.web/log", {"follow": "1", "cursorMark": "AT"}
+    command = ["sh", "-c", 'trap "echo stopped; exit" TERM; echo started; touch up; while :; do sleep 0.1; done']
+    with a_fleet() as fleet:
+        fleet.server()
+        fleet.agent("mybox")
+        manifest = bundle("shop", command=command, readiness={"exec": ["test", "-e", "up"], "periodSeconds": 0.1})
+        assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=manifest).code == 0
+        until(lambda: fleet.rmctl("logs", "shop").out)
+        client = Client(Address("unix", str(fleet.directory / "rmctl.sock"), 0))
+        with closing(client.stream(path, query)) as lines:
+            assert next(lines) == b"started\n"
+            cursor = next(lines).decode().removeprefix("AT ").strip()
+        for _ in range(2):
+            assert fleet.rmctl("restart", "shop").code == 0
+        with closing(client.stream(path, query | {"cursor": cursor})) as lines:
+            output = (line for line in lines if line.startswith(b"st"))
+            assert list(islice(output, 4)) == [b"stopped\n", b"started\n"] * 2

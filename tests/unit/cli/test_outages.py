@@ -7,19 +7,20 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from rmctl.cli.client import outages
+from rmctl.cli.client import http, outages
+from rmctl.cli.client.address import parse_address
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.watching import Topic, follow
-from rmctl.cli.errors import CliError
+from rmctl.cli.errors import CliError, Unreachable
 from rmctl.cli.flags import Flags
 from rmctl.cli.probes.running import _Bundle
 from rmctl.client import Client
 from tests.support.cli_moves import a_migration
 from tests.support.cli_objects import a_bundle, a_job, a_running_job, an_object
 from tests.support.cli_runs import CliResult
-from tests.support.fake_api import FakeApi, Request, Response, status
+from tests.support.fake_api import ROOT, FakeApi, Request, Response, status
 
 BAD_GATEWAY = Response("<html>502</html>", 502)
 UNAVAILABLE = status(503, "ServiceUnavailable", "the database is not responding")
@@ -208,6 +209,14 @@ def test_followed_output_ends_if_the_job_was_deleted_during_an_outage(api, rmctl
     result = rmctl("logs", "shop/web", "-f")
     warning = "rmctl: warning: job/shop/primary/web not found; its output during the outage is not available"
     assert result._replace(err=result.err.splitlines()[-1]) == CliResult(0, "one\n", warning)
+
+
+def test_a_stream_whose_keepalives_stop_counts_as_lost(api):
+    """The header is repeated, and its first value promises a body that never arrives."""
+    api.on(LOG, Response("", headers={"Content-Length": "1", "Rmctl-Keepalive-Mark": "mark"}))
+    client = http.Client(parse_address(api.address), keepalive_seconds=0.01 - http.RESPONSE_TIMEOUT_SECONDS)
+    with pytest.raises(Unreachable, match="it has gone silent"):
+        list(client.stream(f"{ROOT}/namespaces/default/jobs/shop.primary.web/log", {}))
 
 
 def test_followed_output_is_not_repeated_by_an_older_server(api, rmctl):
