@@ -22,6 +22,7 @@ from rmctl.controllers.fleet.traffic import secret_written
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import set_secret
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import FieldError
 from rmctl.store import resources
@@ -50,7 +51,7 @@ class SecretRoutes(RouteGroup):
 
         def read(tx: Tx) -> list[Document]:
             users = _jobs_by_secret(tx, project)
-            holders = [each for each in find_holders(tx, resources.list_all(tx, "job", project)) if each.is_certain]
+            holders = [each for each in find_holders(tx, _list_jobs(tx, project)) if each.is_certain]
             return [
                 _secret_document(secret, files, users) | _drift(tx, holders, secret.name, secret.key, request)
                 for secret in secrets.list_all(tx, project)
@@ -81,7 +82,7 @@ class SecretRoutes(RouteGroup):
             return {"name": name, "key": key, "digest": digest, "revision": digest, "outcome": outcome}
 
         def read_drift(tx: Tx) -> Document:
-            return _drift(tx, find_holders(tx, resources.list_all(tx, "job", project)), name, key, request)
+            return _drift(tx, find_holders(tx, _list_jobs(tx, project)), name, key, request)
 
         result = await self._threads.write(write)
         return messages.json_response(result | await self._threads.read(read_drift))
@@ -94,7 +95,7 @@ class SecretRoutes(RouteGroup):
 
         def write(tx: Tx) -> tuple[Document, list[str]]:
             stored = {secret.key for secret in secrets.list_all(tx, project) if secret.name == name}
-            held = list_held_keys(tx, resources.list_all(tx, "job", project), name)
+            held = list_held_keys(tx, _list_jobs(tx, project), name)
             deleted = secrets.remove(tx, project, name, key, held=held)
             if not deleted:
                 raise Problem(404, "NotFound", (f"key {key} of " if key else "") + f'secret "{name}" not found')
@@ -181,3 +182,7 @@ def _jobs_by_secret(tx: Tx, project: str) -> dict[tuple[str, str], list[str]]:
         for _, source in job.spec.secret_keys():
             users.setdefault((source.secret, source.key), []).append(printable(str(job.ref)))
     return users
+
+
+def _list_jobs(tx: Tx, project: str) -> list[Job]:
+    return [job for job in resources.list_all(tx, "job", project) if isinstance(job, Job)]
