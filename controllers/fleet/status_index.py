@@ -163,7 +163,9 @@ class StatusSnapshot:
 
     def _incidents(self, projects: Collection[str] | None, now: float) -> tuple[Incident, ...]:
         entries = (self if self._whole is None else self._whole).unsettled.values()
-        return find_incidents((entry.state(now) for entry in entries if entry.ready != "True"), projects)
+        unready = (entry for entry in entries if entry.ready != "True")
+        relevant = (entry for entry in unready if entry.caused_by or entry.stalled or not entry.is_queued)
+        return find_incidents((entry.state(now) for entry in relevant), projects)
 
     def unready(self) -> int:
         """Return the number of resources that `rmctl get resources --problems` lists."""

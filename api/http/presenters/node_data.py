@@ -24,7 +24,7 @@ def warn_of_abandoned_data(tx: Tx, before: AnyResource, after: AnyResource) -> l
     if declared in (None, before.annotations.get(LOST_ANNOTATION)):
         return []
     data = _describe_data(tx, after.name)
-    outcome = "the jobs that use it wait for `rmctl volume restore` or `reset` if it is persistent, or else start empty"
+    outcome = "the jobs that use it wait until it is restored or reset if it is persistent, or else start empty"
     return [f"abandoning the data on {after.ref}: {data}; {outcome}"] if data else []
 
 

@@ -62,22 +62,25 @@ def _cause(incident: Incident, lines: StatusSnapshot) -> Cause:
     roots, first = incident.roots, incident.roots[0]
     kind, reason = first.ref.kind, first.health.reason
     is_listed = first.uid in lines.unsettled
-    members = [_member(incident, root, lines) for root in (roots if is_listed else roots[:MAX_NAMED_MEMBERS])]
-    by_message = {member.message: member for member in reversed(members)}
-    named = sorted(members, key=lambda member: by_message[member.message] is not member)  # distinct messages first
+    described = [(root, _detail(incident, root, lines)) for root in (roots if is_listed else roots[:MAX_NAMED_MEMBERS])]
+    by_message = {message: root for root, message in reversed(described)}
+    described.sort(key=lambda pair: by_message[pair[1]] is not pair[0])  # distinct messages first
+    members = tuple(
+        Member(to_display_name(kind, root.ref.name), _address(explained_by(incident, root, lines)), message)
+        for root, message in described[:MAX_NAMED_MEMBERS]
+    )
     href = members[0].href
     if is_listed and len(roots) > 1:
         href = f"{HOME}/{stored_kind(kind).plural}?{urlencode({'state': reason})}"
     effects = sorted(incident.effects, key=lambda effect: effect.ref.kind == "job")[:MAX_NAMED_EFFECTS]
-    is_unsure = first.health.status == "Unknown"
     return Cause(
         describe_roots(incident),
         members[0].message if len(by_message) == 1 else "",
         reason,
-        "unsure" if is_unsure else "bad",
+        "unsure" if first.health.status == "Unknown" else "bad",
         incident.since,
         len(roots),
-        tuple(named[:MAX_NAMED_MEMBERS]),
+        members,
         href,
         command("why", explained_by(incident, first, lines).ref),
         hashlib.sha256(repr((kind, reason, kind == "job" and incident.harm == Harm.DOWN)).encode()).hexdigest()[:12],
@@ -87,17 +90,13 @@ def _cause(incident: Incident, lines: StatusSnapshot) -> Cause:
     )
 
 
-def _member(incident: Incident, root: State, lines: StatusSnapshot) -> Member:
-    """Describe a root, omitting any state that the title already names."""
+def _detail(incident: Incident, root: State, lines: StatusSnapshot) -> str:
+    """Return the root's message, omitting any state that the title already names."""
     source = explained_by(incident, root, lines)
     entry = lines.unsettled[source.uid]
     if source is not root:
-        message = f"{source.ref} {entry.message}" if not root.uid else ""
-    elif entry.reason in PREDICATES:
-        message = entry.cause
-    else:
-        message = entry.message
-    return Member(to_display_name(root.ref.kind, root.ref.name), _address(source), message)
+        return f"{source.ref} {entry.message}"
+    return entry.cause if entry.reason in PREDICATES else entry.message
 
 
 def _address(state: State) -> str:

@@ -161,7 +161,7 @@ def test_declaring_a_node_lost_warns_of_the_data_that_it_abandons(site: Site) ->
     site.served.store.write(lambda tx: resources.replace_status(tx, resources.get(tx, bundle), status))
     site.served.store.write(create_existing_volumes)
     data = "volume/w/primary/db/own, volume/w/primary/shared"
-    outcome = "the jobs that use it wait for `rmctl volume restore` or `reset` if it is persistent, or else start empty"
+    outcome = "the jobs that use it wait until it is restored or reset if it is persistent, or else start empty"
     assert annotate("a") == [f"abandoning the data on node/a: {data}; {outcome}"]
     assert (annotate("a", "note"), annotate("b")) == ([], [])
 
