@@ -51,9 +51,8 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
         message += f"; its backup is waiting: {wait}"
     ready = condition("Ready", is_ready, state, message)
     if is_ready and (error := _find_backup_failure(builder)):
-        ready = condition(
-            "Ready", False, "BackupFailed", f"{message}; it lacks a recent backup, and the last attempt failed: {error}"
-        )
+        failure = f"the last backup failed, and there is no recent one: {error}"
+        ready = condition("Ready", False, "BackupFailed", f"{message}; {failure}")
     if builder.volume.deleting and status.copies:
         ready = condition("Ready", False, "Deleting", deletion.progress(_removal(builder, status.copies[0])))
     ready = ready.because_of(_find_lost_node(builder))

@@ -46,4 +46,5 @@ async def test_a_stop_that_cannot_be_journaled_is_executed_and_reported_as_defer
     stop = await commands.execute(wire.Command(effect_id="e1", stop=wire.Stop(instance_id="i1")))
     start = await commands.execute(wire.Command(effect_id="e2", start=wire.Start(instance_id="i2")))
     assert (stop.outcome, start.outcome) == (wire.Result.DEFERRED, wire.Result.DEFERRED)
+    assert (stop.code, start.code) == ("DISK_FULL", "DISK_FULL")
     assert (supervisor.stopped, supervisor.instances()) == (("i1",), ())
