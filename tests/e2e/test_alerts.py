@@ -58,7 +58,8 @@ def test_a_problem_and_its_resolution_are_reported_by_mail_and_webhook(site: tup
     assert text.startswith("- bundle/site since ")
     assert mail["Date"].datetime is not None
     cause = fleet.rmctl("get", "job/site/primary/main", "-o", "jsonpath={.status.conditions[0].message}").out.strip()
-    assert text.endswith(f": no replica is fully running; job/site/primary/main: {cause}\n  rmctl why bundle/site\n")
+    hints = "\n  cause: pool/default NoNodes\n  rmctl why bundle/site\n"
+    assert text.endswith(f": no replica is fully running; job/site/primary/main: {cause}{hints}")
     assert headers["path"] == "/b%C3%BCro%201?key=%2F"
     assert headers["Idempotency-Key"].endswith("send/2")
     assert body["text"] == f"{subject}\n\n{text.rstrip()}"

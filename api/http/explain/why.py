@@ -25,7 +25,7 @@ from rmctl.controllers.messages import counted
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.durations import format_age, format_duration
-from rmctl.resources.health import health_of
+from rmctl.resources.incidents import state_of
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.resources.records.messages import on_one_line, shortened
@@ -53,7 +53,8 @@ class Why(RouteGroup):
                 explanation = self._services.explain(tx, resource)
             sources = Sources(explanation, partial(preview_drain, tx, fleet))
             report = build_report(tx, resource, sources._replace(explain_instance=partial(explain_instance, tx, fleet)))
-            if health_of(as_shown(tx, [resource])[0]).nature == "healthy":  # the first read of the index is expensive
+            state = state_of(as_shown(tx, [resource])[0], tx.now)
+            if not (state.is_problem or state.cause):  # the first read of the index is expensive
                 return report
             return with_root_cause(report, self._services.status_index.read(tx).within(caller.projects), tx.now)
 
