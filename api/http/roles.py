@@ -153,7 +153,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     ),
     **_action("reconcile", "operator", "reconcile", oversees=True),
     **_action("control", "operator", "control", oversees=True),
-    **_action("switch", "operator", "switch"),
+    **{path: {"POST": Permission("operator", "switch", Reach.PATH, dry_run=True)} for path in action_paths("switch")},
     **{path: {"POST": Permission("operator", "promote", Reach.PATH, dry_run=True)} for path in action_paths("promote")},
     **{
         path: {"POST": Permission("operator", "change the data of", Reach.PATH, dry_run=True)}

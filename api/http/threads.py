@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import TypeVar, cast
 
@@ -43,6 +44,22 @@ SLICE_SECONDS = 0.05
 """The CPU time that a draft may use before it yields to the writer."""
 YIELD_SECONDS = 0.25
 WRITE_CHECK_SECONDS = 0.5
+WriteWrapper = Callable[[Write, Tx], object]
+"""Calls the write function with the transaction, and returns its result."""
+_wrapper: ContextVar[WriteWrapper | None] = ContextVar("write_wrapper", default=None)
+
+
+@contextmanager
+def around_writes(wrapper: WriteWrapper) -> Iterator[None]:
+    """Wrap the current task's writes and dry runs, inside their transactions.
+
+    This lets the caller of a route add a precondition that cannot race with the write, or inspect its draft.
+    """
+    token = _wrapper.set(wrapper)
+    try:
+        yield
+    finally:
+        _wrapper.reset(token)
 
 
 class _Pacer:
@@ -144,6 +161,8 @@ class Threads:
         real write then reuses the draft's merges and validation (`memo.py`) and batches its lookups (`read_ahead.py`).
         `fn` may raise RehearsalOutdated a limited number of times to repeat the draft run.
         """
+        if (wrapper := _wrapper.get()) is not None:
+            fn = cast("Callable[[Tx], T]", partial(wrapper, fn))
         if dry_run:
             if self._dry_runs.pending >= MAX_DRY_RUNS:  # each holds its documents in memory
                 message = f"{MAX_DRY_RUNS} plans and dry runs are already in progress"

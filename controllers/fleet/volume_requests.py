@@ -84,12 +84,7 @@ def begin(
     if node is not None and not _site(tx, node).connected:
         problem = "is not connected" if _site(tx, node).exists else "does not exist"
         raise VolumeRefused(ref, f"cannot use node {quoted(node)}, which {problem}", "rmctl get nodes")
-    if action in ("backup", "restore", "verify") and volume.spec.backup is None:
-        raise VolumeRefused(ref, "has no backups: set spec.backup", "rmctl explain volume.spec.backup")
-    if action in ("backup", "move") and (not status.has_data or status.state in ("Lost", "Unclaimed")):
-        raise VolumeRefused(ref, f"has no data to use for a {action}: it is {status.state}", command("why", ref))
-    if action in REPLACING and status.current is not None:
-        _check_replaceable(ref, _site(tx, status.current.node))
+    _check_possible(tx, volume, status, action)
     now = whole_milliseconds(tx.now)
     operation = Operation(
         id=new_id(now, tx.new_uuid()),
@@ -111,6 +106,25 @@ def begin(
         operation = updated(operation, node=copy.node, copy_id=copy.id)
     _store(tx, volume, updated(status, operation=operation))
     return operation
+
+
+def accepts(tx: Tx, ref: Ref, action: Action) -> bool:
+    """Return True if the volume's state allows the operation to begin. Raises NotFound."""
+    try:
+        _check_possible(tx, *_get_idle(tx, ref), action)
+    except VolumeRefused:
+        return False
+    return True
+
+
+def _check_possible(tx: Tx, volume: Volume, status: VolumeStatus, action: Action) -> None:
+    ref = volume.ref
+    if action in ("backup", "restore", "verify") and volume.spec.backup is None:
+        raise VolumeRefused(ref, "has no backups: set spec.backup", "rmctl explain volume.spec.backup")
+    if action in ("backup", "move") and (not status.has_data or status.state in ("Lost", "Unclaimed")):
+        raise VolumeRefused(ref, f"has no data to use for a {action}: it is {status.state}", command("why", ref))
+    if action in REPLACING and status.current is not None:
+        _check_replaceable(ref, _site(tx, status.current.node))
 
 
 def _get(tx: Tx, ref: Ref) -> tuple[Volume, VolumeStatus]:

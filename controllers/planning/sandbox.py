@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import uuid
 from collections.abc import Callable, Iterable, Sequence
@@ -144,9 +145,12 @@ class Sandbox:
             self.problem = OUT_OF_TIME
         return not self.problem
 
-    def settle(self) -> None:
-        """Run until only retries remain, or for a virtual hour. A retry is a timer that has already changed nothing."""
-        horizon = self.clock.time + HORIZON_SECONDS
+    def settle(self, until: float = math.inf) -> None:
+        """Run until only retries remain, for a virtual hour, or up to the time `until`.
+
+        A retry is a timer that has already changed nothing.
+        """
+        horizon = min(self.clock.time + HORIZON_SECONDS, until)
         retries: set[Ref] = set()
         due: set[Ref] = set()
         while self._run_until_idle():

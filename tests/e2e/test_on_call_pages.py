@@ -18,8 +18,10 @@ from rmctl.store.db.tables import node_scalars
 from rmctl.store.db.transaction import Tx
 from tests.support.browser import Browser, BrowserError, browser
 from tests.support.builders import a_pool
+from tests.support.cloud_stage import clouds_in
 from tests.support.fleet import a_fleet
 from tests.support.http_serving import USER
+from tests.support.incident_scene import DB, PG, incident_scene
 from tests.support.page_fleet import put
 from tests.support.page_scene import FAILING_JOB, HOSTILE_JOB, WAITING_JOB, Scene, a_scene
 from tests.support.waiting import until
@@ -65,6 +67,17 @@ def untouched() -> Iterator[tuple[Scene, Browser]]:
         page.visit(scene.login(act=True))
         page.show(*WIDE, dark=False)
         yield scene, page
+
+
+def find_faults(page: Browser, size: tuple[int, int]) -> list[object]:
+    """Return the elements that overflow, and axe-core's violations in both themes."""
+    page.evaluate("document.querySelectorAll('details').forEach(details => { details.open = true; })")
+    page.show(*size, dark=False)
+    faults = page.evaluate(OVERFLOWING)
+    page.evaluate(AXE)
+    faults += page.evaluate(VIOLATIONS.format(rules=""))
+    page.show(*size, dark=True)
+    return [*faults, *page.evaluate(VIOLATIONS.format(rules=COLOR_RULES))]
 
 
 def put_log(scene: Scene, job: str, lines: int) -> None:
@@ -120,14 +133,46 @@ def test_no_page_has_accessibility_violations_or_horizontal_overflow(scene, page
     problems = {}
     for name, path in scene.pages.items():
         page.visit(scene.home + path)
-        page.evaluate("document.querySelectorAll('details').forEach(details => { details.open = true; })")
-        page.show(*size, dark=False)
-        problems[name, "overflow"] = page.evaluate(OVERFLOWING)
-        page.evaluate(AXE)
-        problems[name, "light"] = page.evaluate(VIOLATIONS.format(rules=""))
-        page.show(*size, dark=True)
-        problems[name, "dark"] = page.evaluate(VIOLATIONS.format(rules=COLOR_RULES))
-    assert ({where: faults for where, faults in problems.items() if faults}, page.console_errors) == ({}, [])
+        problems[name] = find_faults(page, size)
+    assert ({name: faults for name, faults in problems.items() if faults}, page.console_errors) == ({}, [])
+
+
+@pytest.mark.parametrize("size", [PHONE, pytest.param(WIDE, marks=pytest.mark.night)], ids=["phone", "wide"])
+def test_a_dead_node_is_handled_from_its_pages(page, tmp_path_factory, size):
+    """Switch away from a replica, protect it, declare a node lost, and restore the volume that was on it."""
+    problems = {}
+
+    def act(action: str, name: str = "") -> None:
+        page.click(f'.buttons a[href$="/{action}"]')
+        if name:
+            page.fill("#name", name)
+            problems[action] = find_faults(page, size)
+        page.click("form.ask button")
+        incident.fleet.advance(3, step=1)
+        page.visit(page.evaluate("location.href"))
+
+    directory = tmp_path_factory.mktemp
+    with clouds_in(directory("clouds")) as clouds, incident_scene(directory("store"), clouds) as incident:
+        incident.back_up()
+        incident.silence("a")
+        page.visit(incident.login())
+        page.visit(f"{incident.home}/bundle/tv")
+        act("switch-to-backup")
+        act("protect")
+        assert page.text(".head p").split()[:4] == ["backup", "active", "protected", "until"]
+        problems["bundle"] = find_faults(page, size)
+        assert page.evaluate("[...document.querySelectorAll('.places a')].every(a => a.offsetLeft < innerWidth - 30)")
+
+        page.click('.places a[href="/ui/volumes"]')
+        page.click("tbody a")
+        page.click('.side a[href="/ui/node/a"]')
+        act("lost", "a")
+        page.visit(f"{incident.home}/{PG}")
+        act("restore", "shop/primary/pg")
+        problems["volume"] = find_faults(page, size)
+        assert incident.fleet.condition(DB) == ("Running", f"is running on {incident.fleet.get(PG).node}")
+        assert ({name: faults for name, faults in problems.items() if faults}, page.console_errors) == ({}, [])
+        page.visit("about:blank")
 
 
 @pytest.mark.parametrize("dark", [False, True])

@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, messages
 from rmctl.api.http.problems import bad_request, conflict
-from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
+from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref, write_options
 from rmctl.api.http.roles import action_paths
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
@@ -40,7 +40,8 @@ class SwitchRoutes(RouteGroup):
         ref, by = requested_ref(request), messages.caller(request).name
         body = await messages.document(request, partial(parse, Switch))
         wanted = SwitchRequest(role=body.to, force=body.force, by=by)
-        return messages.json_response(await self._threads.write(lambda tx: request_switch(tx, ref, wanted)))
+        write = partial(request_switch, ref=ref, request=wanted)
+        return messages.json_response(await self._threads.write(write, dry_run=write_options(request).dry_run))
 
 
 def request_switch(tx: Tx, ref: Ref, request: SwitchRequest) -> Document:

@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import NamedTuple
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from rmctl.api.http import messages
+from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages import forms, render
-from rmctl.api.http.pages.actions import Action, Confirmation, Target
-from rmctl.api.http.pages.forms import FormSigner, TokenBinding, viewer_id
+from rmctl.api.http.pages.actions import Action, Confirmation, Field, Form
+from rmctl.api.http.pages.forms import CHANGED, FormSigner, TokenBinding, viewer_id
 from rmctl.api.http.pages.frame import read_frame
-from rmctl.api.http.presentation import show
-from rmctl.api.http.problems import Problem
+from rmctl.api.http.pages.target import Target
+from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.services import Services
-from rmctl.api.http.threads import Threads
-from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import Ref, job_display_name
-from rmctl.store import resources
-from rmctl.store.capacity import ledger
+from rmctl.api.http.threads import Threads, around_writes
 from rmctl.store.db.transaction import Tx
 
 HEADERS = {**render.HEADERS, "Referrer-Policy": "same-origin"}
@@ -28,9 +26,13 @@ HEADERS = {**render.HEADERS, "Referrer-Policy": "same-origin"}
 
 
 class ConfirmationPage(NamedTuple):
-    """The data for a confirmation page. `refused` is the reason the previous submission was rejected."""
+    """The data for a confirmation page.
+
+    `refused` is the reason the previous submission was rejected. Without a `token`, the page has no form.
+    """
 
     title: str
+    heading: str
     name: str
     project: str
     path: str
@@ -53,29 +55,44 @@ class ActionHandler:
         """Show the confirmation page, or run the action on POST. Raises a problem if the action is unavailable."""
         action = actions.get(request.path_params["action"])
         target = await self._threads.read(read)
-        if action is None or not action.applies_to(target):
-            raise Problem(404, "NotFound", f"{target.title}: this action is not currently available")
+        if action is None:
+            raise _unavailable(target)
         if request.method != "POST":
             return await self._confirm(request, action, target)
         form = await forms.read(request)
-        now, viewer = self._services.now(), viewer_id(request)
-        rejection = await self.forms.consume(form.get("token", ""), _purpose(request, action, target), now)
-        if rejection:
-            return await self._confirm(request, action, target, rejection)
         try:
-            message = await action.run(request, target, form)
+            await self._check_form(request, action, target, form)
+            with around_writes(partial(_write_if_unchanged, read, action, target)):
+                message = await action.run(request, target, form)
         except Problem as problem:
-            return await self._confirm(request, action, target, problem.message)
+            return await self._confirm(request, action, await self._threads.read(read), problem.message)
         separator = "&" if "?" in target.page else "?"
-        sealed = await self.forms.seal_message(viewer, message)
+        sealed = await self.forms.seal_message(viewer_id(request), message)
         return RedirectResponse(f"{target.page}{separator}done={sealed}", 303, HEADERS)
 
+    async def _check_form(self, request: Request, action: Action, target: Target, form: Form) -> None:
+        """Spend the form's token, which proves that the preview was of this version. Raises a problem."""
+        if rejection := await self.forms.consume(
+            form.get("token", ""), _purpose(request, target), self._services.now()
+        ):
+            raise Problem(409, "Conflict", rejection)
+        if not action.applies_to(target):
+            raise Problem(409, "Conflict", CHANGED)
+        if action.needs_name(target) and form.get("name") != target.display_name:
+            raise bad_request(f'name: expected {target.display_name}, got "{printable(form.get("name", ""))}"')
+
     async def _confirm(self, request: Request, action: Action, target: Target, rejection: str = "") -> Response:
-        question = await action.confirm(request, target)
-        token = await self.forms.issue(_purpose(request, action, target), self._services.now())
+        if action.applies_to(target):
+            question = await _ask(request, action, target)
+            token = await self.forms.issue(_purpose(request, target), self._services.now())
+        elif rejection:
+            question, token = Confirmation("This action is no longer available."), ""
+        else:
+            raise _unavailable(target)
+        heading = (action.question or f"{action.title} {{}}?").format(target.title)
         path = _path_and_query(request)
         ask = ConfirmationPage(
-            action.title, target.title, target.project, path, target.page, token, question, rejection
+            action.title, heading, target.title, target.project, path, target.page, token, question, rejection
         )
         caller = messages.caller(request)
         frame = await self._threads.read(lambda tx: read_frame(tx, self._index.read(tx).within(caller.projects)))
@@ -83,27 +100,31 @@ class ActionHandler:
         return render.plain_response(render.render("ask", ask=ask, **frame), 409 if rejection else 200, HEADERS)
 
 
-def _purpose(request: Request, action: Action, target: Target) -> TokenBinding:
-    uid = str(target.field("metadata", "uid"))
-    return TokenBinding(viewer_id(request), _path_and_query(request), uid, action.version(target))
+def _write_if_unchanged(
+    read: Callable[[Tx], Target], action: Action, previewed: Target, write: Callable[[Tx], object], tx: Tx
+) -> object:
+    """Check the target again in the action's own transaction, so that no other write can come between the two."""
+    target = read(tx)
+    if target.version != previewed.version or not action.applies_to(target):
+        raise Problem(409, "Conflict", CHANGED)
+    return write(tx)
+
+
+async def _ask(request: Request, action: Action, target: Target) -> Confirmation:
+    question = await action.confirm(request, target)
+    if not action.needs_name(target):
+        return question
+    name = Field("name", f"Type {target.display_name} to confirm", required=True)
+    return question._replace(fields=(*question.fields, name))
+
+
+def _unavailable(target: Target) -> Problem:
+    return Problem(404, "NotFound", f"{target.title}: this action is not currently available")
+
+
+def _purpose(request: Request, target: Target) -> TokenBinding:
+    return TokenBinding(viewer_id(request), _path_and_query(request), target.version)
 
 
 def _path_and_query(request: Request) -> str:
     return request.url.path + (f"?{request.url.query}" if request.url.query else "")
-
-
-def read_target(tx: Tx, ref: Ref) -> Target:
-    """Load an action's target and its jobs. Raises NotFound."""
-    resource = resources.get(tx, ref)
-    owned = [child for child in resources.children(tx, resource.uid) if isinstance(child, Job)]
-    stopped = frozenset(job_display_name(job.name) for job in owned if not job.spec.active)
-    arrays = frozenset(job_display_name(job.name) for job in owned if job.spec.tasks is not None)
-    if ref.kind == "node":
-        jobs = {
-            allocation.owner.name
-            for allocation in ledger.list_allocations(tx, node=ref.name)
-            if allocation.owner.kind == "job"
-        }
-    else:
-        jobs = {job.name for job in owned}
-    return Target(show(tx, resource), tuple(sorted(map(job_display_name, jobs))), tx.now, stopped, arrays)

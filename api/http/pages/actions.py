@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -13,32 +14,37 @@ from starlette.requests import Request
 from rmctl.api.http import queries, roles
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.calls import MERGE_PATCH, call
-from rmctl.api.http.pages.render import HOME, page_url
+from rmctl.api.http.pages.forecast import JobFate, forecast
+from rmctl.api.http.pages.target import Target
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.patches import STRATEGIC
 from rmctl.api.http.services import Caller
 from rmctl.api.http.summary import condition, counted, runs_stopped
+from rmctl.controllers.workloads.disruption import is_running_to_completion
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_duration
 from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.names import Ref, display_ref, entry_name, job_display_name
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import entry_name, job_display_name
 from rmctl.resources.records.allocation import DRAINING
-from rmctl.resources.registry import stored_kind
 from rmctl.store.pauses import PAUSED
 
 FIELD_MANAGER = "rmctl-verbs"
 """The CLI's field manager, so that an action owns the same fields as the equivalent command."""
-UNPAUSABLE_KINDS = ("job", "node")
-"""Kinds that cannot be paused directly: a job is paused through its bundle, and a node is cordoned instead."""
+UNPAUSABLE_KINDS = ("job", "node", "route")
+"""Kinds that cannot be paused directly: a job or route is paused through its bundle, and a node is cordoned instead."""
 DRY_RUN = {"dryRun": "All"}
 CONFIRM_BY_NAME_MIN_JOBS = 10
 """The minimum job count at which deleting a bundle requires typing its name."""
 MAX_LISTED = 50
 Form = Mapping[str, str]
+Row = tuple[str, str]
+"""A resource, and what will happen to it."""
 
 
 class ActionButton(NamedTuple):
@@ -61,7 +67,7 @@ class Confirmation(NamedTuple):
     """A confirmation prompt, based on a dry run. `rows` lists the affected resources and what will happen to each."""
 
     message: str
-    rows: tuple[tuple[str, str], ...] = ()
+    rows: tuple[Row, ...] = ()
     warnings: tuple[str, ...] = ()
     fields: tuple[Field, ...] = ()
     changes: tuple[tuple[str, str, str], ...] = ()
@@ -70,71 +76,24 @@ class Confirmation(NamedTuple):
     """True if the fields are needed for the dry run, so that submitting them only leads to the real confirmation."""
 
 
-class Target(NamedTuple):
-    """The current state of the resource that an action applies to, and its jobs."""
-
-    document: Document
-    jobs: tuple[str, ...]
-    now: float
-    stopped: frozenset[str] = frozenset()
-    """The bundle's jobs that are waiting for `rmctl start`."""
-    arrays: frozenset[str] = frozenset()
-    """The bundle's jobs that are arrays."""
-
-    @property
-    def kind(self) -> str:
-        return str(self.document["kind"])
-
-    @property
-    def name(self) -> str:
-        return str(self.document["metadata"]["name"])
-
-    @property
-    def project(self) -> str:
-        return str(self.document["metadata"].get("namespace") or "")
-
-    @property
-    def ref(self) -> Ref:
-        return Ref(self.kind, self.name, self.project)
-
-    @property
-    def page(self) -> str:
-        """The URL of the target's page. Runs and the server are not resources, so they are special cases."""
-        special = {"run": f"{HOME}/runs/{quote(self.name)}", "server": HOME}
-        return special.get(self.kind) or page_url(self.kind, self.name, self.project)
-
-    @property
-    def title(self) -> str:
-        if self.kind == "server":
-            return "the server"
-        return display_ref(self.kind, str(self.document["metadata"].get("key") or self.name))
-
-    @property
-    def path(self) -> str:
-        """The target's API path."""
-        namespace = f"/namespaces/{quote(self.project)}" if self.project else ""
-        return f"{ROOT}{namespace}/{stored_kind(self.kind).plural}/{quote(self.name)}"
-
-    def field(self, part: str, name: str) -> object:
-        return (self.document.get(part) or {}).get(name)
-
-
 ConfirmFunction = Callable[[Request, Target], Awaitable[Confirmation]]
 RunFunction = Callable[[Request, Target, Form], Awaitable[str]]
 
 
 @dataclass(frozen=True)
 class Action:
-    """An action. `applies_to` selects its targets; `run` performs it and returns a message with an undo hint."""
+    """An action. `applies_to` selects its targets; `run` performs it in one write, and returns a message."""
 
     title: str
     role: str
     applies_to: Callable[[Target], bool]
     confirm: ConfirmFunction
     run: RunFunction
-    version: Callable[[Target], str] = lambda target: str(target.field("metadata", "resourceVersion"))
-    """What must not change between the preview and the confirmation."""
     for_members: bool = True
+    question: str = ""
+    """The confirmation page's heading, with `{}` for the target. By default, the title precedes the target."""
+    needs_name: Callable[[Target], bool] = lambda _target: False
+    """Whether the user must type the target's name."""
 
 
 async def patch(request: Request, target: Target, body: Document, *, dry_run: bool = False) -> tuple[str, ...]:
@@ -144,21 +103,56 @@ async def patch(request: Request, target: Target, body: Document, *, dry_run: bo
     return response.warnings
 
 
+def choose(form: Form, name: str, choices: Mapping[str, int]) -> int:
+    """Return the value of a field's choice. Raises a 400 problem."""
+    if form.get(name, "") not in choices:
+        raise bad_request(f'{name}: expected one of {", ".join(choices)}, got "{printable(form.get(name, ""))}"')
+    return choices[form[name]]
+
+
+def limited(rows: Sequence[Row]) -> tuple[Row, ...]:
+    omitted = len(rows) - MAX_LISTED
+    return (*rows[:MAX_LISTED], (f"{omitted} more", "")) if omitted > 0 else tuple(rows)
+
+
+def fate_rows(fates: Sequence[JobFate]) -> tuple[Row, ...]:
+    """List the jobs that the action affects first."""
+    ordered = sorted(fates, key=lambda fate: not fate.is_affected)
+    return limited([(job_display_name(fate.before.name), fate.describe()) for fate in ordered])
+
+
 async def _confirm_restart(request: Request, target: Target) -> Confirmation:
-    warnings = await patch(request, target, _restart_patch(target), dry_run=True)
-    if target.kind == "job":
+    dry_run = partial(patch, request, target, _restart_patch(target), dry_run=True)
+    if isinstance(job := target.resource, Job):
+        warnings = await dry_run()
+        if (protection := job.status.protection) is not None:
+            warnings += (f"The job is protected until {rfc3339(protection.until)}, but this restarts it anyway.",)
         return Confirmation("The job will be restarted, possibly on another node.", (), warnings)
-    active = [job for job in target.jobs if job not in target.stopped and job not in target.arrays]
-    rows = _job_rows(active, "will be restarted")
-    rows += _job_rows(sorted(target.stopped), "will stay stopped until you start it")
-    rows += _job_rows(sorted(target.arrays - target.stopped), "is an array, so its finished tasks will not run again")
-    return Confirmation(f"{counted(len(active), 'job', 'jobs')} will be restarted.", rows, warnings)
+    warnings, outcome = await forecast(request, target, dry_run)
+    bundle = outcome.after.get(target.ref)
+    held = bundle.status.held if isinstance(bundle, Bundle) else ()
+    rows = [(job_display_name(fate.before.name), _describe_restart(fate, held)) for fate in outcome.jobs]
+    if not outcome.jobs or outcome.warnings:
+        message = "The bundle's jobs will restart when their disruption rules allow it."
+    elif restarted := sum(fate.starts for fate in outcome.jobs):
+        message = f"{counted(restarted, 'job', 'jobs')} will be restarted."
+    else:
+        message = "No job will restart yet."
+    repeated = {f"{job} {fate}" for job, fate in rows}
+    return Confirmation(
+        message, limited(rows), (*(text for text in warnings if text not in repeated), *outcome.warnings)
+    )
 
 
-def _job_rows(jobs: Sequence[str], outcome: str) -> tuple[tuple[str, str], ...]:
-    rows = [(job, outcome) for job in jobs[:MAX_LISTED]]
-    omitted = len(jobs) - len(rows)
-    return (*rows, (f"{omitted} more", outcome)) if omitted else tuple(rows)
+def _describe_restart(fate: JobFate, held: Sequence[str]) -> str:
+    spec = fate.before.spec
+    if not spec.active:
+        return "will stay stopped until you start it"
+    if spec.tasks is not None:
+        return "is an array, so its finished tasks will not run again"
+    if spec.is_cron:
+        return "is a cron job, so it keeps its schedule"
+    return "will wait for its turn in the rollout" if job_display_name(fate.before.name) in held else fate.describe()
 
 
 def _restart_patch(target: Target) -> Document:
@@ -224,12 +218,7 @@ def _control_action(action: str, done: str, question: str, applies_to: Callable[
         subject = target.title if task is None else f"Task {task} of {target.title}"
         return f"{subject} {f'has been {done}' if response.body['outcome'] == 'requested' else 'is unchanged'}."
 
-    return Action(action.title(), "operator", applies_to, confirm, run, _attempt_of)
-
-
-def _attempt_of(target: Target) -> str:
-    """A running array's resource version changes every second."""
-    return f"{target.field('metadata', 'generation')}/{target.field('status', 'attempt')}"
+    return Action(action.title(), "operator", applies_to, confirm, run)
 
 
 async def _confirm_extend(_request: Request, _target: Target) -> Confirmation:
@@ -251,7 +240,7 @@ async def _extend(request: Request, target: Target, form: Form) -> str:
 
 async def _confirm_cordon(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, {"spec": {"cordoned": True}}, dry_run=True)
-    message = f"The node will stop accepting jobs. {counted(len(target.jobs), 'job', 'jobs')} will stay on it."
+    message = f"The node will stop accepting jobs. {counted(target.hosted, 'job', 'jobs')} will stay on it."
     return Confirmation(message, (), warnings, (Field("reason", "Reason (visible to others)"),))
 
 
@@ -298,11 +287,7 @@ DRAIN_TIMEOUT_MINUTES = {"30 minutes": 30, "1 hour": 60, "4 hours": 240}
 
 
 async def _drain(request: Request, target: Target, form: Form) -> str:
-    minutes = DRAIN_TIMEOUT_MINUTES.get(form.get("timeout", ""))
-    if minutes is None:
-        raise bad_request(
-            f'timeout: expected one of {", ".join(DRAIN_TIMEOUT_MINUTES)}, got "{printable(form.get("timeout", ""))}"'
-        )
+    minutes = choose(form, "timeout", DRAIN_TIMEOUT_MINUTES)
     body: Document = {"nodes": [target.name], "timeoutMs": minutes * 60_000}
     if form.get("reason"):
         body["reason"] = form["reason"]
@@ -350,21 +335,12 @@ async def _confirm_delete(request: Request, target: Target) -> Confirmation:
     response = await call(request, "DELETE", target.path, query=DRY_RUN)
     jobs = len(target.jobs)
     message = f"{counted(jobs, 'job', 'jobs')} will also be deleted." if jobs else "Nothing else will be deleted."
-    name = Field("name", f"Type {target.name} to confirm", required=True)
-    return Confirmation(
-        message,
-        _job_rows(target.jobs, "will be deleted"),
-        response.warnings,
-        (name,) if jobs >= CONFIRM_BY_NAME_MIN_JOBS else (),
-    )
+    rows = [(job_display_name(job.name), "will be deleted") for job in target.jobs]
+    return Confirmation(message, limited(rows), response.warnings)
 
 
-async def _delete(request: Request, target: Target, form: Form) -> str:
-    if len(target.jobs) >= CONFIRM_BY_NAME_MIN_JOBS and form.get("name") != target.name:
-        raise bad_request(f'name: expected {target.name}, got "{printable(form.get("name", ""))}"')
-    metadata = target.document["metadata"]
-    preconditions = {"uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"]}
-    await call(request, "DELETE", target.path, {"preconditions": preconditions})
+async def _delete(request: Request, target: Target, _form: Form) -> str:
+    await call(request, "DELETE", target.path)
     return f"{target.title} is being deleted. To undo within one day: {quoted('undo', target.ref)}."
 
 
@@ -428,9 +404,9 @@ def _is_active(target: Target) -> bool:
 
 
 def _is_restartable(target: Target) -> bool:
-    return target.kind == "bundle" or (
-        target.kind == "job" and _is_active(target) and not target.field("spec", "tasks")
-    )
+    if isinstance(job := target.resource, Job):
+        return _is_active(target) and job.spec.tasks is None and not is_running_to_completion(job)
+    return target.kind == "bundle"
 
 
 def _is_paused(target: Target) -> bool:
@@ -467,7 +443,6 @@ ACTIONS: Mapping[str, Action] = {
         lambda target: _is_cancellable(target) and bool(target.field("spec", "timeLimitSeconds")),
         _confirm_extend,
         _extend,
-        _attempt_of,
     ),
     "migrate": Action("Migrate", "operator", _is_movable, _confirm_migrate, _migrate, for_members=False),
     "abort": Action("Abort", "operator", _is_abortable, _confirm_abort, _abort, for_members=False),
@@ -496,7 +471,14 @@ ACTIONS: Mapping[str, Action] = {
     ),
     "resume": Action("Resume", "operator", _is_paused, _confirm_resume, _resume, for_members=False),
     "reconcile": Action("Reconcile", "operator", lambda _target: True, _confirm_reconcile, _reconcile),
-    "delete": Action("Delete", "operator", lambda target: target.kind == "bundle", _confirm_delete, _delete),
+    "delete": Action(
+        "Delete",
+        "operator",
+        lambda target: target.kind == "bundle",
+        _confirm_delete,
+        _delete,
+        needs_name=lambda target: len(target.jobs) >= CONFIRM_BY_NAME_MIN_JOBS,
+    ),
 }
 
 

@@ -113,6 +113,8 @@ class Detail(NamedTuple):
     changes: tuple[Change, ...]
     owned_title: str
     owned: tuple[Entry, ...]
+    route_hrefs: tuple[str, ...]
+    """The URLs of the routes in `owned`, which the page lists once, in a table of their own."""
     more_owned: int
     sections: tuple[ReportSection, ...]
     steps: tuple[str, ...]
@@ -171,6 +173,7 @@ def detail(
         changes=list_changes(tx, resource),
         owned_title=presenter.children_title,
         owned=tuple(owned),
+        route_hrefs=tuple(page_url(*child.ref) for child in children[:MAX_CHILDREN] if child.ref.kind == "route"),
         more_owned=len(children) - len(owned),
         sections=tuple(map(_report_section, _sections(report))),
         steps=report.steps,

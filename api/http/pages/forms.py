@@ -23,15 +23,15 @@ TOKEN_TTL_SECONDS = 600
 MAX_FIELDS = 10
 MAX_DIGITS = 12
 NONCE_LENGTH = 16
+CHANGED = "the resource has changed since this form was loaded"
 FORM = "application/x-www-form-urlencoded"
 
 
 class TokenBinding(NamedTuple):
-    """The session, action and resource version that a token is bound to."""
+    """The session, action and `Target.version` that a token is bound to."""
 
     reader: str
     path: str
-    uid: str
     version: str
 
 
@@ -54,7 +54,7 @@ class FormSigner:
         if not expires.isascii() or not expires.isdigit() or len(expires) > MAX_DIGITS:
             return "the action must be confirmed on this page first"
         if not await self._verify(digest, "form", *purpose, label):
-            return "the resource has changed since this form was loaded, or the form belongs to another session"
+            return f"{CHANGED}, or the form belongs to another session"
         if int(expires) <= now:
             return "this form expired after 10 minutes"
         is_first = await self._threads.write(lambda tx: page_forms.spend(tx, token, float(expires)))

@@ -42,6 +42,8 @@ NAVIGATION = (
     ("", "Overview"),
     ("bundles", "Bundles"),
     ("jobs", "Jobs"),
+    ("routes", "Routes"),
+    ("volumes", "Volumes"),
     ("fleet", "Fleet"),
     ("moves", "Moves"),
     ("runs", "Runs"),

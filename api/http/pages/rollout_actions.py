@@ -7,12 +7,13 @@ from collections.abc import Mapping
 from starlette.requests import Request
 
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.pages.actions import DRY_RUN, MAX_LISTED, Action, Confirmation, Field, Form, Target
+from rmctl.api.http.pages.actions import DRY_RUN, Action, Confirmation, Field, Form, limited
 from rmctl.api.http.pages.calls import ApiResponse, call
 from rmctl.api.http.pages.parts.versions import changed_fields
+from rmctl.api.http.pages.target import Target
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted
 from rmctl.resources.names import display_ref
 from rmctl.resources.records.plan_rows import job_rows
@@ -24,11 +25,9 @@ ROLLED_OUT_KINDS = ("bundle", "node-service")
 def _preview(message: str, plan: ApiResponse, *warnings: str) -> Confirmation:
     items = plan.body["items"]
     rows = [(job, ": ".join(filter(None, outcome))) for item in items for job, *outcome in job_rows(item)]
-    if len(rows) > MAX_LISTED:
-        rows[MAX_LISTED:] = [(f"{len(rows) - MAX_LISTED} more", "")]
     planned = [text for item in items for text in item.get("warnings", ())]
     sent = [text for text in plan.warnings if not any(text in other or other in text for other in planned)]
-    return Confirmation(message, tuple(rows), (*warnings, *sent, *planned))
+    return Confirmation(message, limited(rows), (*warnings, *sent, *planned))
 
 
 async def _request_undo(request: Request, target: Target, *, dry_run: bool) -> ApiResponse:
@@ -43,7 +42,7 @@ async def _confirm_undo(request: Request, target: Target) -> Confirmation:
     plan, changes = await _request_undo(request, target, dry_run=True), list[tuple[str, str, str]]()
     for item in plan.body["items"]:
         if item["outcome"] != "created":
-            live = await call(request, "GET", Target(item["object"], (), target.now).path)
+            live = await call(request, "GET", Target(item["object"], target.now).path)
             changes += changed_fields(live.body["spec"], item["object"]["spec"])
     return _preview(_describe_undo(plan, "will return"), plan)._replace(changes=tuple(changes))
 
@@ -122,14 +121,8 @@ def _is_promotable(target: Target) -> bool:
     return target.kind in ROLLED_OUT_KINDS and bool(rollout.get("halt") or is_paused)
 
 
-def _release(target: Target) -> str:
-    """A failing release changes the status every few seconds, which must not invalidate the confirmation."""
-    rollout = _rollout(target)
-    return canonical([target.field("metadata", "generation"), rollout.get("target"), bool(rollout.get("halt"))])
-
-
 ROLLOUT_ACTIONS: Mapping[str, Action] = {
-    "undo": Action("Undo", "operator", _is_undoable, _confirm_undo, _undo, _release),
-    "promote": Action("Promote", "operator", _is_promotable, _confirm_promote, _promote, _release),
-    "scale": Action("Scale", "operator", lambda target: target.kind == "bundle", _confirm_scale, _scale, _release),
+    "undo": Action("Undo", "operator", _is_undoable, _confirm_undo, _undo),
+    "promote": Action("Promote", "operator", _is_promotable, _confirm_promote, _promote),
+    "scale": Action("Scale", "operator", lambda target: target.kind == "bundle", _confirm_scale, _scale),
 }

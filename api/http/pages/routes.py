@@ -14,11 +14,12 @@ from rmctl.api.http import audit, messages, projects
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.job_usage import read_usage
 from rmctl.api.http.pages import lists, logs, render
-from rmctl.api.http.pages.action_handler import ActionHandler, read_target
-from rmctl.api.http.pages.actions import ACTIONS, Action, Target, available_actions
+from rmctl.api.http.pages.action_handler import ActionHandler
+from rmctl.api.http.pages.actions import ACTIONS, Action, available_actions
 from rmctl.api.http.pages.cost import cost
 from rmctl.api.http.pages.detail import Detail, detail
 from rmctl.api.http.pages.etag_cache import ETagCache, stamp
+from rmctl.api.http.pages.failover_actions import FAILOVER_ACTIONS
 from rmctl.api.http.pages.fleet import fleet
 from rmctl.api.http.pages.forms import viewer_id
 from rmctl.api.http.pages.frame import read_frame
@@ -26,11 +27,15 @@ from rmctl.api.http.pages.moves import moves
 from rmctl.api.http.pages.overview import PAGE_LOGIN_AUDIT_VERB, kinds, overview, resources
 from rmctl.api.http.pages.parts.columns import CustomColumn, find_columns
 from rmctl.api.http.pages.parts.usage_graphs import usage_graphs
+from rmctl.api.http.pages.protection_actions import PROTECTION_ACTIONS
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.pages.rollout_actions import ROLLOUT_ACTIONS
 from rmctl.api.http.pages.run_actions import RUN_ACTIONS, SERVER_ACTIONS, read_run, read_server
 from rmctl.api.http.pages.runs import RunDetail, run_detail, runs
 from rmctl.api.http.pages.search import BadSearch
+from rmctl.api.http.pages.session import READ_ONLY_ROLE
+from rmctl.api.http.pages.target import Target, read_target
+from rmctl.api.http.pages.volume_actions import VOLUME_ACTIONS
 from rmctl.api.http.presenters.registry import presenter_class
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
@@ -58,6 +63,7 @@ MAX_TOKEN_SECONDS = 7 * 86400.0
 HTML_ONLY_FIELDS = (
     "href",
     "job_href",
+    "route_hrefs",
     "bar",
     "moved",
     "drawn",
@@ -65,9 +71,10 @@ HTML_ONLY_FIELDS = (
     "alertable",
     "closed_reasons",
     "owned_title",
+    "marks",
 )
 """Fields omitted from a page's JSON form: links, charts, display text and index internals."""
-RESOURCE_ACTIONS = {**ROLLOUT_ACTIONS, **ACTIONS}
+RESOURCE_ACTIONS = {**ROLLOUT_ACTIONS, **FAILOVER_ACTIONS, **VOLUME_ACTIONS, **PROTECTION_ACTIONS, **ACTIONS}
 T = TypeVar("T")
 Read = Callable[[Tx, StatusSnapshot], T]
 
@@ -282,8 +289,9 @@ class Pages:
                 return {"kind": name.capitalize(), "apiVersion": "rmctl/v1", **to_json(data)}
             frame = {**read_frame(tx, statuses), "place": nav_entry, "caller": caller, "done": done}
             match data:
-                case Detail():
-                    frame["offered"] = available_actions(caller, Target(data.document, (), tx.now), RESOURCE_ACTIONS)
+                case Detail() if caller.role != READ_ONLY_ROLE:
+                    target = read_target(tx, Target(data.document, tx.now).ref)
+                    frame["offered"] = available_actions(caller, target, RESOURCE_ACTIONS)
                 case RunDetail():
                     frame["offered"] = available_actions(
                         caller, read_run(tx, request.path_params["run"], caller), RUN_ACTIONS
@@ -308,7 +316,9 @@ class Pages:
 
 def nav_entry_for(kind: Kind) -> str:
     """Return the navigation entry that a kind belongs to."""
-    return {"bundle": "bundles", "job": "jobs", "node": "fleet", "pool": "fleet"}.get(kind.name, "kinds")
+    if kind.name in BUILT_IN and kind.plural in dict(render.NAVIGATION):
+        return kind.plural
+    return "fleet" if kind.name in ("node", "pool") else "kinds"
 
 
 def ref_of(request: Request, kind: Kind) -> Ref:

@@ -9,8 +9,9 @@ from typing import Any
 from starlette.requests import Request
 
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.pages.actions import Action, Confirmation, Field, Form, Target
+from rmctl.api.http.pages.actions import Action, Confirmation, Field, Form
 from rmctl.api.http.pages.calls import call
+from rmctl.api.http.pages.target import Target
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.records import get_run
@@ -27,15 +28,15 @@ def read_run(tx: Tx, run_id: str, caller: Caller) -> Target:
     """Load a run as an action target. Raises a 404 problem if it does not exist."""
     run = get_run(tx, run_id, caller)
     step = workflow_steps.find(tx, run_id, run.waits_for) if run.waits_for else None
-    metadata = {"name": run_id, "uid": run_id, "resourceVersion": f"{run.state} {run.epoch} {run.waits_for}"}
+    version = f"{run.state} {run.epoch} {run.waits_for}"
     status = {"state": run.state, "waitsFor": run.waits_for, "checkpoint": step is not None and step.checkpoint}
-    return Target({"kind": "run", "metadata": metadata, "status": status}, (), tx.now)
+    return Target({"kind": "run", "metadata": {"name": run_id}, "status": status}, tx.now, version)
 
 
 def read_server(tx: Tx) -> Target:
     hold = pauses.find_hold(tx)
-    metadata = {"name": "server", "uid": "server", "resourceVersion": "" if hold is None else str(hold.since)}
-    return Target({"kind": "server", "metadata": metadata, "status": {"paused": hold is not None}}, (), tx.now)
+    document = {"kind": "server", "metadata": {"name": "server"}, "status": {"paused": hold is not None}}
+    return Target(document, tx.now, "" if hold is None else str(hold.since))
 
 
 def _state(target: Target) -> object:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from rmctl.api.http.pages.parts.charts import Bar, JobShare, bar
 from rmctl.api.http.pages.parts.columns import CustomColumn
+from rmctl.api.http.pages.parts.marks import Mark, read_marks
 from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presentation import as_shown, read_tiers
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers
@@ -42,6 +43,7 @@ class Entry(NamedTuple):
     detail: str
     href: str
     look: str
+    marks: tuple[Mark, ...] = ()
 
 
 class Row(NamedTuple):
@@ -109,7 +111,8 @@ def read_rows(tx: Tx, lines: Iterable[StatusEntry], named: Sequence[CustomColumn
 
 def entries(tx: Tx, stored: Sequence[AnyResource]) -> tuple[Entry, ...]:
     tiers = read_tiers(tx) if any(isinstance(resource, Node) for resource in stored) else NO_TIERS
-    return tuple(_entry(resource, tx.now, tiers) for resource in as_shown(tx, stored))
+    shown = zip(as_shown(tx, stored), read_marks(tx, stored), strict=True)
+    return tuple(_entry(resource, tx.now, tiers)._replace(marks=marks) for resource, marks in shown)
 
 
 def _entry(resource: AnyResource, now: float, tiers: Tiers) -> Entry:

@@ -13,6 +13,7 @@ import pytest
 from rmctl.api.http import roles
 from rmctl.api.http.roles import Reach
 from rmctl.api.http.services import Caller
+from rmctl.resources.kinds.failover import Active
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
@@ -120,7 +121,7 @@ DRY_RUNS = {
             f"{API}{prefix}/bundles/web/{action}".format(project="shop"),
             body,
         )
-        for action, body in (("scale", {"count": 2}), ("promote", {}))
+        for action, body in (("scale", {"count": 2}), ("promote", {}), ("switch", {"to": "primary"}))
         for prefix in ("", "/namespaces/{project}")
     },
     **{
@@ -143,7 +144,9 @@ DRY_RUNS = {
 
 def mark_reconciled(ref, tx):
     bundle = resources.get(tx, ref)
-    resources.replace_status(tx, bundle, bundle.status.model_copy(update={"observed_generation": bundle.generation}))
+    bundle = resources.replace(tx, bundle, document={**bundle.document, "resiliencePolicy": {}})
+    status = {"observed_generation": bundle.generation, "active": Active(role="backup", since=tx.now)}
+    resources.replace_status(tx, bundle, bundle.status.model_copy(update=status))
 
 
 def test_each_declared_dry_run_succeeds_without_the_writer(served):

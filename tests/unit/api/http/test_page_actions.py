@@ -147,7 +147,7 @@ def test_deleting_a_large_bundle_requires_typing_its_name(served):
 @pytest.mark.anyio
 async def test_a_form_token_is_single_use_across_servers_and_expires_after_ten_minutes(served):
     first, second = (FormSigner(served.app.state.threads, secrets.token_urlsafe) for _ in range(2))
-    purpose, now = TokenBinding("ben", "/ui/x", "uid", "1"), float(int(time.time()))
+    purpose, now = TokenBinding("ben", "/ui/x", "1"), float(int(time.time()))
     token = await first.issue(purpose, now)
     assert await second.consume(token, purpose, now + TOKEN_TTL_SECONDS) == "this form expired after 10 minutes"
     assert await second.consume(token, purpose, now - 1 + TOKEN_TTL_SECONDS) == ""
