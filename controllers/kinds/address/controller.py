@@ -54,7 +54,8 @@ def _standing(job: Job) -> object:
     if not (spec.address or spec.proxy):
         return None
     closing = spec.is_demoted and (bool(status.pending_stops), status.observed_generation, is_about_to_stop(job))
-    return is_serving(job), status.instance_id, status.node, spec.replica, spec.address, job.deleting, closing
+    instance = is_serving(job), status.instance_id, status.node
+    return instance, status.ended, spec.replica, spec.address, job.deleting, closing
 
 
 class AddressController:

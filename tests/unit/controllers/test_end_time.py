@@ -314,3 +314,10 @@ def test_a_drain_says_when_a_stuck_job_ends(fleet):
     submit(fleet)
     fleet.apply("drain/n1", {"node": "n1"})
     assert fleet.get("drain/n1").status.jobs[0].reason.endswith(f"; its endDateTime is {end}")
+
+
+def test_an_address_is_unused_once_a_job_that_never_ran_has_ended(fleet):
+    fleet.apply("address/ingest", {"ip": "192.0.2.10"})
+    submit(fleet, address="ingest", requirements={"requiredCapacity": 9})
+    fleet.advance(25, step=5)
+    assert fleet.condition("address/ingest") == ("Unused", "is not used, because bundle/a has reached its endDateTime")
