@@ -209,10 +209,14 @@ def test_a_plan_says_where_traffic_goes_after_a_loss(fleet: TrafficFleet) -> Non
     fleet.apply("edge/edge", {"nodes": ""})
     run(fleet, {}, address="ingest", routes=[{"listen": "7000/tcp"}])
     lost, other = node_of(fleet, PRIMARY), node_of(fleet, BACKUP)
-    assert [" ".join(line.split()) for line in loss_lines(fleet.lose(f"node/{lost}"))][2:5] == [
+    assert [" ".join(line.split()) for line in loss_lines(fleet.lose(f"node/{lost}"))][2:6] == [
         "TRAFFIC GAP TO",
         f"address/ingest 2.8s {other}",
         f"route/7000-tcp 2s {other}; clients that DNS sends to {lost} still fail",
+        (
+            "Assumes that the node stops responding for good, and no server fails with it. "
+            "If one of several does, a failover takes about 15s."
+        ),
     ]
 
 
