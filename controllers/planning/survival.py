@@ -63,6 +63,8 @@ class Outcome(NamedTuple):
     has_edge: bool
     doubt: str = ""
     """Why a launch that the recovery needs may fail."""
+    preempts: bool = False
+    """Whether the recovery preempts jobs. Queued jobs then compete for what is left, which only a preview foresees."""
 
     @property
     def down(self) -> int:
@@ -70,7 +72,7 @@ class Outcome(NamedTuple):
 
     @property
     def is_harmless(self) -> bool:
-        return not (self.stranded or self.uncovered or self.has_edge)
+        return not (self.stranded or self.uncovered or self.has_edge or self.preempts)
 
 
 class SurvivalCheck:
@@ -122,7 +124,7 @@ class SurvivalCheck:
         recovering -= excluded | {job.ref for job in exhausted}
         with Trial(self._view) as trial:
             placed = dict(self._recover(jobs, recovering, case, trial))
-            doubt = self._find_doubt(trial)
+            doubt, preempts = self._find_doubt(trial), trial.has_preempted
         obstacles = {job.ref: self._find_start_obstacle(job) for job in jobs if job.ref in placed}
         started = {ref: node for ref, node in placed.items() if not obstacles.get(ref)}
         stranded = {ref: obstacles.get(ref, "") for ref in covered - started.keys()}
@@ -133,7 +135,7 @@ class SurvivalCheck:
         elif stranded:
             reason = "CannotStart" if all(stranded.values()) else "NoRoom"
         targets = {ref: node for ref, node in started.items() if ref in covered}
-        return Outcome(case, targets, stranded, others.difference(started), reason, has_edge, doubt)
+        return Outcome(case, targets, stranded, others.difference(started), reason, has_edge, doubt, preempts)
 
     def covers(self, job: Job, node: str) -> bool:
         """Return True if the promise applies to a job whose node has already failed."""

@@ -107,7 +107,7 @@ def schedule_preempting(
     nomination = nominate_bypassing([ask.request for ask in asks], trial.fleet, provisioner, alone)
     if nomination is None:
         return result
-    trial.enter_context(trial.fleet.without(nomination.victims or ()))
+    trial.preempt(nomination.victims or ())
     return trial.schedule(asks, provisioner, seed=seed)
 
 

@@ -77,6 +77,11 @@ class Trial(ExitStack):
         self.fleet = fleet
         self.launched: dict[str, LaunchRequest] = {}
         """The planned instances by node name."""
+        self.has_preempted = False
+
+    def preempt(self, allocations: Iterable[str]) -> None:
+        self.has_preempted = True
+        self.enter_context(self.fleet.without(allocations))
 
     def launch(self, machine: LaunchRequest) -> None:
         self.launched[machine.node] = machine

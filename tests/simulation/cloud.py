@@ -93,6 +93,8 @@ class CloudWorld:
         self.calls: Counter[str] = Counter()
         self.faults: defaultdict[str, deque[Fault]] = defaultdict(deque)
         """Faults to inject into the next calls, by action."""
+        self.refusals = 0
+        """How many launches it has refused for their zone or type."""
         self.mismatches = 0
         """Number of launches that reused a client token with a different request."""
         self.full: set[str] = set()
@@ -201,9 +203,11 @@ class CloudWorld:
                 raise CallFailed("TERMINATED", "simulated: the machine of this token has ended")
             return self.instances[machine]
         zone = self._zone_for(request)
+        refusal = self.refused_types.get((request.region, request.instance_type))
+        self.refusals += zone in self.full or refusal is not None
         if zone in self.full:
             raise CallFailed("NO_CAPACITY", "simulated: no capacity")
-        if (refusal := self.refused_types.get((request.region, request.instance_type))) is not None:
+        if refusal is not None:
             raise CallFailed(refusal, f"simulated: {refusal} for {request.instance_type}")
         now, fails = self.environment.monotonic(), zone in self.failing
         machine = self._create((token, request, tags))

@@ -47,6 +47,8 @@ LATENCY_SECONDS = 4.0
 class PredictionLaws:
     def __init__(self, world: World, settle: Callable[[], None]) -> None:
         self._world, self._settle, self._pick = world, settle, lambda *choices: world.random.choice(choices)
+        self._refusals = 0
+        """How many launches the cloud had refused when the latest preview was made."""
 
     def run(self) -> None:
         if self._is_quiet():
@@ -137,6 +139,8 @@ class PredictionLaws:
         for outcome in self._on_server(test_every_case):
             if "spares" in self._world.mix.traits and outcome.reason == "Braked":
                 continue  # a surplus spare may be about to be terminated, and then does not count as silent
+            if outcome.preempts:
+                continue  # the verdict then comes from a preview
             if outcome.case.zone and len(outcome.case.nodes) == 1 and not self._world.profile.cloud:
                 continue  # the same as losing the node
             loss = self._preview(partial(preview_loss, losses=[Loss.parse(outcome.case.name)]))
@@ -156,7 +160,8 @@ class PredictionLaws:
 
     def _preview(self, read: Callable[[Sandbox], Any], documents: Any = None, **options: Any) -> Any:
         def run(server: Any) -> Any:
-            head = _head(server)
+            head, cloud = _head(server), self._world.machines.cloud
+            self._refusals = 0 if cloud is None else cloud.refusals
             with sandbox_of(server.store, server.manager.fleet, documents, **options) as sandbox:
                 result = read(sandbox)
                 self._expect("the sandbox's problem", "", sandbox.problem)
@@ -181,7 +186,9 @@ class PredictionLaws:
             return [node.name for node in resources.list_all(tx, "node") if node.status.phase == "running"]
 
     def _expect(self, subject: str, predicted: object, actual: object) -> None:
-        if predicted != actual:
+        cloud = self._world.machines.cloud
+        is_out_of_stock = cloud is not None and cloud.refusals > self._refusals  # a preview assumes that none is
+        if predicted != actual and not is_out_of_stock:
             self._world.fail(f"{subject}: predicted {predicted}, but found {actual}")
             self._world.scheduler.pause()  # the run ends here
 

@@ -231,6 +231,8 @@ def stall_server(mix: Mix) -> None:
 
     world.scheduler.stall = stall
     world.stalled_until = until
+    if world.cluster is not None:  # the other servers keep running, and see its nodes go silent
+        world.cluster.hangs.append((world.scheduler.monotonic, until))
     world.disturb(seconds)
     world.scheduler.sleep(seconds)
 
