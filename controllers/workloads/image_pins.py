@@ -51,7 +51,8 @@ def pin_bundle(
         pin = _pin(entry, slots[0].desired, slots, restarted_at, stored, origin.restorable)
         pins.append(pin)
         # A single job keeps the digest in its status, not its spec, so `rmctl restart JOB` resolves the tag again.
-        if len(slots) > 1 or _reported_digest(slots[0], restarted_at) is None:
+        # But the new run that follows a postponed end begins without that status.
+        if sole is None or sole.status.ended or _reported_digest(slots[0], restarted_at) is None:
             pinned |= {name: with_digest(documents[name], (pin,)) for name in slots_by_name}
     return tuple(pins), pinned
 

@@ -125,6 +125,13 @@ def test_the_first_digest_reaches_every_job_of_the_version_and_restarts_none(sit
     assert (run_fingerprint(site.jobs()["web"].spec), site.history()) == (before, [[V1], [V1]])
 
 
+def test_a_single_job_runs_the_same_image_after_its_end_is_postponed(site: Site) -> None:
+    job = site.apply(BUNDLE, bundle()).ready("web", V1).jobs()["web"]
+    ended = job.status.model_copy(update={"phase": "completed", "ended": True})
+    site.store.write(lambda tx: resources.replace_status(tx, job, ended))
+    assert site.apply(BUNDLE, bundle(endDateTime=LATER)).requested() == {"web": V1}
+
+
 def test_a_new_version_resolves_the_tag_and_its_undo_does_not(site: Site) -> None:
     site.apply(BUNDLE, bundle()).ready("web", V1).apply(BUNDLE, bundle(env={"A": "1"}))
     assert site.requested() == {"web": None}
