@@ -30,6 +30,8 @@ class Use:
     """Whether the field is part of the stored start request, from which the agent's message is built."""
     copied: bool = True
     """False for an entry's field that the expansion translates, instead of copying it to the job as written."""
+    runtime: bool = False
+    """True for a job's field that the controllers or a request set, whatever its entry says."""
 
 
 class Declared(Frozen):

@@ -21,17 +21,7 @@ from rmctl.resources.records.messages import abridged
 
 MAX_NAMED = 5
 LOSES_PLACE = "will lose its place in the queue, so later jobs may start before it"
-DERIVED_FIELDS = (
-    "active",
-    "historyGeneration",
-    "imageDigest",
-    "images",
-    "peers",
-    "placingStopped",
-    "restartedAt",
-    "retriedAt",
-)
-"""The fields of a job's spec that do not come from its entry."""
+RUNTIME_FIELDS = JobSpec.keys_where(lambda use: use.runtime)
 
 
 class JobWarning(NamedTuple):
@@ -75,7 +65,7 @@ def _ignored_edit(change: BundleChange) -> Iterator[JobWarning]:
         return
     requested = {desired.key: desired.document for desired in change.requested}
     before, after = (
-        without(spec, *DERIVED_FIELDS) for spec in (first.document, requested.get(first.key, first.document))
+        without(spec, *RUNTIME_FIELDS) for spec in (first.document, requested.get(first.key, first.document))
     )
     changes = sorted(".".join(path) for path in merge.changed(before, after))
     if requested.keys() != {kept.key for kept in change.expected}:

@@ -135,7 +135,7 @@ class BundleSpec(Declared, Spec):
     """How a change is rolled out."""
     restarted_at: Annotated[Timestamp | None, Use("request", "keep")] = None
     """Set by `rmctl restart`. A later time restarts all jobs except cron jobs and arrays."""
-    retried_at: Annotated[Timestamp | None, Use("request", "keep")] = None
+    retried_at: Annotated[Timestamp | None, Use("request", "keep", runtime=True)] = None
     """Set by `rmctl restart --failed`. A later time retries the failed jobs, and the failed tasks of arrays."""
     rerun_at: Annotated[Timestamp | None, Use("request", "keep")] = None
     """Set by `rmctl restart --all`. A later time discards the results of all arrays, and runs their tasks again."""

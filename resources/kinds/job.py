@@ -74,9 +74,11 @@ class JobSpec(EntryFields, Work, Spec):
     """The files that are written before the job starts, by path."""
     requirements: Requirements
     """The resources that the job needs, and its failure policy."""
-    active: Annotated[Bool, Use("live", "derived")] = Field(default_factory=lambda data: data["start_mode"] == "auto")
+    active: Annotated[Bool, Use("live", "derived", runtime=True)] = Field(
+        default_factory=lambda data: data["start_mode"] == "auto"
+    )
     """Whether the job should run. Initially follows `startMode`, and is changed by `rmctl start` and `rmctl stop`."""
-    restarted_at: Annotated[Timestamp | None, Use("restart", "derived")] = None
+    restarted_at: Annotated[Timestamp | None, Use("restart", "derived", runtime=True)] = None
     """Set by `rmctl restart`. A later time restarts the job, or starts a run of a cron job."""
     start_date_time: Timestamp | None = None
     """The earliest time at which the job starts."""
@@ -104,13 +106,15 @@ class JobSpec(EntryFields, Work, Spec):
     """The host names of every job on the replica's private network, by job name. Empty if this job is not on it."""
     bundle_volumes: Annotated[Names, Use("restart", "derived", to_agent=True)] = ()
     """The bundle's `volumes` that the job mounts."""
-    volume_ids: Annotated[dict[Text, Text], Use("nextStart", "derived", to_agent=True)] = Field(default_factory=dict)
+    volume_ids: Annotated[dict[Text, Text], Use("nextStart", "derived", to_agent=True, runtime=True)] = Field(
+        default_factory=dict
+    )
     """The ID of each of `bundleVolumes`, from the bundle's status."""
     used_volumes: Annotated[dict[Text, Text], Use("restart", "derived", to_agent=True)] = Field(default_factory=dict)
     """The `use` of each of `bundleVolumes` that has one."""
     persistent_volumes: Bool = False
     """The bundle's `persistentVolumes`."""
-    data_node: Annotated[Text | None, Use("nextStart", "derived")] = None
+    data_node: Annotated[Text | None, Use("nextStart", "derived", runtime=True)] = None
     """The node that holds the replica's data, from the bundle's status."""
     owner: Annotated[Text | None, Use("nextStart", "derived", to_agent=True)] = None
     """For a job of a personal project, the account that it runs as."""
@@ -128,17 +132,17 @@ class JobSpec(EntryFields, Work, Spec):
     """Set by `rmctl restart --failed`. A later time requeues an array's failed tasks."""
     rerun_at: Timestamp | None = None
     """Set by `rmctl restart --all`. A later time discards an array's results and runs all its tasks again."""
-    images: Annotated[tuple[Text, ...], Use("nextStart", "derived")] = ()
+    images: Annotated[tuple[Text, ...], Use("nextStart", "derived", runtime=True)] = ()
     """The job's `image` and its template's `images`. The scheduler prefers nodes that already have them."""
-    image_digest: Annotated[Text | None, Use("nextStart", "derived")] = None
+    image_digest: Annotated[Text | None, Use("nextStart", "derived", runtime=True)] = None
     """The digest that `image` resolves to for this version of the entry. New instances use it, but a running instance
     is not restarted when it changes."""
     node: Text | None = None
     """The node that the job is pinned to."""
-    peers: Annotated[dict[Text, tuple[Place, ...]], Use("live", "derived")] = Field(default_factory=dict)
+    peers: Annotated[dict[Text, tuple[Place, ...]], Use("live", "derived", runtime=True)] = Field(default_factory=dict)
     """The current addresses of the jobs that this job references, keyed by reference. The job does not start until all
     of them have an address."""
-    replica: Annotated[ReplicaState | None, Use("live", "derived")] = None
+    replica: Annotated[ReplicaState | None, Use("live", "derived", runtime=True)] = None
     """Whether the job's replica is active. Set only for a job that depends on it."""
     failover_seconds: Annotated[Number | None, Use("live", "derived")] = None
     """The bundle's `failover.afterSeconds`, if it has failover."""
@@ -146,15 +150,15 @@ class JobSpec(EntryFields, Work, Spec):
     """Whether the entry has `routes`."""
     address: Text | None = None
     """The entry's `address`."""
-    floating_ip: Annotated[Text | None, Use("nextStart", "derived", to_agent=True)] = None
+    floating_ip: Annotated[Text | None, Use("nextStart", "derived", to_agent=True, runtime=True)] = None
     """The IP of that address, unless it is an Elastic IP."""
     proxy: Annotated[Text | None, Use("nextStart", "derived", to_agent=True)] = None
     """For a job of the edge, what it serves: `http`, or a port such as `9000/udp`."""
     node_service: Annotated[Bool, Use("nextStart", "derived", to_agent=True)] = False
     """Whether a node service owns the job."""
-    placing_stopped: Annotated[Bool, Use("live", "derived")] = False
+    placing_stopped: Annotated[Bool, Use("live", "derived", runtime=True)] = False
     """Set while the bundle is broken: a running instance continues, but no new one is scheduled."""
-    history_generation: Annotated[Count, Use("live", "derived")] = 0
+    history_generation: Annotated[Count, Use("live", "derived", runtime=True)] = 0
     """The generation of the job's owner. An increase clears the restart history and a terminal failure without
     restarting a running instance."""
 

@@ -270,6 +270,15 @@ def test_no_edit_runs_a_one_off_command_again(fleet: ArrayFleet, code: int, resu
     assert fleet.get("bundle/w").status.delete_at == fleet.get(RUN).status.last_exit.at + 60
 
 
+def test_the_fields_that_controllers_add_are_not_named_as_ignored_edits(fleet: ArrayFleet) -> None:
+    entry = submit(fleet, image="app:1") | {"container": {"volumes": {"/data": "pg"}}}
+    patch(fleet, "bundle/w", jobs=[entry], volumes=["pg"])
+    fleet.request("bundle/w", "restartedAt")
+    fleet.advance(2)
+    assert "volumeIds" in fleet.get(RUN).document
+    assert patch(fleet, "bundle/w", jobs=[with_memory(entry)]) == [ignored("requirements.requiredMemoryMiB")]
+
+
 @pytest.mark.parametrize(
     ("code", "request_field", "runs"), [(0, "restartedAt", 2), (1, "retriedAt", 2), (0, "retriedAt", 1)]
 )
