@@ -136,9 +136,11 @@ def evict(
         raise UsageError("--reason must not be empty; it is recorded in the audit log")
     evicted = [target.name for target in nodes(names)]
     body = {"nodes": evicted, "timeoutMs": 0, "force": True, "reason": reason}
-    affected = [(f"{_label(job['job'], job)} on {job['node']}") for job in _preview(session, body)["jobs"]]
+    preview = _preview(session, body)
+    affected = [f"{_label(job['job'], job)} on {job['node']}" for job in preview["jobs"]]
     for line in affected:
         print_info(f"will terminate {line}")
+    _print_job_warnings(preview)
     if not yes:
         if not sys.stdin.isatty():
             raise UsageError("evict terminates jobs; pass --yes to confirm when not running in a terminal")

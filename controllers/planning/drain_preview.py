@@ -116,7 +116,7 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
     ]
     outages = _outage_warnings(planned, sandbox, booted) if spec.force else ()
     incomplete = {"incomplete": sandbox.problem} if sandbox.problem else {}
-    previews = [asdict(_with_victims(job.preview, victims.get(job.seen.ref, {}))) for job in planned]
+    previews = [asdict(_with_warnings(job, victims.get(job.seen.ref, {}))) for job in planned]
     if not spec.force:  # as a job, so that every client treats it as an obstacle
         previews += [asdict(_held_by_address(node, address)) for node, address in edge.staying.items()]
     return {"jobs": previews, "warnings": [*outages, *edge.warnings(forced=spec.force), *staying], **incomplete}
@@ -127,11 +127,14 @@ def _held_by_address(node: str, address: StayingAddress) -> DrainedJobPreview:
     return DrainedJobPreview(node, proxy, PROJECT, reason=reason, fits=False, obstacle=address.obstacle)
 
 
-def _with_victims(preview: DrainedJobPreview, victims: Mapping[str, str]) -> DrainedJobPreview:
-    if not victims:
-        return preview
-    warnings = filter(None, (preview.warning, f"would preempt {name_victims(victims)}"))
-    return replace(preview, warning=", and ".join(warnings))
+def _with_warnings(planned: _Planned, victims: Mapping[str, str]) -> DrainedJobPreview:
+    """Add the protection that a forced drain overrides, and the jobs that the move would preempt."""
+    job, warnings = planned.seen.job, [planned.preview.warning]
+    if planned.terms.forced and job is not None and not job.deleting and job.status.protection is not None:
+        warnings.insert(0, f"is protected until {rfc3339(job.status.protection.until)}, but will be stopped anyway")
+    if victims:
+        warnings.append(f"would preempt {name_victims(victims)}")
+    return replace(planned.preview, warning=", and ".join(filter(None, warnings)))
 
 
 def _is_restarting(job: Job) -> bool:

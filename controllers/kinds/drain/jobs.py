@@ -141,12 +141,12 @@ def stuck_job(observed: ObservedJob, obstacle: ObstacleReason, reason: str, woul
 
 def evicted_job(observed: ObservedJob) -> DrainedJob:
     if observed.job is not None and observed.job.spec.tasks is not None:
-        return entry(observed, "terminated", "had any unfinished tasks evicted when the drain timed out")
+        return entry(observed, "terminated", "had any unfinished tasks evicted")
     dropped = observed.is_dropped_by_eviction
     outcome = (
         "will not restart because onRuntimeFailure is drop" if dropped else "will restart elsewhere without penalty"
     )
-    return entry(observed, "terminated", f"was evicted when the drain timed out; it {outcome}")
+    return entry(observed, "terminated", f"was evicted; it {outcome}")
 
 
 def restarting_job(observed: ObservedJob, job: Job) -> DrainedJob:

@@ -84,7 +84,7 @@ def _ready(drain: Drain, status: DrainStatus, view: DrainView, problem: str) -> 
             return condition("Ready", False, "Waiting", f"is waiting{until} for {_describe_remaining(status, view)}")
         case "terminating" if any(job.status == "terminated" for job in status.jobs) and counts.total:
             action = "the remaining jobs on" if keep_machine else "the remaining jobs and terminating"
-            return condition("Ready", False, "Terminating", f"timed out: stopping {action} {node}")
+            return condition("Ready", False, "Terminating", f"is evicting {action} {node}")
         case "terminating" if keep_machine:
             return condition("Ready", False, "Terminating", f"{node} is empty")
         case "terminating":

@@ -62,6 +62,15 @@ def test_a_strategy_for_an_unknown_job_changes_nothing(api: FakeApi, rmctl: Rmct
     assert [request.query for request in api.sent("POST", "nodes/drain")] == [{"dryRun": "All", "brief": "true"}]
 
 
+def test_an_eviction_warns_of_a_protected_job_before_it_asks(api: FakeApi, rmctl: Rmctl) -> None:
+    warning = "is protected until 2030-01-01T22:00:00Z, but will be stopped anyway"
+    api.on("POST nodes/drain", Response({"jobs": [{"job": "ch/primary/db", "node": "a", "warning": warning}]}))
+    assert rmctl("evict", "a", "--reason", "on fire").err.splitlines()[:2] == [
+        "will terminate ch/primary/db on a",
+        f"rmctl: warning: ch/primary/db {warning}",
+    ]
+
+
 def test_an_eviction_without_a_terminal_needs_yes(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("POST nodes/drain", Response({"jobs": [{"job": "ch/primary/db", "node": "a"}]}))
     result = rmctl("evict", "a", "--reason", "on fire")

@@ -352,7 +352,7 @@ def test_a_run_outlasts_a_drain_but_not_a_forced_one() -> None:
         "has not completed yet; waiting up to 10m, then evicting it",
     )
     evicted = decide(a_drain(**FORCED), view, 600.0)
-    reason = "was evicted when the drain timed out; it will not restart because onRuntimeFailure is drop"
+    reason = "was evicted; it will not restart because onRuntimeFailure is drop"
     assert (phase_of(evicted), job_states(evicted)) == ("terminating", [("b/primary/dump", "terminated", reason)])
     assert DUMP.ref in evicted.enqueue
 

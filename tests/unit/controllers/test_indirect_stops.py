@@ -452,6 +452,32 @@ def test_the_address_leaves_a_demoted_job_whose_update_takes_too_long(fleet):
     assert fleet.get("address/ingest").status.holders == (fleet.get("job/shop/backup/web").status.node,)
 
 
+@variants("timeout_ms", 0, 60_000)
+def test_a_forced_drain_warns_of_a_protected_job(fleet, timeout_ms):
+    fleet.set_up(1)
+    apply(fleet, process("db"), process("web"))
+    protect(fleet, DB)
+    until = rfc3339(fleet.get(DB).status.protection.until)
+    preview = fleet.preview_drain("a", force=True, reason="fire", timeoutMs=timeout_ms)
+    assert [job["warning"] for job in preview["jobs"]] == [
+        f"is protected until {until}, but will be stopped anyway",
+        "",
+    ]
+
+
+def test_an_eviction_does_not_speak_of_a_timeout(fleet):
+    fleet.set_up(1)
+    apply(fleet, process("db"))
+    agent = fleet.agents["a"]
+    execute = agent.execute
+    agent.execute = lambda command: Applied("") if isinstance(command, StopJob) else execute(command)
+    drain(fleet, DB, force=True, reason="fire", timeoutMs=0)
+    assert (fleet.condition("drain/a")[1], [job.reason for job in fleet.get("drain/a").status.jobs]) == (
+        "is evicting the remaining jobs on a",
+        ["was evicted; it will restart elsewhere without penalty"],
+    )
+
+
 # Claims that a sibling holds
 
 
