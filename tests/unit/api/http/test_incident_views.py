@@ -14,6 +14,7 @@ import pytest
 from rmctl.api.http.services import Caller, Members
 from rmctl.cli.main import main
 from rmctl.controllers.fleet import volume_requests
+from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.resources.conditions import Cause, find
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import DISK_FULL, Deferred
@@ -103,6 +104,11 @@ def deploy_shop(fleet: TrafficFleet) -> None:
     fleet.apply(PG, {"backup": BACKUP})
 
 
+def deploy_site(fleet: TrafficFleet, project: str, *hosts: str) -> None:
+    ports, routes = {"requiredHostPorts": ["8080/tcp"]}, [{"host": host} for host in hosts]
+    deploy(fleet, "site", a_job_entry(node="c", requirements=ports, routes=routes), project=project)
+
+
 def back_up(fleet: TrafficFleet, *, fails: bool) -> None:
     fleet.copy_result = failing(lambda _request: fails)
     fleet.write(lambda tx: volume_requests.begin(tx, ref_of(PG), "backup"))
@@ -120,21 +126,31 @@ def cause_of(fleet: TrafficFleet, name: str) -> str | None:
     return cause and " ".join(filter(None, (str(cause.ref), cause.reason)))
 
 
+def roots(fleet: TrafficFleet) -> list[str]:
+    with fleet.store.read() as tx:
+        incidents = StatusIndex().read(tx).incidents(tx.now)
+    return [str(root.ref) for incident in incidents for root in incident.roots]
+
+
 def messages(fleet: TrafficFleet, alert: Ref) -> list[dict[str, Any]]:
     with fleet.store.read() as tx:
         return [record.request for record in effects.list_of(tx, resources.get(tx, alert).uid)]
 
 
 def test_dead_nodes_lead_every_view(fleet, reading):
+    fleet.write(lambda tx: resources.replace(tx, resources.get(tx, ref_of("node/a")), labels={"edge": "yes"}))
+    fleet.apply("edge/default", {"nodes": "edge=yes"})
     deploy_shop(fleet)
+    deploy_site(fleet, "default", "a.example.org", "b.example.org")
     lose(fleet, "a", "b")
     chain = ("bundle/shop", "job/shop/primary/database", PG, "node/b")
     assert [cause_of(fleet, name) for name in chain] == [*chain[1:], None]
     with reading(fleet) as reader:
         assert reader.first_screen() == (
-            "a and b are lost. shop has no database.",
+            "a and b are lost. shop has no database, and 2 routes are down.",
             "rmctl why node/a",
         )
+        assert "label one" not in "\n".join(reader.rmctl("get", "edges"))
         why = reader.rmctl("why", "bundle/shop")
         assert why[0] == "b is lost (AGE). shop has no database."
         assert "volume restore" not in "\n".join(reader.rmctl("why", PG))
@@ -184,6 +200,7 @@ def test_a_bad_release_is_named_and_ranks_after_a_dead_bundle(fleet, reading):
         assert [effect["name"] for effect in reader.get("/ui").json()["causes"][0]["effects"]] == ["bundle/blog"]
 
 
+@pytest.mark.night
 def test_a_volume_that_is_gone_from_its_node_is_a_root(fleet, reading):
     deploy_shop(fleet)
     fleet.agents["b"].copies.by_name.clear()
@@ -215,6 +232,22 @@ def test_a_job_that_finds_no_other_node_and_its_dependent_blame_the_lost_one(fle
         "job/big/primary/x",
         f"node/{node}",
     ]
+
+
+@pytest.mark.night
+def test_a_gang_an_array_and_a_node_service_blame_a_silent_node(fleet):
+    deploy(fleet, "gang", a_job_entry(count=3, gang=True, requirements={"requiredCapacity": 2.5}))
+    deploy(fleet, "sweep", a_job_entry(tasks={"total": 2}, count=1, node="a", requirements={"requiredCapacity": 0.5}))
+    fleet.apply(
+        "node-service/logs", {"pool": "local", "job": {"command": ["tail"], "requirements": {"requiredCapacity": 0.1}}}
+    )
+    fleet.advance(3)
+    fleet.disconnect("a")
+    fleet.wait(lambda: fleet.condition("node/a")[0] == "Silent", 60)
+    fleet.advance(2)
+    assert roots(fleet) == ["node/a"]
+    fleet.advance(120, step=5)
+    assert roots(fleet) == ["node/a"]
 
 
 def test_a_missing_pool_or_template_is_a_cause(fleet):
