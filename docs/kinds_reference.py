@@ -7,6 +7,7 @@ import runpy
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
+from typing import get_args
 
 from rmctl.api.http.openapi.schemas import schemas
 from rmctl.cli.client.schemas import SchemaSet, built_in_schemas
@@ -17,11 +18,13 @@ from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job_entry import JobEntry, PartialRequirements
 from rmctl.resources.kinds.node_service import NodeServiceSpec, ServiceJob
 from rmctl.resources.kinds.template import TemplateSpec
+from rmctl.resources.reasons import DECLARATIONS, Nature, rows_of
 from rmctl.resources.registry import BUILT_IN, KINDS
 
 DIRECTORY = Path(__file__).resolve().parent / "kinds"
 SHIPPED = DIRECTORY.parents[1] / "controllers" / "definitions" / "shipped" / "resource-managers"
 TABLE = re.compile(r"<!-- (spec|status|metadata|common status) -->\n.*?<!-- end -->\n", re.DOTALL)
+READY_ROW = re.compile(r"^\| `Ready`, \[by nature\].*$", re.MULTILINE)
 COMMON = ("observedGeneration", "conditions")
 PAGES = {**{kind.name: kind.name for kind in KINDS}, "pull-request": "pull-request", "common": KINDS[0].name}
 """Maps each page to the kind whose fields it shows. Any kind will do for the common fields."""
@@ -63,7 +66,19 @@ SKELETON = """\
 
 def page(kind: str, text: str) -> str:
     """Return the page with its tables regenerated from the current models."""
-    return TABLE.sub(lambda match: f"<!-- {match[1]} -->\n{table(kind, match[1])}<!-- end -->\n", text)
+    text = TABLE.sub(lambda match: f"<!-- {match[1]} -->\n{table(kind, match[1])}<!-- end -->\n", text)
+    return READY_ROW.sub(lambda _: ready_row(kind), text) if kind in DECLARATIONS else text
+
+
+def ready_row(kind: str) -> str:
+    """Render the row of the conditions table that lists the Ready reasons by their nature."""
+    groups = []
+    for nature in get_args(Nature):
+        names = [name for row, meaning in rows_of(DECLARATIONS[kind]) if meaning.nature == nature for name in row]
+        if names:
+            label = "Needs an operator" if nature == "needsOperator" else nature.capitalize()
+            groups.append(f"{label}: {', '.join(f'`{name}`' for name in names)}")
+    return f"| `Ready`, [by nature](../conditions.md#health) | {'. '.join(groups)} |"
 
 
 @cache

@@ -20,8 +20,6 @@ UNHEARD: Final = "Unheard"
 CHANGE_GRACE_SECONDS = 300.0
 TASK_KINDS = frozenset({"reservation", "migration", "drain", "interruption"})
 """The kinds that are omitted from listings once they have ended. Jobs and bundles stay listed, for their results."""
-HIDE_CRASH_LOOP = ("Starting", "Running")
-"""The Ready reasons that a crash-looping job passes through between two exits."""
 
 
 class WireCondition(NamedTuple):
@@ -72,7 +70,9 @@ class Health(NamedTuple):
     @property
     def is_unready(self) -> bool:
         """True if the resource should be ready and is not, unlike a queued job or a drain in progress."""
-        return self.status != "True" and self.nature != "waiting" and not self.is_cancelled
+        if self.nature == "ended" and not self.is_finished:  # an aborted migration is unready, a cancelled job is not
+            return False
+        return self.status != "True" and self.nature != "waiting"
 
     def needs_attention(self, seconds: float) -> bool:
         """Return True if a resource that has been unready for this long is not just starting, stopping or updating."""
@@ -93,7 +93,7 @@ def assess(
     if ready is None or outdated:
         return Health(kind, stalled=stalled)
     message = on_one_line(ready.message)
-    if kind == "job" and loop is not None and loop.status == "True" and ready.reason in HIDE_CRASH_LOOP:
+    if kind == "job" and loop is not None and loop.status == "True" and meaning_of(kind, ready.reason).is_routine:
         return Health(kind, "False", "CrashLooping", f"keeps crashing: {loop.message}; it {message}", stalled)
     return Health(kind, ready.status, ready.reason, message, stalled)
 

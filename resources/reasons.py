@@ -31,6 +31,8 @@ class Meaning(NamedTuple):
     """The controller is not acting on the resource, so no capacity is held or released for it."""
     explains_deletion: bool = False
     """It can be what a deletion is waiting for. Any other reason predates the deletion."""
+    lacks_data: bool = False
+    """The data of a volume cannot be read, so it can be neither mounted, moved nor backed up."""
 
     # The rest applies to jobs.
     for_owner: str = ""
@@ -49,6 +51,10 @@ class Meaning(NamedTuple):
     """An update is finding out whether its new instance can start."""
     is_collateral: bool = False
     """It follows from the state of another job."""
+    is_routine: bool = False
+    """Every run passes through it, so it says nothing about the runs before: a crash loop or a failed run does."""
+    needs_agent: bool = False
+    """Only the agent can confirm it, so it is in doubt while the node is unheard."""
     is_slow: bool = False
     """It is a normal step, but takes so long that `wait` reports it."""
     awaits_turn: bool = False
@@ -60,7 +66,7 @@ BLOCKED, NEEDS_OPERATOR, ENDED = Meaning("blocked"), Meaning("needsOperator"), M
 
 QUIET = Meaning("waiting", is_quiet=True)
 
-# The Ready reasons, by kind. A name that occurs with both statuses is in a HEALTHY row, and in one other row.
+# The Ready reasons, by kind. A name that occurs with both statuses is in a healthy row, and in one other row.
 
 CommonReason = (
     Annotated[Literal["Deleting"], Meaning("changing", explains_deletion=True)]
@@ -76,8 +82,10 @@ CommonReason = (
 )
 # Of two jobs whose reasons have the same nature, the one with the earlier reason speaks for their owner.
 JobReason = (
-    Annotated[Literal["Running", "Moving", "Dormant", "Scheduled"], HEALTHY]
-    | Annotated[Literal["Starting", "Reloading", "Moving"], CHANGING]
+    Annotated[Literal["Running"], Meaning("healthy", is_routine=True)]
+    | Annotated[Literal["Moving", "Dormant", "Scheduled"], HEALTHY]
+    | Annotated[Literal["Starting"], Meaning("changing", is_routine=True, needs_agent=True)]
+    | Annotated[Literal["Reloading", "Moving"], CHANGING]
     | Annotated[Literal["Pulling", "Replacing"], Meaning("changing", is_preparation=True)]
     | Annotated[Literal["Stopping"], Meaning("changing", is_collateral=True)]
     | Annotated[Literal["Busy", "Active"], Meaning("changing", awaits_turn=True)]
@@ -94,7 +102,7 @@ JobReason = (
     | Annotated[Literal["NoFit"], Meaning("blocked", needs_capacity=True, cannot_start=True, slurm="Resources")]
     | Annotated[Literal["Recovering"], BLOCKED]
     | Annotated[Literal["Broken"], Meaning("blocked", is_collateral=True, for_owner="Recovering")]
-    | Annotated[Literal["NotReady"], Meaning("blocked", for_owner="JobNotReady")]
+    | Annotated[Literal["NotReady"], Meaning("blocked", needs_agent=True, for_owner="JobNotReady")]
     | Annotated[Literal["NodeSilent", "RunFailed", "RunMissed"], BLOCKED]
     | Annotated[Literal["LastReady", "UpdateBlocked"], Meaning("blocked", for_owner="RollingOut")]
     | Annotated[Literal["NoSecret", "WaitingForNode"], Meaning("blocked", cannot_start=True, for_owner="RollingOut")]
@@ -134,8 +142,9 @@ TemplateReason = (
 )
 VolumeReason = (
     Annotated[Literal["New", "InUse", "Unused", "Filling"], HEALTHY]
-    | Annotated[Literal["Lost", "Filling", "BackupFailed"], BLOCKED]
-    | Annotated[Literal["Unclaimed"], NEEDS_OPERATOR]
+    | Annotated[Literal["Filling", "BackupFailed"], BLOCKED]
+    | Annotated[Literal["Lost"], Meaning("blocked", lacks_data=True)]
+    | Annotated[Literal["Unclaimed"], Meaning("needsOperator", lacks_data=True)]
 )
 EdgeReason = (
     Annotated[Literal["Serving"], HEALTHY]
@@ -292,7 +301,7 @@ def rows_of(declaration: object) -> list[tuple[tuple[str, ...], Meaning]]:
 
 def _index(declaration: object) -> dict[str, Meaning]:
     """Map each name to its meaning. One that occurs with both statuses gets its meaning while it is not ready."""
-    rows = sorted(rows_of(declaration), key=lambda row: row[1] != HEALTHY)
+    rows = sorted(rows_of(declaration), key=lambda row: row[1].nature != "healthy")
     return {name: meaning for names, meaning in rows for name in names}
 
 

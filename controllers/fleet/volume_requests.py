@@ -19,6 +19,7 @@ from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.quoting import quoted
+from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import Resource
 from rmctl.store import events, nodes, queue, resources
@@ -121,7 +122,7 @@ def _check_possible(tx: Tx, volume: Volume, status: VolumeStatus, action: Action
     ref = volume.ref
     if action in ("backup", "restore", "verify") and volume.spec.backup is None:
         raise VolumeRefused(ref, "has no backups: set spec.backup", "rmctl explain volume.spec.backup")
-    if action in ("backup", "move") and (not status.has_data or status.state in ("Lost", "Unclaimed")):
+    if action in ("backup", "move") and (not status.has_data or meaning_of("volume", status.state).lacks_data):
         raise VolumeRefused(ref, f"has no data to use for a {action}: it is {status.state}", command("why", ref))
     if action in REPLACING and status.current is not None:
         _check_replaceable(ref, _site(tx, status.current.node))

@@ -113,7 +113,7 @@ def _stuck(job: Job) -> str:
         return ""
     if status.verdict is not None:
         return status.verdict.message
-    if status.deferred is not None and status.deferred.reason in ("FilesRefused", "ReplacementFailed"):
+    if status.deferred is not None and meaning_of("job", status.deferred.reason).nature == "needsOperator":
         return status.deferred.message.rstrip(".")
     stalled = conditions.find(status.conditions, "Stalled")
     if stalled is None or stalled.status != "True":

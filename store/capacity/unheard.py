@@ -17,6 +17,7 @@ from rmctl.resources.conditions import condition
 from rmctl.resources.health import UNHEARD
 from rmctl.resources.instants import instant
 from rmctl.resources.names import Ref, bundle_of
+from rmctl.resources.reasons import meaning_of
 from rmctl.store import resources
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import allocations, changes, node_facts
@@ -99,7 +100,7 @@ def _ready_since(status: str) -> float:
 
 def is_in_doubt(kind: str, status: str, reason: str) -> bool:
     """Return True if only the node could confirm this Ready condition. Other problems stay visible."""
-    return status == "True" or (kind == "job" and reason in ("Starting", "NotReady"))
+    return status == "True" or (kind == "job" and meaning_of(kind, reason).needs_agent)
 
 
 def doubt(kind: str, node: str) -> dict[str, str]:

@@ -11,6 +11,7 @@ from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.volume import ABORTED, Volume
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import meaning_of
 
 RETRY_SECONDS = 30.0
 
@@ -59,6 +60,6 @@ def _problem(volume: Volume, group: Group, node: str, spec: DrainSpec, reader: F
     fixed = (other for other in group.volumes_on(node) if not (spec.move_volumes or other.spec.movable))
     if (other := next(fixed, None)) is not None:
         return f"{other.ref} is not movable; use --move-volumes"
-    if volume.status.state in ("Lost", "Unclaimed"):
+    if meaning_of("volume", volume.status.state).lacks_data:
         return f"it is {volume.status.state}"
     return group.move_problem(Site.read(node, reader))

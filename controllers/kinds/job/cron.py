@@ -23,7 +23,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Clock, Job, JobSpec, JobStatus, Run, Verdict
 from rmctl.resources.kinds.job_entry import Schedule
-from rmctl.resources.reasons import PROTECTED, JobReason
+from rmctl.resources.reasons import PROTECTED, JobReason, meaning_of
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import exit_status
 from rmctl.resources.values import changed
@@ -35,8 +35,6 @@ PREVIOUS_RUN_ACTIVE = "the previous run is still in progress"
 SERVER_UNAVAILABLE = "the server was down or paused"
 BY_USER = "by a user"
 BY_NEXT_RUN = "by the next run"
-HEALTHY_REASONS = ("Scheduled", "Starting", "Running")
-"""Ready reasons of a run that is waiting for its start time, starting or running."""
 RunOutcome = Literal["succeeded", "failed", "missed", "stopped"]
 EVENTS = {"succeeded": "RunSucceeded", "failed": "RunFailed", "missed": "RunSkipped"}
 
@@ -370,7 +368,8 @@ def _ready_during_run(ready: Condition, status: JobStatus, cron_status: Clock) -
     A run that is starting or running counts as healthy, unless an earlier run failed and none has succeeded since.
     """
     run, problem, in_backoff = cron_status.run, cron_status.problem, status.phase == "backoff"
-    if run is None or not (in_backoff or ready.reason in HEALTHY_REASONS):
+    is_on_course = ready.reason == "Scheduled" or meaning_of("job", ready.reason).is_routine
+    if run is None or not (in_backoff or is_on_course):
         return ready
     if problem is not None:
         return condition("Ready", False, _reason(problem), f"{ready.message.rstrip('.')}; {_describe_failure(problem)}")

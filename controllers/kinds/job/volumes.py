@@ -158,9 +158,9 @@ def _wait_for(volume: Volume) -> Wait:
 
 
 def _needs_operator(volume: Volume) -> bool:
-    """An operation is stored before the conditions reflect it. A volume that is ready holds up no job."""
+    """An operation is stored before the conditions reflect it."""
     health = health_of(volume)
-    return health.stalled and health.status == "False" and volume.status.operation is None
+    return health.stalled and health.meaning.lacks_data and volume.status.operation is None
 
 
 def find_start_stall(builder: DecisionBuilder) -> Wait | None:

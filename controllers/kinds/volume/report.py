@@ -14,7 +14,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.volume import Copy, Operation
 from rmctl.resources.names import Ref, job_display_name
-from rmctl.resources.reasons import VolumeReason
+from rmctl.resources.reasons import VolumeReason, meaning_of
 
 HOLDING_PHASES = ("stopping", "copying", "copied")
 NOTICE_SECONDS = 86_400.0
@@ -41,7 +41,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     status, operation = builder.status, builder.status.operation
     users = tuple(job_display_name(job.name) for job in builder.view.users)
     state, message = _state(builder)
-    is_ready = state not in ("Lost", "Unclaimed")
+    is_ready = not meaning_of("volume", state).lacks_data
     if operation is not None:
         state = state if operation.action in ("backup", "verify") or operation.switched_at else "Filling"
         message = _activity(operation) + (builder.waiting and f": {builder.waiting}")
