@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rmctl.resources import conditions
 from rmctl.resources.commands import Name, command, quoted, set_secret
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
@@ -35,6 +36,16 @@ def fix_and_restart(problem: str, owner: Ref) -> str:
     if owner.kind == "bundle":
         return f"{problem}. Fix the cause, then run {quoted('restart', owner, '--failed')}"
     return f"{problem}. Fix the cause, then re-apply the {owner.kind} or run {quoted('restart', owner)}"
+
+
+def migrate_command(job: Job) -> str:
+    """Return the command that moves a job, or an empty string if the server would refuse it."""
+    spec = job.spec
+    is_fixed = spec.node_service or spec.runs_to_completion or spec.tasks is not None or spec.gang_size is not None
+    is_moving = conditions.find(job.status.conditions, "Moving") is not None
+    if is_fixed or is_moving or job.deleting or not spec.active:
+        return ""
+    return command("migrate", Name(job.ref))
 
 
 def node_lost_command(node: str) -> str:

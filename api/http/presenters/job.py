@@ -139,7 +139,7 @@ class JobPresenter(Presenter[Job]):
             return Findings(sections, steps)
         if plan is not None and plan.command and _is_unschedulable(job) and not machines.backoffs_for(tx, job).rows:
             return Findings(sections, (plan.command,))
-        default_steps = next_steps(tx, job) if migration is None else moves.next_steps(migration)
+        default_steps = next_steps(tx, job) if migration is None else moves.next_steps(migration, job)
         return Findings(sections, permits.next_steps(tx, job) or default_steps)
 
     @property

@@ -8,6 +8,7 @@ from rmctl.api.http.presenters.base import joined
 from rmctl.api.http.presenters.drain import DrainPresenter
 from rmctl.api.http.presenters.interruption import InterruptionPresenter, cause_row
 from rmctl.api.http.presenters.report import Link, Row, Section
+from rmctl.controllers.messages import migrate_command
 from rmctl.controllers.workloads.move_phases import is_committed, is_irreversible
 from rmctl.resources.commands import Name, command
 from rmctl.resources.durations import format_duration
@@ -41,12 +42,15 @@ def sections(tx: Tx, migration: Migration) -> Iterator[Section]:
         yield Section("phase-deadline", "If this phase times out", (_at_deadline(tx, status),))
 
 
-def next_steps(migration: Migration) -> tuple[str, ...]:
-    job, status = job_ref(migration.spec.job, migration.project), migration.status
-    if status.outcome == "done":
-        return (command("describe", job),)
+def next_steps(migration: Migration, job: Job | None) -> tuple[str, ...]:
+    """`job` is None if the migration's job has been deleted."""
+    status = migration.status
     if status.is_finished:
-        return (command("why", job), command("migrate", Name(job)))
+        if job is None:
+            return (command("get jobs", project=migration.project),)
+        if status.outcome == "done":
+            return (command("describe", job.ref),)
+        return tuple(filter(None, (command("why", job.ref), migrate_command(job))))
     watch = command("get", migration.ref, "-w")
     if is_irreversible(status):
         return (watch,)

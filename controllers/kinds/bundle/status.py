@@ -8,13 +8,13 @@ from typing import NamedTuple
 from rmctl.controllers.kinds.bundle.members import describe_unready_entries, on_one_node, redundant_entries
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan
 from rmctl.controllers.kinds.bundle.view import EXITED, Domain, is_ready, ready_of
-from rmctl.controllers.messages import counted, dormant, fix_and_restart
+from rmctl.controllers.messages import counted, dormant, fix_and_restart, migrate_command
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.job_troubles import Trouble, find_stall, is_held_by_protection, list_troubles
 from rmctl.controllers.workloads.one_offs import keeps_result
 from rmctl.controllers.workloads.rollout_cause import helpful_undo
 from rmctl.resources import conditions
-from rmctl.resources.commands import Name, quoted
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.endings import ending_of, has_completed, has_ended_for_good
 from rmctl.resources.health import assess
@@ -373,15 +373,14 @@ def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[s
     policy, services = bundle.spec.resilience_policy, _services(jobs)
     violations = [] if policy is None else list(_violations(policy, services, domains))
     shared = any(reason in ("SameNode", "SameAz", "SameCloud") for reason, _ in violations)
-    backup = next((job for job in jobs if job.spec.role == "backup"), None)
-    job_to_move = backup if shared else None
+    misplaced = [job for job in jobs if job.spec.role == "backup"] if shared else []
     for text, job in on_one_node(bundle, services):
         violations.append(("SameNode", text))
-        job_to_move = job_to_move or (None if job.spec.node else job)
+        if not job.spec.node:
+            misplaced.append(job)
     if violations:
-        remedy = (
-            "" if job_to_move is None else f". Run {quoted('migrate', Name(job_to_move.ref))} to find a better node"
-        )
+        migrate = next(filter(None, map(migrate_command, misplaced)), "")
+        remedy = f". Run `{migrate}` to find a better node" if migrate else ""
         return condition(
             "ResilienceDegraded", True, violations[0][0], "; ".join(text for _, text in violations) + remedy
         )

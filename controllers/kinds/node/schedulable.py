@@ -89,19 +89,16 @@ def schedulable_condition(
         return condition("Schedulable", True, "Open", "is accepting new jobs")
     first = next((row for row in rows if row.reason == DRAINING), rows[0])
     reason, by = first.reason, first.by
+    remedy = f"Run `rmctl uncordon {node.name}` to allow new jobs"
+    if node.status.terminate is not None or node.deleting:  # it cannot be uncordoned
+        remedy = "It is being deleted" if node.status.terminate is None else "Its machine is being terminated"
     match reason.partition("="):
         case ("cordoned", _, _) if by != "spec":
             return condition("Schedulable", False, "Cordoned", f"is cordoned by {by}")
         case ("cordoned", _, _):
             why = f": {node.spec.cordon_reason}" if node.spec.cordon_reason else ""
-            return condition(
-                "Schedulable",
-                False,
-                "Cordoned",
-                f"is cordoned{why}. Run `rmctl uncordon {node.name}` to allow new jobs",
-            )
+            return condition("Schedulable", False, "Cordoned", f"is cordoned{why}. {remedy}")
         case (reason, _, _) if reason == DRAINING:
-            remedy = f"Run `rmctl uncordon {node.name}` to allow new jobs"
             if drain is not None and drain.status.phase == "done" and not drain.is_active:
                 return condition("Schedulable", False, DRAINED, f"was drained by {by}, and stays cordoned. {remedy}")
             return condition("Schedulable", False, "Draining", f"is cordoned by {by}. {remedy}")

@@ -50,6 +50,24 @@ def test_replicas_that_violate_the_resilience_policy_are_reported(
     assert stage.run().events == ()
 
 
+@pytest.mark.parametrize(
+    ("entries", "advice"),
+    [
+        ([a_job_entry("batch", runToCompletion=True)], ""),
+        (
+            [a_job_entry("batch", runToCompletion=True), a_job_entry("web")],
+            ". Run `rmctl migrate ch/backup/web` to find a better node",
+        ),
+    ],
+)
+def test_only_a_job_that_can_move_is_suggested_for_a_migration(entries, advice) -> None:
+    stage = BundleStage.of(*entries, resiliencePolicy={"sameNode": "forbid"})
+    stage.run()
+    stage.domains = {"a": domain("a")}
+    stage.all(node="a").run()
+    assert stage.condition_tuple("ResilienceDegraded")[2] == f"SameNode: both replicas share node a{advice}"
+
+
 @pytest.mark.req("FA12", "S12")
 def test_resilience_degraded_clears_once_the_replicas_are_separated() -> None:
     stage = BundleStage.of(resiliencePolicy={"sameNode": "forbid"})

@@ -18,6 +18,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain, DrainSpec, DrainStatus
 from rmctl.resources.kinds.node import MachineStatus, Node, NodeSpec, NodeStatus, NoSchedule, Terminate, Trouble
 from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.effect import EffectRecord
 from tests.support.controllers_node import NOW, an_allocation, facts
 from tests.support.decisions import blocks_of, drains_of
@@ -172,6 +173,13 @@ def test_termination_emits_one_event_when_it_is_requested(phase, seen, reason) -
     assert reason is None or event.message == f"termination requested: {reason}"
     again = decide(replace(node, status=status_of(first)), **seen)
     assert (terminated_ids(again), again.events) == (["eu/i-1"], ())
+
+
+def test_no_uncordon_is_suggested_once_the_instance_is_being_terminated() -> None:
+    node = a_machine(NodeStatus(phase="running", terminate=Terminate(issued_at=NOW, reason="no jobs")))
+    decision = decide(node, facts=facts(), blocks=(NoSchedule(reason=DRAINING, by="drain/node-a", since=NOW),))
+    schedulable = conditions.find(status_of(decision).conditions, "Schedulable")
+    assert schedulable.message == "is cordoned by drain/node-a. Its machine is being terminated"
 
 
 def test_terminated_instances_do_not_count_as_a_mass_failure() -> None:

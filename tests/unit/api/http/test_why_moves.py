@@ -128,6 +128,22 @@ def test_each_phase_reports_what_happens_on_timeout(
     assert any("abort" in step for step in report.steps) is not committed
 
 
+@pytest.mark.parametrize(
+    ("change", "steps"),
+    [
+        (
+            lambda tx, job: resources.replace(tx, job, document=a_job_spec(active=False)),
+            ("rmctl why job/b/primary/web",),
+        ),
+        (resources.request_deletion, ("rmctl get jobs",)),
+    ],
+)
+def test_an_aborted_migration_suggests_no_retry_for_a_job_that_cannot_move(moved, change, steps) -> None:
+    moved.move("pending", "aborted", outcome="aborted", reason="no node fits")
+    moved.store.write(lambda tx: change(tx, resources.get(tx, JOB)))
+    assert moved.why(MIGRATION).steps == steps
+
+
 def test_a_failed_migration_shows_the_new_instances_last_output(moved: MigrationHarness) -> None:
     def write(tx) -> None:
         uid = resources.get(tx, JOB).uid
