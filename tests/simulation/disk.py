@@ -165,7 +165,7 @@ class Disk:
             return
         self.check_connection.begin(writing=False)
         try:
-            yield Tx(self.check_connection, self.scheduler.now, writable=False)
+            yield Tx(self.check_connection, self.scheduler.now, writable=False, watches=WATCHES)
         finally:
             self.check_connection.rollback()
 

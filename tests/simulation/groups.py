@@ -32,6 +32,7 @@ from tests.simulation import (
     traffic_mix,
     volume_mix,
 )
+from tests.simulation.advice_laws import AdviceLaws
 from tests.simulation.batch_mix import LAWS as BATCH_LAWS
 from tests.simulation.cloud_mix import CloudMix
 from tests.simulation.end_time_laws import EndTimeLaws
@@ -51,7 +52,7 @@ from tests.simulation.traffic_laws import TrafficLaws
 SIZES = (3, 4, 5, 5, 5)
 """How many groups a seed draws."""
 MIN_MEETINGS_PER_1000 = 20
-COMMON_LAWS: tuple[type[Laws], ...] = (StopLaws, ServingLaws, EndTimeLaws)
+COMMON_LAWS: tuple[type[Laws], ...] = (StopLaws, ServingLaws, EndTimeLaws, AdviceLaws)
 
 
 @dataclass(frozen=True)

@@ -81,7 +81,7 @@ class PostgresDisk:
         )
         reader.begin_with(lambda: None, writing=False)
         try:
-            yield Tx(reader, self.scheduler.now, writable=False)
+            yield Tx(reader, self.scheduler.now, writable=False, watches=WATCHES)
         finally:
             reader.rollback()
             self._readers.append(reader)
