@@ -1,4 +1,4 @@
-"""The only way to end a job's instance. The slots of an array pass `array.gate`.
+"""The only way to end a job's instance, except for an array's slots, which pass `array.gate`.
 
 The run generation and the attempt in the job's status name its desired instance, and `stopping` stops every other one.
 So ending an instance means changing them, which `tests/architecture/test_one_gate.py` allows only here, and in the

@@ -1,4 +1,4 @@
-"""The only way to stop an array's slot. It asks the same disruption rules as the gate of other jobs.
+"""The only way to stop an array's slot, under the same disruption rules as any other instance.
 
 An array has no desired instance to replace, so each slot is stopped by a command, which
 `tests/architecture/test_one_gate.py` allows to be built only here.
