@@ -60,7 +60,8 @@ class PredictionLaws:
 
     def _is_quiet(self) -> bool:
         """No job is about to end or start by itself, which a preview does not foresee."""
-        return not any(always_exits(job.spec) and job.status.phase != "completed" for job in self._jobs().values())
+        jobs = self._jobs().values()
+        return all(job.status.phase in ("completed", "dropped") for job in jobs if always_exits(job.spec))
 
     def _check_apply(self, documents: dict[Ref, Document]) -> None:
         def read(sandbox: Sandbox) -> list[Any]:  # an instance's name is derived from a random UID
