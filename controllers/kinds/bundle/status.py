@@ -232,7 +232,7 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
     """Return whether all essential jobs of at least one replica are running, or None if no job should be running.
 
     An entry with a `count` needs only one running job. `missing` holds the specs of jobs not yet created. The
-    result is also None while the bundle is only waiting its turn in a queue.
+    result is also None while the bundle is only waiting for its start time, or its turn in a queue.
     """
     relevant = [job for job in _services(jobs) if job.status.phase != "dormant" and not has_completed(job)]
     relevant = [job for job in relevant if not _is_cut_off(job)]
@@ -257,7 +257,12 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
 
 
 def _awaits_its_turn(job: Job) -> bool:
-    """Return True if the job is queued, unless it is a service that has run before, which makes the wait an outage."""
+    """Return True if the job is waiting for its start time, or is queued.
+
+    For a service that has run before, a wait in the queue is an outage.
+    """
+    if job.status.phase == "scheduled":
+        return True
     return _reason(job) == QUEUED and (job.spec.runs_to_completion or not job.status.ever_ran)
 
 

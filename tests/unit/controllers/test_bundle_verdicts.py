@@ -219,6 +219,7 @@ def test_an_edit_that_runs_nothing_again_ends_with_the_old_result(fleet):
 def test_a_bundle_that_starts_later_is_waiting(fleet):
     submit(fleet, bundle={"startDateTime": later(fleet, 7200)})
     assert [verdict(fleet, name) for name in (JOB, BUNDLE)] == [("Scheduled", "waiting")] * 2
+    assert fleet.condition(BUNDLE, "Available") is None
 
 
 def test_a_node_service_reports_the_stall_of_a_job_until_its_spec_changes(fleet):
