@@ -196,6 +196,7 @@ class Agent:
             isolate_cores=settings.isolate_cores,
         )
         self._supervisor.copies.on_change = self._outbox.notify
+        self._supervisor.backends.on_change = self._outbox.notify
         self._tools = sorted(find_tools())
         self._tails = LogShipper(self._supervisor, self._outbox)
         self._ranks = Ranks(settings.data / "ranks.json", self._needs_address)
@@ -243,6 +244,7 @@ class Agent:
             await watching.start(self._commands.copies.run, self._commands.streams.connect)
             watching.start_soon(supervised, self._watch_tools)
             watching.start_soon(supervised, self._ranks.watch, self._connection.reconnect)
+            watching.start_soon(supervised, self._supervisor.backends.watch)
             watching.start_soon(supervised, self._watch_directory)
             watching.start_soon(supervised, self._supervisor.job_data.watch)
             watching.start_soon(supervised, self._supervisor.networks.watch)

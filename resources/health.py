@@ -20,6 +20,8 @@ UNHEARD: Final = "Unheard"
 CHANGE_GRACE_SECONDS = 300.0
 TASK_KINDS = frozenset({"reservation", "migration", "drain", "interruption"})
 """The kinds that are omitted from listings once they have ended. Jobs and bundles stay listed, for their results."""
+NOT_RENEWED: Final = "NotRenewed"
+"""The verdict on a route that is still serving, although it needs a new certificate."""
 
 
 class WireCondition(NamedTuple):
@@ -68,6 +70,11 @@ class Health(NamedTuple):
         return self.reason == QUEUED and self.meaning.nature == "waiting"
 
     @property
+    def is_warning(self) -> bool:
+        """True for a problem that has not affected clients yet. The Ready condition itself is True."""
+        return (self.kind, self.reason) == ("route", NOT_RENEWED)
+
+    @property
     def is_unready(self) -> bool:
         """True if the resource should be ready and is not, unlike a queued job or a drain in progress."""
         if self.nature == "ended" and not self.is_finished:  # an aborted migration is unready, a cancelled job is not
@@ -95,6 +102,10 @@ def assess(
     message = on_one_line(ready.message)
     if kind == "job" and loop is not None and loop.status == "True" and meaning_of(kind, ready.reason).is_routine:
         return Health(kind, "False", "CrashLooping", f"keeps crashing: {loop.message}; it {message}", stalled)
+    renewal = by_type.get("CertificateFailed")
+    if kind == "route" and renewal is not None and renewal.status == "True" and ready.reason == "Serving":
+        problem = "its certificate" if renewal.reason == "Expiring" else "cannot renew its certificate:"
+        return Health(kind, "False", NOT_RENEWED, f"is serving, but {problem} {on_one_line(renewal.message)}")
     return Health(kind, ready.status, ready.reason, message, stalled)
 
 

@@ -47,7 +47,8 @@ class State(NamedTuple):
         """True if the resource should be serving clients, and is not known to serve any."""
         if self.available:
             return self.available != "True"
-        return self.ref.kind == "route" and self.health.status == "False" and self.is_problem
+        is_failing = self.health.status == "False" and self.is_problem and not self.health.is_warning
+        return self.ref.kind == "route" and is_failing
 
 
 class Harm(IntEnum):

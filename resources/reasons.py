@@ -158,7 +158,7 @@ AddressReason = (
 RouteReason = (
     Annotated[Literal["Serving"], HEALTHY]
     | Annotated[Literal["Reloading"], CHANGING]
-    | Annotated[Literal["NoEdge", "Unreachable", "NoCertificate", "NoBackend"], BLOCKED]
+    | Annotated[Literal["NoEdge", "Unreachable", "NoCertificate", "NotRenewed", "NoBackend"], BLOCKED]
     | Annotated[Literal["NotAllowed"], NEEDS_OPERATOR]
     | Annotated[Literal["Ended"], ENDED]
 )

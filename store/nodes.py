@@ -33,7 +33,7 @@ KEEP_ENDED = 5
 CACHED_INVENTORIES = 1024
 LOST_SECONDS, SILENT_SECONDS = "lostSeconds", "silentSeconds"
 """JSON keys for the timeouts agreed with the agent, which are stored in the inventory column."""
-OPTIONAL_FACTS = ("epoch", "mismatch", "reports_copies", "pace_seconds", "steady_since")
+OPTIONAL_FACTS = ("epoch", "mismatch", "reports_copies", "pace_seconds", "steady_since", "hosts_without_backend")
 """Facts that are also stored in the inventory column, if they are set."""
 
 _put_facts = insert(node_facts)
@@ -270,6 +270,7 @@ def _parse_inventory(text: str) -> tuple[Inventory, Mapping[str, Any]]:
     fields = json.loads(text)
     extra = {"lost_seconds": fields.pop(LOST_SECONDS, 0.0), "silent_seconds": fields.pop(SILENT_SECONDS, 0.0)}
     extra |= {name: fields.pop(name) for name in OPTIONAL_FACTS if name in fields}
+    extra["hosts_without_backend"] = tuple(extra.get("hosts_without_backend", ()))
     extra["ranks"] = tuple(Rank(**rank | {"instances": tuple(rank["instances"])}) for rank in fields.pop("ranks", ()))
     lists = {name: tuple(fields.get(name, ())) for name in ("capabilities", "images", "allowed")}
     nics = tuple(Nic(**nic | {"addresses": tuple(nic["addresses"])}) for nic in fields.get("nics", ()))

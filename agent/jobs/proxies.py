@@ -24,6 +24,7 @@ CHECK_TIMEOUT_SECONDS = 10.0
 MAX_SIGNALS = 5
 POLLS_PER_SIGNAL, POLL_SECONDS = 50, 0.02
 MAX_ERROR_LENGTH = 400
+MAX_RESPONSE_BYTES = 65536
 
 
 def prepare(directory: Path) -> None:
@@ -66,14 +67,27 @@ async def reconfigure(
 
 
 def _serves(directory: Path, revision: str) -> bool:
+    return revision.encode() in _ask(directory)
+
+
+def find_hosts_without_backend(directory: Path) -> tuple[str, ...] | None:
+    """Return None if HAProxy does not respond, as during a reload. Raises OSError if the directory is gone."""
+    _, is_complete, body = _ask(directory).decode(errors="replace").partition("\r\n\r\n")
+    return tuple(word.removesuffix("=0") for word in body.split() if word.endswith("=0")) if is_complete else None
+
+
+def _ask(directory: Path) -> bytes:
+    """Return what the proxy says on its revision socket, which is nothing if it is not listening."""
     handle = os.open(directory, os.O_PATH | os.O_CLOEXEC)  # the full path may be too long for a socket
+    response = b""
     try:
         with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(1.0)
             connection.connect(f"/proc/self/fd/{handle}/{REVISION_SOCKET}")
             with suppress(OSError):  # nginx responds and closes without waiting for a request
                 connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
-            return revision.encode() in connection.recv(4096)
-        return False
+            while len(response) < MAX_RESPONSE_BYTES and (chunk := connection.recv(MAX_RESPONSE_BYTES)):
+                response += chunk
+        return response
     finally:
         os.close(handle)

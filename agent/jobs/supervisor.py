@@ -36,6 +36,7 @@ from rmctl.agent.jobs import (
 )
 from rmctl.agent.jobs.admission import NodeResources, admit
 from rmctl.agent.jobs.adoption import initial_facts, read_instance
+from rmctl.agent.jobs.backends import BackendMonitor
 from rmctl.agent.jobs.cgroup_source import shim_unit
 from rmctl.agent.jobs.copies import Copies
 from rmctl.agent.jobs.core_isolation import CoreIsolation
@@ -144,6 +145,7 @@ class Supervisor:
         self._agent_env = dict(os.environ)
         self.shims = ForkClient(launcher_address="" if self._has_owners else os.environ.get(LAUNCHER_VARIABLE, ""))
         self._table = InstanceTable()
+        self.backends = BackendMonitor(self.instances)
         self.usage = UsageSampler(self.instances, images)
         self._prepared: dict[str, Prepared] = {}
         self._directory_locks: WeakValueDictionary[str, Lock] = WeakValueDictionary()

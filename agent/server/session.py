@@ -82,6 +82,7 @@ class Session:
         Acknowledging the heartbeat also acknowledges the notice.
         """
         self._reported_ranks = hello.ranks
+        self._reported_hosts: tuple[str, ...] = ()
         self._pace = self._promised_pace = 0.0
         """The heartbeat interval that the server wants for jobs with failover, and the last one sent to it."""
         self._leaving: anyio.Event | None = None
@@ -141,8 +142,9 @@ class Session:
         seq, due = 0, boottime()
         while True:
             messages = list(self._parts.outbox.take())  # first, so that a result follows the copies that it changed
-            copies, ranks = self._changed_copies(), self._changed_ranks()
-            if boottime() >= due or copies is not None or ranks is not None or self._pace != self._promised_pace:
+            copies, ranks, hosts = self._changed_copies(), self._changed_ranks(), self._changed_hosts()
+            has_news = any(each is not None for each in (copies, ranks, hosts))
+            if boottime() >= due or has_news or self._pace != self._promised_pace:
                 interval = min(self._welcome.heartbeat_seconds, self._pace or math.inf)
                 seq, due = seq + 1, boottime() + until_heartbeat(interval, time.time())
                 self._promised_pace = self._pace
@@ -154,6 +156,7 @@ class Session:
                     removable_images=removable,
                     copies=copies,
                     ranks=ranks,
+                    hosts_without_backend=hosts,
                     pace_seconds=self._pace,
                 )
                 if (usage := self._parts.supervisor.usage.take()) is not None:
@@ -191,6 +194,12 @@ class Session:
             return None
         self._reported_ranks = ranks
         return ranks
+
+    def _changed_hosts(self) -> wire.Hosts | None:
+        if (hosts := self._parts.supervisor.backends.hosts_without_backend) == self._reported_hosts:
+            return None
+        self._reported_hosts = hosts
+        return wire.Hosts(names=hosts)
 
     def _directories_to_check(self) -> list[wire.JobFolder]:
         """Return the next batch of job directories to verify, to recover from a missed Forget or a failed removal."""

@@ -12,7 +12,7 @@ from rmctl.api.agents.old_agents import retry_refused_jobs
 from rmctl.api.agents.volumes import forgets_volumes, store_copies
 from rmctl.controllers.cloud.instance_description import permission_labels
 from rmctl.controllers.fleet import restart_audit
-from rmctl.controllers.fleet.traffic import enqueue_addresses
+from rmctl.controllers.fleet.traffic import enqueue_addresses, enqueue_routes
 from rmctl.controllers.providers import slot_reports
 from rmctl.controllers.providers.instance_reports import Ownership, enqueue_job, ownership_of, put_instance, put_newer
 from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX, PERMISSION_PREFIX
@@ -227,6 +227,7 @@ def _store_facts(tx: Tx, hello: Hello, before: NodeFacts | None, limits: Disconn
     )
     nodes.put_facts(tx, facts)
     enqueue_addresses(tx, (*hello.ranks, *(before.ranks if before else ())))
+    enqueue_routes(tx, before.hosts_without_backend if before else ())
 
 
 def warn(tx: Tx, node: str, type_: str, message: str) -> None:

@@ -51,8 +51,9 @@ from rmctl.resources.instants import instant, rfc3339
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import Container, Probe, container_port, host_port
 from rmctl.resources.kinds.job_gang import gang_variables
+from rmctl.resources.kinds.route import MAX_HOSTS
 from rmctl.resources.labels import pair_problem
-from rmctl.resources.names import JobKey, capability_problem, label_problem
+from rmctl.resources.names import MAX_SUBDOMAIN, JobKey, capability_problem, label_problem
 from rmctl.resources.records import copy_requests
 from rmctl.resources.records.agent_report import MAX_DRIVER_NAMES, Instance, Inventory, LogTail
 from rmctl.resources.records.container_options import SIGNALS
@@ -210,6 +211,10 @@ def parse_copies(message: wire.Copies) -> tuple[CopyReport, ...]:
         return copies_from_wire(message)
     except ValueError as error:
         raise Malformed(f"heartbeat.{error}") from error
+
+
+def parse_hosts(message: wire.Hosts) -> tuple[str, ...]:
+    return tuple(name for name in message.names[:MAX_HOSTS] if len(name) <= MAX_SUBDOMAIN)
 
 
 def parse_ranks(message: wire.Ranks) -> tuple[Rank, ...]:

@@ -15,7 +15,7 @@ from rmctl.api.agents.messages import Hello, JobDirectory, stop_stray
 from rmctl.api.agents.volumes import store_copies
 from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.fleet.overdue import WatchedNodes, note_gaps
-from rmctl.controllers.fleet.traffic import enqueue_addresses
+from rmctl.controllers.fleet.traffic import enqueue_addresses, enqueue_routes
 from rmctl.controllers.providers import slot_reports
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.controllers.providers.instance_reports import check_ownership, ownership_of, put_newer
@@ -144,6 +144,9 @@ class AgentFacts:
 
     def ranks(self, node: str, ranks: tuple[Rank, ...]) -> None:
         self._store.write(lambda tx: _update_facts(tx, node, ranks=ranks))
+
+    def hosts_without_backend(self, node: str, hosts: tuple[str, ...]) -> None:
+        self._store.write(lambda tx: _update_facts(tx, node, hosts_without_backend=hosts))
 
     def add_samples(self, node: str, samples: bytes) -> None:
         """Queue a node's usage samples, without blocking. They are stored with the next heartbeats."""
@@ -277,6 +280,7 @@ def _update_facts(tx: Tx, node: str, **fields: Any) -> None:
     if (facts := nodes.facts(tx, node)) is not None and streams.is_local(tx, node):
         nodes.put_facts(tx, after := replace(facts, **fields))
         enqueue_addresses(tx, {*facts.ranks} ^ {*after.ranks})
+        enqueue_routes(tx, {*facts.hosts_without_backend} ^ {*after.hosts_without_backend})
 
 
 def _store_images(tx: Tx, node: str, references: tuple[str, ...]) -> None:

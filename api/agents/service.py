@@ -32,6 +32,7 @@ from rmctl.api.agents.messages import (
     directories_to_wire,
     hello_of,
     parse_copies,
+    parse_hosts,
     parse_log_tail,
     parse_message,
     parse_notice,
@@ -371,6 +372,8 @@ class AgentService:
             self._facts.add_samples(node, heartbeat.usage.SerializeToString())
         if heartbeat.HasField("ranks"):
             await self._write(self._facts.ranks, node, parse_ranks(heartbeat.ranks))
+        if heartbeat.HasField("hosts_without_backend"):
+            await self._write(self._facts.hosts_without_backend, node, parse_hosts(heartbeat.hosts_without_backend))
         await self._heartbeats.store(node)
         if (pace := heartbeat.pace_seconds) != stream.pace_seconds and 0 <= pace < math.inf:
             await self._write(self._facts.pace, node, pace)

@@ -752,6 +752,7 @@ class Heartbeat(_message.Message):
     COPIES_FIELD_NUMBER: _builtins.int
     PACE_SECONDS_FIELD_NUMBER: _builtins.int
     RANKS_FIELD_NUMBER: _builtins.int
+    HOSTS_WITHOUT_BACKEND_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     pace_seconds: _builtins.float
     """The interval from `Ack.pace_seconds`, once the agent keeps to it. An agent that is about to exit sends 0, unless
@@ -781,6 +782,10 @@ class Heartbeat(_message.Message):
     def ranks(self) -> Global___Ranks:
         """Set if a rank or a holder has changed. Sent before the result of the command that changed it."""
 
+    @_builtins.property
+    def hosts_without_backend(self) -> Global___Hosts:
+        """Set if the list has changed. It is empty at the start of a connection."""
+
     def __init__(
         self,
         *,
@@ -792,14 +797,37 @@ class Heartbeat(_message.Message):
         copies: Global___Copies | None = ...,
         pace_seconds: _builtins.float = ...,
         ranks: Global___Ranks | None = ...,
+        hosts_without_backend: Global___Hosts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "images", b"images", "ranks", b"ranks", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "images", b"images", "ranks", b"ranks", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "images", b"images", "kept", b"kept", "pace_seconds", b"pace_seconds", "ranks", b"ranks", "removable_images", b"removable_images", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "images", b"images", "kept", b"kept", "pace_seconds", b"pace_seconds", "ranks", b"ranks", "removable_images", b"removable_images", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
+
+@_typing.final
+class Hosts(_message.Message):
+    """Host names for which the node's proxy cannot connect to any backend."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Hosts: _TypeAlias = Hosts  # noqa: Y015
 
 @_typing.final
 class Images(_message.Message):

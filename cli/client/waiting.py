@@ -305,7 +305,8 @@ class WaitCondition:
 
     def reached(self, document: Document) -> bool:
         entry = condition(document, self.type)
-        actual = ready(document).status if entry and self.type == "Ready" else entry.get("status")
+        verdict = ready(document)
+        actual = verdict.status if entry and self.type == "Ready" and not verdict.is_warning else entry.get("status")
         return actual == self.status and not is_status_stale(document) and _is_current(entry, document)
 
     def __str__(self) -> str:

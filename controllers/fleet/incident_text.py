@@ -24,6 +24,8 @@ PREDICATES = {
     "Silent": ("is not responding", "are not responding"),
     "Lost": ("is lost", "are lost"),
     "BackupFailed": ("has a failed backup", "have failed backups"),
+    "NotRenewed": ("needs a new certificate", "need a new certificate"),
+    "Unreachable": ("is unreachable", "are unreachable"),
     "NoNodes": ("has no nodes", "have no nodes"),
     "Waiting": ("is waiting", "are waiting"),
     "Deleting": ("is being deleted", "are being deleted"),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.canonical_json import Document, fingerprint
@@ -42,6 +42,12 @@ def enqueue_addresses(tx: Tx, ranks: Iterable[Rank]) -> None:
         kind, _, name = address.status.user.partition("/")
         if kind == "bundle" and resources.contains(tx, user := Ref(kind, name, address.spec.project)):
             queue.enqueue(tx, user)
+
+
+def enqueue_routes(tx: Tx, hosts: Collection[str]) -> None:
+    for route in listing.list_refs(tx, "route") if hosts else ():
+        if route.name in hosts:
+            queue.enqueue(tx, route)
 
 
 def find_edge(reader: Reader) -> Edge | None:

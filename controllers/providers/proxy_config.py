@@ -38,7 +38,7 @@ defaults
 
 frontend revision
     bind unix@{socket}
-    http-request return hdr revision {revision}
+    http-request return hdr revision {revision} content-type text/plain lf-string "backends{counts}"
 
 frontend outer
     bind :{http}
@@ -114,6 +114,7 @@ def proxy_files(table: Document, secrets: Secrets) -> tuple[File, ...]:
     config = HAPROXY.format(
         socket=REVISION_SOCKET,
         revision=table["revision"],
+        counts="".join(f" {host}=%[nbsrv(host_{host})]" for host in map(check_host, table["routes"])),
         http=table["ports"][0],
         https=table["ports"][1],
         certificates=listing.path,

@@ -26,8 +26,8 @@ def route_warnings(path: str, job: JobSpec) -> Iterator[str]:
     """A container's ports are published, but a process has to listen on the right address itself."""
     if job.routed and job.readiness is None and not job.image and job.requirements.host_ports[0].endswith("tcp"):
         yield (
-            f"{path}.routes: without a readiness probe, the job gets traffic as soon as it starts, and its route is"
-            " Ready even if it does not listen on ${node.address}; add `readiness`"
+            f"{path}.routes: without a readiness probe, the job gets traffic as soon as it starts,"
+            " even if it does not listen on ${node.address}; add `readiness`"
         )
 
 

@@ -101,6 +101,8 @@ class NodeFacts:
     """When the agent last connected, changed its pace, or was heard again after missing two heartbeats."""
     ranks: tuple[Rank, ...] = ()
     """The floating addresses that the node is set up for."""
+    hosts_without_backend: tuple[str, ...] = ()
+    """The host names for which the node's proxy cannot connect to any backend."""
 
     @property
     def late_at(self) -> float:

@@ -6,7 +6,10 @@ from typing import NamedTuple
 
 CONFIG = "proxy.conf"
 REVISION_SOCKET = "revision.sock"
-"""A socket in the job's directory on which a proxy responds with the revision of its configuration."""
+"""A socket in the job's directory on which a proxy responds with the revision of its configuration.
+
+HAProxy adds a body with a word `HOST=N` per host, where N is the number of backends that pass its health check.
+"""
 
 
 class Program(NamedTuple):

@@ -8,12 +8,21 @@ from typing import Any
 
 import pytest
 
+from rmctl.api.http.operations.diagnosis import describe_traffic
 from rmctl.api.http.problems import Problem
+from rmctl.cli.client.waiting import READY
 from rmctl.controllers.fleet import drains
+from rmctl.controllers.fleet.incident_text import describe
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.health import health_of
+from rmctl.resources.incidents import Harm, find_incidents, state_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
+from rmctl.resources.records.certificate import StoredCertificate
+from rmctl.resources.wire import to_wire
 from rmctl.store import queue, resources
+from rmctl.store.auth import certificates, secrets
+from rmctl.store.auth.certificates import name_for
 from rmctl.store.db.transaction import Tx
 from tests.e2e.test_failover import ACME, BACKUP, HOST, PRIMARY, active, clouds, first_alert, node_of, run, switch
 from tests.support.builders import a_bundle, a_job_entry
@@ -23,6 +32,7 @@ from tests.support.traffic_fleet import IP, TrafficFleet, traffic_fleet
 
 __all__ = ["clouds"]
 EDGE, FRONT, ROUTE = "edge/edge", "address/front", "route/7000-tcp"
+DAY = 86400
 LISTEN = [{"listen": "7000/tcp"}]
 
 
@@ -269,3 +279,61 @@ def test_an_edge_names_its_lost_node(fleet: TrafficFleet) -> None:
     fleet.advance(120, step=10)
     assert fleet.condition(EDGE) == ("NoNodes", "has no running proxy: a is lost")
     assert [cause(fleet, name) for name in (ROUTE, EDGE, FRONT)] == [EDGE, "node/a", "node/a"]
+
+
+def serve_a_host(fleet: TrafficFleet, days: float, *, own: bool) -> None:
+    """Serve a host with a certificate that has this many of its 90 days left."""
+    fleet.advance(90 * DAY, step=90 * DAY)  # the clock starts in 1970
+    serve(fleet, acme=ACME)
+    route = {"host": HOST, "certificate": {"secret": "own"}} if own else {"host": HOST}
+    name = name_for("own", "default", HOST) if own else name_for("acme", ACME["directory"], HOST)
+    end = int(fleet.clock.time + days * DAY)
+    dates = {"not_before": end - 90 * DAY, "not_after": end}
+
+    def store(tx: Tx) -> None:
+        for key in ("tls.crt", "tls.key"):
+            secrets.put(tx, "default", "own", key, "1")
+        certificates.put(tx, StoredCertificate(id=name, digest="d", issuer="CA", source="1-1" if own else "", **dates))
+
+    fleet.write(store)
+    run(fleet, {}, routes=[route])
+
+
+def test_a_route_needs_a_backend_that_the_holder_can_connect_to(fleet: TrafficFleet) -> None:
+    serve_a_host(fleet, 80, own=True)
+    states = []
+    for node, hosts in (("b", (HOST,)), ("a", (HOST,)), ("a", ())):
+        fleet.facts.hosts_without_backend(node, hosts)
+        fleet.advance(0.5)
+        states.append(fleet.condition(f"route/{HOST}"))
+    place = f"tv/primary/web at {node_of(fleet, PRIMARY)}:8101"
+    advice = "check that it listens on that address, and that no firewall is in the way"
+    serving = ("Serving", "leads to 1 job through 2 edge nodes")
+    failing = ("NoBackend", f"has no usable job: the proxy on a cannot connect to {place}; {advice}")
+    assert states == [serving, failing, serving]
+
+
+@pytest.mark.parametrize("own", [True, False])
+def test_an_overdue_certificate_is_a_problem_although_the_route_serves(fleet: TrafficFleet, own: bool) -> None:
+    serve_a_host(fleet, 2, own=own)
+    route = fleet.get(f"route/{HOST}")
+    health, document = health_of(route), to_wire(route)
+    (incident,) = find_incidents([state_of(route, fleet.clock.time)])
+    with fleet.store.read() as tx:
+        findings = describe_traffic(tx)["trafficProblems"]
+    expiry = f"its certificate expires at {rfc3339(route.status.certificate.not_after)}: put a new one in its secret"
+    assert health.message.startswith(f"is serving, but {expiry if own else 'cannot renew its certificate: no such'}")
+    assert (health.reason, incident.harm, findings) == ("NotRenewed", Harm.DEGRADED, [f"{route.ref} {health.message}"])
+    assert describe(incident) == f"route/{HOST} needs a new certificate."
+    assert (fleet.condition(f"route/{HOST}")[0], READY.reached(document)) == ("Serving", True)
+    assert first_alert(fleet, f"route/{HOST}") == ("Expiring" if own else "Failed", 120)
+
+
+def test_a_renewal_that_cannot_begin_is_overdue_after_an_hour(fleet: TrafficFleet) -> None:
+    serve_a_host(fleet, 30.01, own=False)
+    for node in "ab":
+        fleet.stop_keepalived(node)
+    fleet.advance(4000, step=2000)
+    assert fleet.condition(f"route/{HOST}", "CertificateFailed") is None
+    fleet.advance(500, step=500)
+    assert fleet.condition(f"route/{HOST}", "CertificateFailed")[0] == "Expiring"

@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 from ruamel.yaml import YAML
 
+from rmctl.resources.instants import instant
 from tests.architecture.tree import ROOT
 from tests.support import database_site
 from tests.support import traffic_scenarios as scenarios
@@ -279,6 +280,72 @@ def test_the_edge_address_fails_over_without_the_server(lan: Lan) -> None:
     until(lambda: lan.fetch(FRONT, HOST, timeout=0.3)[0] == 200)
     lan.heal(holder)
     until(lambda: len(lan.holders(FRONT)) == 1)
+
+
+def start_front(lan: Lan, *addresses: str) -> None:
+    join(lan, "ab", FRONT, *addresses)
+    lan.apply("address", "front", {"ip": FRONT})
+    lan.apply("edge", "edge", {"nodes": "edge=yes", "address": "front"}, "--wait")
+    lan.set_certificate("lan", HOST)
+
+
+def stop_keepalived(lan: Lan, node: str, ip: str) -> None:
+    os.kill(int(lan.machines[node].run(f"cat /run/rmctl-address-{ip}.pid")), signal.SIGTERM)
+
+
+@pytest.mark.night
+def test_routes_and_drains_depend_on_the_edge_address(lan: Lan) -> None:
+    start_front(lan)
+    lan.join("c")
+    lan.apply("bundle", "shop", a_site(OWN, node="c"), "--wait")
+    lan.wait(f"route/{HOST}", "Serving")
+    (holder,) = lan.holders(FRONT)
+    other = "b" if holder == "a" else "a"
+    stop_keepalived(lan, other, FRONT)
+    until(lambda: lan.get("address/front")["status"]["obstacles"] == {other: "NoKeepalived"})
+    commands = (("plan", "--lose", f"node/{holder}"), ("drain", holder, "--dry-run"), ("drain", holder, "--timeout=2s"))
+    results = [lan.rmctl(*command) for command in commands]
+    assert [f"keepalived is not running on {other}" in each.out + each.err for each in results] == [True] * 3
+    assert (results[0].out.count("stays down"), results[1].code, results[2].code) == (2, 6, 8)
+    assert lan.fetch(FRONT, HOST)[0] == 200
+
+    stop_keepalived(lan, holder, FRONT)
+    lan.wait(f"route/{HOST}", "Unreachable")
+    assert (lan.ready("edge/edge")["reason"], lan.holders(FRONT)) == ("NoHolder", [])
+    lan.set_up_address(other, FRONT)
+    lan.wait(f"route/{HOST}", "Serving")
+    assert lan.fetch(FRONT, HOST)[0] == 200
+
+    lan.set_up_address(holder, FRONT)
+    lan.ok("uncordon", holder)
+    lan.ok("drain", other)
+    assert lan.holders(FRONT) == [holder]
+
+    lan.hub.run(f"ip link set {lan.machines['c'].link} type bridge_slave isolated on")
+    lan.hub.run(f"ip link set {lan.machines[holder].link} type bridge_slave isolated on")
+    assert f"the proxy on {holder} cannot connect" in lan.wait(f"route/{HOST}", "NoBackend")
+    lan.hub.run(f"ip link set {lan.machines['c'].link} type bridge_slave isolated off")
+    lan.wait(f"route/{HOST}", "Serving")
+
+
+@pytest.mark.night
+def test_a_node_that_loses_only_the_server_loses_both_addresses(lan: Lan) -> None:
+    start_front(lan, FLOATING)
+    scenarios.start_channel(lan)
+    (node,) = lan.holders(FRONT)
+    scenarios.await_standby(lan)
+    if active_job(lan)["node"] != node:
+        lan.ok("switch", "news", "--to", "backup")  # the hold-down then delays only the replica
+    time.sleep(6)  # until the next ordinary heartbeat has told the agents to send more of them
+    lan.hub.run(f"ip route add blackhole {lan.machines[node].ip}/32")
+    until(lambda: node not in lan.holders(FRONT))
+    other = "b" if node == "a" else "a"
+    assert lan.get("address/front")["status"]["ranks"][other] == 101
+    moved_at = lan.ready("address/front")["lastTransitionTime"]
+    until(lambda: lan.holders(FLOATING) == lan.holders(FRONT) == [other])
+    lan.wait(f"node/{node}", "Silent")
+    assert instant(moved_at) < instant(lan.ready(f"node/{node}")["lastTransitionTime"])
+    assert [each["type"] for each in lan.get("address/front")["status"]["conditions"]] == ["Ready"]
 
 
 @pytest.mark.night

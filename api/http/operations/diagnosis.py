@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from typing import Any
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -18,6 +19,7 @@ from rmctl.api.http.operations.spec_checks import check_specs
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.placement import CONTAINER, PROCESS
+from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.health import health_of
 from rmctl.resources.names import Ref
@@ -88,13 +90,12 @@ def describe_node(tx: Tx, name: str) -> Document:
 
 
 def describe_traffic(tx: Tx) -> Document:
-    """Return what is wrong with the edge and the addresses, and the edge nodes whose jobs could read private keys."""
+    """Return the problems of the edge, addresses and routes, and the edge nodes whose jobs could read private keys."""
     edges = resources.list_all(tx, "edge")
-    ports = (each for each in resources.list_all(tx, "route") if each.spec.listen)
     parts = (
         *edges,
         *resources.list_all(tx, "address"),
-        *(each for each in ports if health_of(each).reason == "NoEdge"),
+        *filter(_has_own_problem, resources.list_all(tx, "route")),
     )
     unready = (each for each in parts if health_of(each).status == "False")
     agents = filter(None, (nodes.facts(tx, node) for edge in edges for node in edge.status.nodes))
@@ -104,6 +105,14 @@ def describe_traffic(tx: Tx) -> Document:
             each.node for each in agents if any(driver.id == PROCESS for driver in each.inventory.drivers)
         ],
     }
+
+
+def _has_own_problem(route: Any) -> bool:
+    """Return True for a host's certificate or a port's proxy, which neither the edge nor a bundle reports on."""
+    if route.spec.listen:
+        return health_of(route).nature == "blocked" and health_of(route).reason != "NoBackend"
+    failed = conditions.find(route.status.conditions, "CertificateFailed")
+    return failed is not None and failed.status == "True"
 
 
 def _lacking(tx: Tx, agents: Sequence[NodeFacts], program: str) -> Iterator[str]:

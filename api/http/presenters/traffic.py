@@ -6,12 +6,12 @@ from collections.abc import Iterable
 
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.report import Fact, Section
-from rmctl.resources.commands import command
+from rmctl.resources.commands import command, set_secret
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.edge import Edge, service_name
 from rmctl.resources.kinds.node_service import PROJECT
-from rmctl.resources.kinds.route import Route
+from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY, Route
 from rmctl.resources.names import Ref, job_ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -28,7 +28,9 @@ class RoutePresenter(Presenter[Route]):
         if certificate is None:
             return self.ready.message
         expiry = f"certificate valid until {rfc3339(certificate.not_after)[:10]}"
-        return joined(self.ready.message, expiry, failed.message if failed else "", separator="; ")
+        return joined(
+            self.ready.message, expiry, failed.message if failed and not self.ready.is_warning else "", separator="; "
+        )
 
     def facts(self) -> Iterable[Fact]:
         route = self.resource
@@ -47,10 +49,13 @@ class RoutePresenter(Presenter[Route]):
         route, issuance = self.resource, self.resource.status.issuance
         if issuance is not None and issuance.retry_at is not None:
             return Findings([], (command("reconcile", route.ref),))
+        if self.ready.is_warning and (own := route.spec.certificate) is not None:
+            return Findings([], tuple(set_secret(route.project, own.secret, key) for key in (CHAIN_KEY, PRIVATE_KEY)))
         proxy = job_ref(f"{service_name(route.spec.proxy)}/primary/{next(iter(route.status.edges), 'none')}", PROJECT)
         steps = {
             "NoBackend": command("why", Ref("bundle", route.spec.bundle, route.project)),
             "NoEdge": "rmctl get edges",
+            "Unreachable": "rmctl get addresses",
             "Serving": command("logs", proxy),
         }
         return Findings([], tuple(filter(None, [steps.get(self.ready.reason)])))
@@ -90,6 +95,8 @@ class EdgePresenter(Presenter[Edge]):
             yield Fact("Address", spec.address, Ref("address", spec.address))
 
     def explain(self, tx: Tx, _sources: Sources) -> Findings:
+        if self.ready.reason == "NoHolder":
+            return Findings([], (command("why", Ref("address", self.resource.spec.address or "")),))
         services = resources.children(tx, self.resource.uid)
         jobs = [job for service in services for job in resources.children(tx, service.uid)]
         rows = tuple(Presenter(job, tx.now).status_row() for job in jobs)

@@ -92,6 +92,10 @@ def _ready(drain: Drain, status: DrainStatus, view: DrainView, problem: str) -> 
         case "failed":
             why = f": {view.termination_error}" if view.termination_error else " in time"
             return condition("Ready", False, "TerminateFailed", f"{node} was not terminated{why}")
+        case _ if status.address is not None:
+            return condition(
+                "Ready", False, "Partial", f"timed out with {progress}, which still holds {status.address.ref}"
+            )
         case _:
             return condition("Ready", False, "Partial", f"timed out with {progress}")
 

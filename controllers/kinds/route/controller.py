@@ -27,10 +27,13 @@ from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.reasons import RouteReason, is_ready_reason
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.messages import abridged
 from rmctl.store import listing
 from rmctl.store.db.transaction import Tx
 
 EXPIRY_WARNING_SECONDS = 14 * 24 * HOUR
+RENEWAL_SECONDS = HOUR
+MAX_NAMED_BACKENDS = 3
 FAILED: Final = "CertificateFailed"
 
 
@@ -113,6 +116,11 @@ def _state(route: Route, status: RouteStatus, view: RouteView, now: float) -> tu
     if not spec.is_ready:
         why = quoted("why", Ref("bundle", spec.bundle, route.project))
         return "NoBackend", f"has no ready job of {spec.bundle}/{spec.job}; see {why}"
+    entrances = view.holders or status.edges
+    if failing := next((node for node in view.failing if node in entrances and node in status.edges), None):
+        places = abridged([f"{place.job} at {place}" for place in spec.backends], MAX_NAMED_BACKENDS)
+        advice = "check that it listens on that address, and that no firewall is in the way"
+        return "NoBackend", f"has no usable job: the proxy on {failing} cannot connect to {places}; {advice}"
     if behind := next((job for job in view.proxies if job.spec.job_name not in status.edges), None):
         if (deferred := behind.status.deferred) is not None and deferred.cause == "reload":
             return "NoEdge", f"is out of date on {behind.spec.job_name}: {deferred.message}"
@@ -159,7 +167,10 @@ def _no_holder(ready: Condition) -> Condition | None:
 
 
 def _warn_at(certificate: StoredCertificate) -> float:
-    return max(certificate.not_after - EXPIRY_WARNING_SECONDS, certificate.renew_at)
+    """Return when the renewal is overdue. An order gets some time to finish, and a person gets two weeks' notice."""
+    if certificate.source:
+        return max(certificate.not_after - EXPIRY_WARNING_SECONDS, certificate.renew_at)
+    return certificate.renew_at + min(RENEWAL_SECONDS, (certificate.not_after - certificate.renew_at) / 2)
 
 
 def _failure(route: Route, status: RouteStatus, now: float) -> Condition | None:
@@ -172,9 +183,9 @@ def _failure(route: Route, status: RouteStatus, now: float) -> Condition | None:
         if progress.retry_at is not None:
             message += f". Retrying at {rfc3339(progress.retry_at)}, or now with {quoted('reconcile', route.ref)}"
         return condition(FAILED, True, "Failed", message)
-    if progress.state != "Valid" and before is not None:
+    if progress.state != "Valid" and before is not None and before.status == "True":
         return before
-    if certificate is not None and progress.state != "Ordering" and now >= _warn_at(certificate):
+    if certificate is not None and now >= _warn_at(certificate):
         remedy = progress.message or "put a new one in its secret"
         return condition(FAILED, True, "Expiring", f"expires at {rfc3339(certificate.not_after)}: {remedy}")
     return before and condition(FAILED, False, "Valid", "has a valid certificate")

@@ -34,6 +34,8 @@ class RouteView:
     """The certificate in the route's status, if it is still stored."""
     source: str
     """The revision of the route's own secret, or the edge's account. Empty while that is missing."""
+    failing: Sequence[str] = ()
+    """The edge nodes whose proxy cannot connect to any of the route's backends."""
 
     @property
     def address(self) -> Ref | None:
@@ -53,14 +55,17 @@ def observe(route: Route, reader: FleetReader) -> RouteView:
         source = "-".join(digests) if all(digests) else ""
     elif spec.host and edge is not None and edge.spec.acme is not None:
         certificate, source = name_for("acme", edge.spec.acme.directory, route.name), edge.status.thumbprint
+    proxies = [job for job in reader.bundle_jobs(name, PROJECT) if job.spec.proxy and is_serving(job)]
+    agents = filter(None, (reader.facts(job.spec.job_name) for job in proxies if spec.host))
     return RouteView(
         edge,
         "" if edge is None else refusal_of(route, edge, reader.by_label(Route, ROUTE_LABEL, route.labels[ROUTE_LABEL])),
         reader.by_name(NodeService, name),
-        [job for job in reader.bundle_jobs(name, PROJECT) if job.spec.proxy and is_serving(job)],
+        proxies,
         reader.effects(route.uid),
         certificate,
         reader.certificate(certificate) if certificate else None,
         reader.certificate(route.status.certificate.id) if route.status.certificate else None,
         source,
+        [facts.node for facts in agents if route.name in facts.hosts_without_backend],
     )
