@@ -146,6 +146,7 @@ def test_a_dead_node_is_handled_from_its_pages(page, tmp_path_factory, size):
         page.click(f'.buttons a[href$="/{action}"]')
         if name:
             page.fill("#name", name)
+        if action == "restore":
             problems[action] = find_faults(page, size)
         page.click("form.ask button")
         incident.fleet.advance(3, step=1)

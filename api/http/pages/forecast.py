@@ -60,10 +60,10 @@ class JobFate(NamedTuple):
         if self.after is None:
             return "will be deleted"
         before, after = self.before.status, self.after.status
-        if self.starts and after.node == before.node:
-            return "will be restarted" if before.phase == "running" else f"will start on {after.node}"
+        if self.starts and after.node == before.node and before.phase == "running":
+            return "will be restarted"
         if self.starts:
-            return f"will start on {after.node}" if self.after.spec.active else "will be stopped"
+            return f"will start on {after.node}"
         if after.deferred is not None:
             return f"will wait: {after.deferred.message}"
         if is_serving(self.after):
