@@ -49,7 +49,9 @@ class Member:
     state: State
     backup: bool = False
     serving: bool = False
-    """True if the job has a ready instance of any version."""
+    """True if the job has a ready instance of any version, or may have one."""
+    unheard: bool = False
+    """True if its node is not responding. It cannot apply a version until then, so it receives one last."""
     exempt: bool = False
     """True if the rollout never waits for the job: it runs to completion, is stopped, or its node is lost."""
     ready_since: float = 0.0
@@ -204,7 +206,7 @@ class _Rollout:
 
     def choose(self) -> Iterable[Member]:
         watched, backup_is_ready = self.watched(), not self.lagging_backups()
-        outdated = sorted(self.outdated(), key=lambda member: (not member.backup, member.name not in self.suspects))
+        outdated = sorted(self.outdated(), key=lambda m: (not m.backup, m.unheard, m.name not in self.suspects))
         yield from (member for member in outdated if member.exempt)
         for group in self.groups:
             group_members = [member for member in watched if member.group == group]

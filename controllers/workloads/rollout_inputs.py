@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption import is_serving, is_unheard
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.rollout import Batch, Failure, Member, Policy, State
 from rmctl.controllers.workloads.rollout_cause import Trail, undo_targets
@@ -87,7 +87,8 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
         state="busy" if gated else state,
         gated=gated,
         backup=job.spec.role == "backup",
-        serving=is_serving(job),
+        serving=is_serving(job) or is_unheard(job),
+        unheard=is_unheard(job),
         exempt=is_exempt(job.spec) or (observed and not outdated and status.phase == "scheduled"),
         ready_since=0.0 if ready is None or status.phase == "completed" else ready.last_transition_time,
         failure=failure,

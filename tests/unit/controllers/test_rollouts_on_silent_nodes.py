@@ -1,0 +1,57 @@
+"""A job on a silent node may well be serving, so a rollout does not treat it as down."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.cloud_stage import clouds_in
+from tests.support.disruptions import silence
+from tests.support.traffic_fleet import traffic_fleet
+
+BUNDLE = "bundle/site"
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory):
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
+
+
+@pytest.fixture
+def fleet(tmp_path, clouds):
+    with traffic_fleet(tmp_path, clouds) as fleet:
+        fleet.apply("pool/local", a_pool())
+        fleet.join("a")
+        yield fleet
+
+
+def site(version, count=3, **update):
+    entry = a_job_entry("web", count=count, env={"VERSION": version}, requirements={"requiredCapacity": 0.1})
+    return a_bundle(entry, update=update)
+
+
+def versions(fleet):
+    """The version of each job's latest start, in the order of the jobs' names."""
+    latest = {start.job: start.spec.env["VERSION"] for agent in fleet.agents.values() for start in agent.starts}
+    return [latest[job] for job in sorted(latest)]
+
+
+@pytest.mark.parametrize("update", [{"canary": 1}, {"minReadySeconds": 600}])
+def test_only_the_first_batch_is_updated_when_the_node_returns(fleet, update):
+    fleet.apply(BUNDLE, site("old", **update))
+    silence(fleet, "a")
+    fleet.apply(BUNDLE, site("new", **update))
+    fleet.unheard.clear()
+    fleet.advance(15, step=5)
+    assert versions(fleet) == ["new", "old", "old"]
+
+
+def test_the_jobs_on_other_nodes_go_first(fleet):
+    fleet.apply(BUNDLE, site("old", count=1, canary=1))
+    fleet.join("b")
+    fleet.join("c")
+    fleet.apply(BUNDLE, site("old", count=3, canary=1))
+    silence(fleet, "a")
+    fleet.apply(BUNDLE, site("new", count=3, canary=1))
+    assert (versions(fleet), fleet.get(BUNDLE).status.rollout.is_paused) == (["old", "new", "old"], True)
