@@ -28,6 +28,7 @@ from rmctl.cli.manifests.documents import MAX_SPEC_BYTES
 from rmctl.cli.manifests.one_off import JOB_NAME, Array, OneOff, parse_gpus
 from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.wire import Document, ready, spec, status, uid_of
+from rmctl.resources.endings import has_completed
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.streams import Channel, Exec
 
@@ -196,11 +197,11 @@ class Job:
             if self._is_array:
                 failed = sorted(self._failed_tasks(session, jobs[0]), key=lambda failure: failure.index)
                 return Result((status(jobs[0]).get("tasks") or {}).get("completed", 0), tuple(failed))
-        failed = [_failed_job(rank, job) for rank, job in enumerate(jobs) if status(job)["phase"] != "completed"]
+        failed = [_failed_job(rank, job) for rank, job in enumerate(jobs) if not has_completed(job)]
         return Result(len(jobs) - len(failed), tuple(failed))
 
     def _failed_tasks(self, session: Session, job: Document) -> Iterator[Failure]:
-        if status(job)["phase"] == "completed":
+        if has_completed(job):
             return
         for task in one_offs.list_tasks(session, self._bundle, "failed"):
             yield Failure(task["index"], self._params_of(task), describe_result(task), _code(task))

@@ -244,13 +244,8 @@ def _is_blocking(job: Document) -> bool:
 def is_held_up(job: Health) -> bool:
     """Return True if the job's message explains a long wait, and its bundle's message does not repeat it."""
     meaning = job.meaning
-    if (
-        job.status == "True"
-        or job.stalled
-        or meaning.is_collateral
-        or meaning.holds_back
-        or meaning.for_owner == "RollingOut"
-    ):
+    is_quoted_by_bundle = job.stalled or meaning.holds_back or meaning.for_owner == "RollingOut"
+    if job.status == "True" or meaning.is_collateral or is_quoted_by_bundle:
         return False
     return job.nature in ("blocked", "needsOperator") or meaning.needs_capacity or meaning.is_slow
 

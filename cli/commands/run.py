@@ -34,7 +34,7 @@ from rmctl.cli.output.progress import LineProgress
 from rmctl.cli.output.terminal import on_terminal, out, print_info, safe_lines, warn
 from rmctl.cli.views.wire import Document, blocker, ready, spec, status
 from rmctl.resources.durations import format_duration
-from rmctl.resources.endings import ending_of
+from rmctl.resources.endings import ending_of, has_completed
 from rmctl.resources.owners import PERSONAL_PREFIX
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.container_options import check_signal
@@ -355,7 +355,7 @@ def _print_output(session: Session, bundle: Target, output: OutputPrinter) -> Do
 def _deciding_rank(session: Session, bundle: Target) -> Document:
     """Wait for the whole gang, and return the job whose failure stopped it, or rank 0 if all ranks completed."""
     ranks = await_end(session, bundle, Deadline(None))
-    failed = [job for job in ranks if status(job).get("phase") != "completed"]
+    failed = [job for job in ranks if not has_completed(job)]
     causes = (job for job in failed if (status(job).get("verdict") or {}).get("reason") != "GangFailed")
     job = next(causes, (*failed, *ranks)[0])
     if job is not ranks[0]:

@@ -21,6 +21,7 @@ from rmctl.cli.manifests.one_off import Array
 from rmctl.cli.output.progress import LiveProgress, open_progress
 from rmctl.cli.output.terminal import out, print_info
 from rmctl.cli.views.wire import Document, integer, ready, status
+from rmctl.resources.endings import has_completed
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.task_rows import describe_counts, describe_parameters
 
@@ -88,7 +89,7 @@ def follow_array(session: Session, bundle: Target) -> int:
         (job,) = await_end(session, bundle, Deadline(None), report)
     counts = status(job).get("tasks") or {}
     out(f"{bundle}  {_totals(counts)}")
-    if status(job).get("phase") == "completed":
+    if has_completed(job):
         print_info(
             f"Next: {session.command('tasks', bundle.name)}, or {session.command('logs', bundle.name, '--task INDEX')}"
         )
