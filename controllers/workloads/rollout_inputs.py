@@ -87,7 +87,7 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
         state="busy" if gated else state,
         gated=gated,
         backup=job.spec.role == "backup",
-        serving=is_serving(job) or is_unheard(job),
+        serving=is_serving(job) or is_unheard(job) or _is_handing_over(job),
         unheard=is_unheard(job),
         exempt=is_exempt(job.spec) or (observed and not outdated and status.phase == "scheduled"),
         ready_since=0.0 if ready is None or status.phase == "completed" else ready.last_transition_time,
@@ -95,6 +95,13 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
         stuck=_stuck(job) if state == "unready" and observed else "",
         detail="" if ready is None or ready.status == "True" else ready.message.rstrip("."),
     )
+
+
+def _is_handing_over(job: Job) -> bool:
+    """A job is unready while its output is paused, but unless that lasts, it is not down."""
+    stalled = conditions.find(job.status.conditions, "Stalled")
+    is_paused = any(each.reason == "OutputPaused" for each in job.status.conditions)
+    return is_paused and (stalled is None or stalled.status != "True")
 
 
 def _state(job: Job) -> State:

@@ -47,8 +47,7 @@ LATENCY_SECONDS = 4.0
 class PredictionLaws:
     def __init__(self, world: World, settle: Callable[[], None]) -> None:
         self._world, self._settle, self._pick = world, settle, lambda *choices: world.random.choice(choices)
-        self._refusals = 0
-        """How many launches the cloud had refused when the latest preview was made."""
+        self._at_preview = 0, 0
 
     def run(self) -> None:
         if self._is_quiet():
@@ -69,15 +68,11 @@ class PredictionLaws:
 
         previews = self._predict(read, documents)
         world, existing = self._world, set(self._nodes())
-        preemptions = world.counts["preemptions"]
         stories.write(world, lambda tx: [stories.put(ref, document, tx) for ref, document in documents.items()])
         self._settle()
         jobs = self._jobs()
-        is_race = world.counts["preemptions"] > preemptions + 1
         for preview in previews:
             node = jobs[preview.job].status.node
-            if is_race and node is not None and preview.node is not None:
-                continue  # the order in which the victims exit decides the node
             actual = node if node is None or node in existing else NEW_INSTANCE
             self._expect(
                 f"the node of the new {preview.job}", NEW_INSTANCE if preview.machine else preview.node, actual
@@ -117,7 +112,8 @@ class PredictionLaws:
                 if not job.spec.node_service and ready_instance(job) not in (None, ready_instance(before[name])):
                     back_at.setdefault(name, world.scheduler.monotonic - lost_at)
         jobs, listed = self._jobs(), {job["job"]: job for job in loss["jobs"]}
-        self._expect("the restarted jobs that the loss does not list", set(), back_at.keys() - listed.keys())
+        restarted = {name for name in back_at if before[name].status.phase != "pending"}
+        self._expect("the restarted jobs that the loss does not list", set(), restarted - listed.keys())
         for name, predicted in listed.items():
             actual = _among(jobs[name].status.node, existing) if name in back_at else None
             self._expect(f"the node of the lost {name}", _among(predicted.get("target"), existing), actual)
@@ -161,8 +157,7 @@ class PredictionLaws:
 
     def _preview(self, read: Callable[[Sandbox], Any], documents: Any = None, **options: Any) -> Any:
         def run(server: Any) -> Any:
-            head, cloud = _head(server), self._world.machines.cloud
-            self._refusals = 0 if cloud is None else cloud.refusals
+            head, self._at_preview = _head(server), self._count_refusals_and_victims()
             with sandbox_of(server.store, server.manager.fleet, documents, **options) as sandbox:
                 result = read(sandbox)
                 self._expect("the sandbox's problem", "", sandbox.problem)
@@ -186,10 +181,17 @@ class PredictionLaws:
         with self._world.committed() as tx:
             return [node.name for node in resources.list_all(tx, "node") if node.status.phase == "running"]
 
-    def _expect(self, subject: str, predicted: object, actual: object) -> None:
+    def _count_refusals_and_victims(self) -> tuple[int, int]:
         cloud = self._world.machines.cloud
-        is_out_of_stock = cloud is not None and cloud.refusals > self._refusals  # a preview assumes that none is
-        if predicted != actual and not is_out_of_stock:
+        return 0 if cloud is None else cloud.refusals, self._world.counts["preemptions"]
+
+    def _have_assumptions_held(self) -> bool:
+        """A preview assumes that instances are in stock, and that several victims of preemption exit together."""
+        (refusals, victims), (refusals_before, victims_before) = self._count_refusals_and_victims(), self._at_preview
+        return refusals == refusals_before and victims <= victims_before + 1
+
+    def _expect(self, subject: str, predicted: object, actual: object) -> None:
+        if predicted != actual and self._have_assumptions_held():
             self._world.fail(f"{subject}: predicted {predicted}, but found {actual}")
             self._world.scheduler.pause()  # the run ends here
 

@@ -16,7 +16,6 @@ from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import EffectRecord
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.laws import Grace, Laws
 from tests.simulation.machine import Process
@@ -53,11 +52,6 @@ class ReadinessLaws(Laws):
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         self._started[command.instance] = agent.machine.processes[command.instance]
         self.world.counts["finite starts"] += command.spec.runs_to_completion
-
-    def command_issued(self, command: EffectRecord) -> None:
-        """Once the server has told an instance to pause, it no longer counts on it."""
-        if command.kind == "PauseOutput":
-            self._learned.pop(command.request["instance"], None)
 
     def notified(self, note: object) -> None:
         """A cron job is Ready while it is waiting for its next run, and an array once it has a slot."""
