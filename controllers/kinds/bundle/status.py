@@ -133,6 +133,8 @@ def ready_condition(
         return condition("Ready", False, "JobDropped", f"{summary}; {', '.join(dropped)} will not be restarted")
     if cancelled := _describe_cancelled(jobs):
         return condition("Ready", False, "Cancelled", cancelled)
+    if worst is not None and not worst.is_problem and any(map(_is_displaced, services)):
+        return condition("Ready", False, "NoFit", summary + _warnings(worst, services, plan))
     if worst is not None and (worst.is_problem or worst.meaning.needs_capacity):
         status = None if worst.reason == "NodeSilent" else False
         return condition("Ready", status, worst.reason, summary + _quote(worst) + _warnings(worst, services, plan))
@@ -257,13 +259,15 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
 
 
 def _awaits_its_turn(job: Job) -> bool:
-    """Return True if the job is waiting for its start time, or is queued.
-
-    For a service that has run before, a wait in the queue is an outage.
-    """
+    """Return True if the job is waiting for its start time, or is queued without an outage."""
     if job.status.phase == "scheduled":
         return True
-    return _reason(job) == QUEUED and (job.spec.runs_to_completion or not job.status.ever_ran)
+    return _reason(job) == QUEUED and not _is_displaced(job)
+
+
+def _is_displaced(job: Job) -> bool:
+    """Return True for a queued service that has run before, which makes its wait an outage."""
+    return job.status.ever_ran and not job.spec.runs_to_completion and _reason(job) == QUEUED
 
 
 def _is_on_its_way(job: Job) -> bool:

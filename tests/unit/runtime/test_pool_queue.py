@@ -13,6 +13,7 @@ from rmctl.controllers.planning.replay import replay
 from rmctl.controllers.scheduling import turn
 from rmctl.placement import fleet as placement_fleet
 from rmctl.resources import conditions
+from rmctl.resources.health import health_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.records.local_times import format_local_time
@@ -132,6 +133,8 @@ def test_a_service_that_is_queued_after_losing_its_node_is_an_outage(pool, fleet
     fleet.advance(70, step=5)
     available = conditions.find(stage.get("bundle", "web").status.conditions, "Available")
     assert (stage.states("web"), available.status) == (["Queued"], "False")
+    health = health_of(stage.get("bundle", "web"))
+    assert (health.reason, health.needs_attention(0.0)) == ("NoFit", True)
 
 
 def test_a_pool_without_queue_does_none_of_the_queues_work(pool, fleet, monkeypatch):
