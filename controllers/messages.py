@@ -45,6 +45,8 @@ def migrate_command(job: Job) -> str:
     is_moving = conditions.find(job.status.conditions, "Moving") is not None
     if is_fixed or is_moving or job.deleting or not spec.active:
         return ""
+    if spec.volumes and job.status.phase != "running":  # its data may be lost, or may not exist yet
+        return ""
     return command("migrate", Name(job.ref))
 
 

@@ -54,6 +54,8 @@ class InterruptionPresenter(Presenter[Interruption]):
             Section("moved-jobs", "Moved before the deadline", tuple(Link(job_ref(job)) for job in status.moved_jobs)),
             Section("lost-jobs", "Not moved in time", tuple(Link(job_ref(job)) for job in status.lost_jobs)),
         ]
+        if not resources.contains(tx, Ref("node", node)):
+            return Findings(sections, ("rmctl get nodes",))
         return Findings(sections, (f"rmctl why node/{node}" if status.outcome else f"rmctl get drain/{node} -w",))
 
 

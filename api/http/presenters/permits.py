@@ -7,9 +7,12 @@ from collections.abc import Iterable
 from rmctl.api.http.presenters.report import Link, Section
 from rmctl.controllers.workloads.disruption import Budget, Request, Wait, may_disrupt
 from rmctl.controllers.workloads.disruption_causes import Cause
+from rmctl.controllers.workloads.rollout_cause import helpful_undo
 from rmctl.resources.commands import Name, command, set_secret
 from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import DisruptionCause, Job
+from rmctl.resources.kinds.node_service import NodeService
 from rmctl.store import resources
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
@@ -55,11 +58,19 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
             keys = dict.fromkeys((key.secret, key.key) for _, key in job.spec.secret_keys())
             return tuple(set_secret(job.project, *key) for key in keys if not secrets.contains(tx, job.project, *key))
         case "NoProgram":
-            return tuple(command(verb, job.belongs_to) for verb in ("edit", "undo"))
+            return (command("edit", job.belongs_to), *_undo_steps(tx, job))
         case "ReplacementFailed":
-            return (command("logs", Name(job.ref), "--previous"), command("undo", job.belongs_to))
+            remedies = _undo_steps(tx, job) or (command("edit", job.belongs_to),)
+            return (command("logs", Name(job.ref), "--previous"), *remedies)
         case _:
             return ()
+
+
+def _undo_steps(tx: Tx, job: Job) -> tuple[str, ...]:
+    """Suggest the undo that returns to the last good version, if there is one."""
+    owner = resources.find(tx, job.belongs_to)
+    targets = helpful_undo(owner.status.rollout.cause, owner) if isinstance(owner, Bundle | NodeService) else ()
+    return (command("undo", *targets),) if targets else ()
 
 
 def _siblings(tx: Tx, job: Job) -> list[Job]:

@@ -68,6 +68,15 @@ def test_only_a_job_that_can_move_is_suggested_for_a_migration(entries, advice) 
     assert stage.condition_tuple("ResilienceDegraded")[2] == f"SameNode: both replicas share node a{advice}"
 
 
+def test_a_job_whose_volume_has_no_data_yet_is_not_suggested_for_a_migration() -> None:
+    entry = a_job_entry("db", image="db", container={"volumes": {"/data": "data"}})
+    stage = BundleStage.of(entry, volumes=[{"name": "data"}], resiliencePolicy={"sameNode": "forbid"})
+    stage.run()
+    stage.domains = {"a": domain("a")}
+    stage.all("starting", (False, "Starting"), node="a").run()
+    assert stage.condition_tuple("ResilienceDegraded")[2] == "SameNode: both replicas share node a"
+
+
 @pytest.mark.req("FA12", "S12")
 def test_resilience_degraded_clears_once_the_replicas_are_separated() -> None:
     stage = BundleStage.of(resiliencePolicy={"sameNode": "forbid"})

@@ -13,6 +13,7 @@ from rmctl.api.http.presenters.report import Report
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.drain import DrainedJob
+from rmctl.resources.kinds.job import Deferral
 from rmctl.resources.kinds.migration import PhaseTimes
 from rmctl.resources.names import Ref
 from rmctl.store import nodes, resources
@@ -142,6 +143,23 @@ def test_an_aborted_migration_suggests_no_retry_for_a_job_that_cannot_move(moved
     moved.move("pending", "aborted", outcome="aborted", reason="no node fits")
     moved.store.write(lambda tx: change(tx, resources.get(tx, JOB)))
     assert moved.why(MIGRATION).steps == steps
+
+
+@pytest.mark.parametrize("reason", ["ReplacementFailed", "NoProgram"])
+def test_a_failed_update_suggests_no_undo_without_a_good_version(moved: MigrationHarness, reason) -> None:
+    moved.put(
+        JOB,
+        {},
+        condition("Ready", False, reason),
+        deferred=Deferral(cause="update", reason=reason, message="x"),
+    )
+    assert moved.why(JOB).steps[-1] == "rmctl edit bundle/b"
+
+
+def test_an_interruption_does_not_refer_to_a_node_that_is_gone(moved: MigrationHarness) -> None:
+    ref = Ref("interruption", "node-a")
+    moved.put(ref, {"node": "node-a"}, condition("Ready", True, "NodeGone"), outcome="nodeGone")
+    assert moved.why(ref).steps == ("rmctl get nodes",)
 
 
 def test_a_failed_migration_shows_the_new_instances_last_output(moved: MigrationHarness) -> None:
