@@ -63,12 +63,14 @@ from rmctl.resources.names import Ref
 from rmctl.resources.reasons import PROTECTED, ReadyReason
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_pin import ImagePin
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import Invalid
 from rmctl.store.specs.generations import record_images
 
 VERSION_LABEL = "rmctl/version"
 """The job label that records which version of its service the job has."""
 MAX_LISTED = 20
+MAX_NAMED_NODES = 3
 
 
 @dataclass(frozen=True)
@@ -321,7 +323,7 @@ def _with_conditions(
     held: int = 0,
     wait: str = "",
 ) -> NodeServiceStatus:
-    """Set the counts and conditions, ignoring lost nodes and nodes where the job was stopped manually.
+    """Set the counts and conditions, ignoring lost nodes, unless all are, and those where the job was stopped.
 
     `held` is the number of jobs still on an older version, and `wait` describes what the rollout is waiting for.
     """
@@ -351,6 +353,10 @@ def _with_conditions(
         ready = condition("Ready", False, PROTECTED, ready.message)
     if problem and (template := service.spec.job.template) is not None and template not in view.templates:
         ready = ready.because_of(Cause.of(Ref("template", template, PROJECT), "Missing"))
+    elif view.nodes and not live_nodes and ready.status == "True":
+        lost = abridged([node.name for node in view.nodes], MAX_NAMED_NODES)
+        ready = condition("Ready", False, "JobNotReady", f"is not running, because its nodes are lost: {lost}")
+        ready = ready.because_of(view.nodes[0].ref)
     elif not problem:
         ready = ready.because_of(find_culprit(filter(None, nodes.values()), status.rollout.halt))
     return status.model_copy(

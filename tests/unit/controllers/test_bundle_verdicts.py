@@ -236,3 +236,18 @@ def test_a_node_service_reports_the_stall_of_a_job_until_its_spec_changes(fleet)
     fleet.apply(name, {"job": {"command": ["present"], "requirements": {"requiredCapacity": 0.1}}})
     fleet.advance(4, step=2)
     assert verdict(fleet, name) == ("AllRunning", "healthy")
+
+
+def test_a_node_service_whose_only_node_is_lost_is_not_healthy(fleet):
+    name = "node-service/logs"
+    fleet.apply(name, {"pool": "local", "job": {"command": ["run"], "requirements": {"requiredCapacity": 0.1}}})
+    fleet.advance(4, step=2)
+    fleet.disconnect("a")
+    fleet.advance(70, step=5)
+    ready = find(fleet.get(name).status.conditions, "Ready")
+    assert (ready.status, ready.reason, ready.message, str(ready.cause.ref)) == (
+        "False",
+        "JobNotReady",
+        "is not running, because its nodes are lost: a",
+        "node/a",
+    )
