@@ -48,11 +48,12 @@ from tests.simulation.replica_laws import PrivateNetworkLaws
 from tests.simulation.serving_laws import ServingLaws
 from tests.simulation.stop_laws import StopLaws
 from tests.simulation.traffic_laws import TrafficLaws
+from tests.simulation.truth_laws import TruthLaws
 
 SIZES = (3, 4, 5, 5, 5)
 """How many groups a seed draws."""
 MIN_MEETINGS_PER_1000 = 20
-COMMON_LAWS: tuple[type[Laws], ...] = (StopLaws, ServingLaws, EndTimeLaws, AdviceLaws)
+COMMON_LAWS: tuple[type[Laws], ...] = (StopLaws, ServingLaws, EndTimeLaws, TruthLaws, AdviceLaws)
 
 
 @dataclass(frozen=True)
