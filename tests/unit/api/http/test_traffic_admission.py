@@ -6,6 +6,7 @@ import httpx
 import pytest
 
 from rmctl.api.http.services import Caller
+from rmctl.controllers.admission.missing_references import not_found
 from rmctl.store import resources
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.http_serving import API, a_document, serving
@@ -106,3 +107,8 @@ def test_a_routed_process_without_a_probe_gets_a_warning(server):
 def test_a_bundle_without_a_backup_cannot_be_switched(server):
     response = server.client.post(f"{API}/bundles/shop/switch", json={"to": "backup"})
     assert (response.status_code, "resiliencePolicy" in response.text) == (400, True)
+
+
+def test_a_missing_address_is_reported_with_the_known_ones():
+    hints = [not_found("spec.address", "address", "front", known).hint for known in ((), ("ingest",))]
+    assert hints == ["addresses: none yet", "addresses: ingest"]
