@@ -9,7 +9,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads.move_phases import is_irreversible
-from rmctl.resources.commands import Name, quoted
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, Move, MovePhase
@@ -147,7 +147,8 @@ def _conditions(migration: Migration, status: MigrationStatus) -> Iterator[Condi
     elif status.source_ended:
         yield condition("Stalled", True, "Aborted", f"{message}; the job is no longer running on {status.source_node}")
     elif phase in ("aborted", "lost"):
-        retry = f"Run {quoted('migrate', Name(job_ref(migration.spec.job, migration.project)))} to retry"
+        # This message is never revised, and whether the job can be moved again may change.
+        retry = f"To retry, see {quoted('why', migration.ref)}"
         consequence = "the job stays on its node" if phase == "aborted" else "the job will be rescheduled automatically"
         yield condition("Stalled", True, reason, f"{message}; {consequence}. {retry}")
 

@@ -8,12 +8,15 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
+from rmctl.api.http.resources.references import EXPERIMENTS
+from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.store import resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.cluster.servers import LEASE_SECONDS
+from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 from tests.simulation import groups
 from tests.simulation.advice_mix import AdviceMix
@@ -168,6 +171,8 @@ class World:
             disconnect = {"silentSeconds": self.silent_seconds, "lostSeconds": self.lost_seconds}
             pool = {**self.profile.pool, **({} if self.mix is None else self.mix.pool)}
             resources.create(tx, Ref("pool", "local"), a_pool(disconnect=disconnect, **pool))
+            if self.groups:
+                meta.put(tx, EXPERIMENTS, [NODE_SERVICES])
             for zone in ZONES[: self.profile.nodes]:
                 node_credentials.issue_join(tx, f"join-node-{zone[-1]}", f"node-{zone[-1]}", pool="local", ttl=1e9)
         for zone in ZONES[: self.profile.nodes]:

@@ -195,7 +195,7 @@ def _status(
         ready.because_of(_find_cause(bundle, view, jobs, broken, plan, problem)),
         conditions.complete_condition(ready),
         bundle_status.available_condition(bundle, plan.surplus.standing_in(jobs), missing),
-        bundle_status.resilience_condition(bundle, jobs, view.domains),
+        bundle_status.resilience_condition(bundle, jobs, view.domains, view.volumes),
         bundle_status.stalled_condition(bundle, jobs, broken, plan, problem),
     )
     return BundleStatus(

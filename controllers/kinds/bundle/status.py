@@ -20,6 +20,7 @@ from rmctl.resources.endings import ending_of, has_completed, has_ended_for_good
 from rmctl.resources.health import assess
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec, Verdict
+from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.model import updated
 from rmctl.resources.names import JobKey
 from rmctl.resources.reasons import PROTECTED, QUEUED, BundleReason, Reason, meaning_of
@@ -374,7 +375,9 @@ def _zones_of(jobs: Sequence[Job]) -> Iterator[str]:
             yield f"{role} {' and '.join(zones)}"
 
 
-def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[str, Domain]) -> Condition | None:
+def resilience_condition(
+    bundle: Bundle, jobs: Sequence[Job], domains: Mapping[str, Domain], volumes: Mapping[str, Volume]
+) -> Condition | None:
     """Return the ResilienceDegraded condition, or None if the bundle has never been degraded.
 
     A bundle is degraded if its resilience policy is violated, or if all jobs of an entry with a `count` share one node.
@@ -388,7 +391,9 @@ def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[s
         if not job.spec.node:
             misplaced.append(job)
     if violations:
-        migrate = next(filter(None, map(migrate_command, misplaced)), "")
+        busy = {name for name, volume in volumes.items() if volume.status.operation is not None}
+        movable = (job for job in misplaced if busy.isdisjoint(job.spec.volumes.values()))
+        migrate = next(filter(None, map(migrate_command, movable)), "")
         remedy = f". Run `{migrate}` to find a better node" if migrate else ""
         return condition(
             "ResilienceDegraded", True, violations[0][0], "; ".join(text for _, text in violations) + remedy
