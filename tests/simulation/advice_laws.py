@@ -99,11 +99,17 @@ class AdviceLaws(Laws):
         return verdict not in self._explained and not (is_routine and self.world.seed % ROUTINE_EVERY)
 
     def committed(self, notes: Sequence[object]) -> None:
-        """An event is never revised, so it is judged by the state in which it was recorded."""
+        """An event is never revised, so it is judged by the state in which it was recorded.
+
+        One that only announces a condition is judged with that condition.
+        """
         if self.world.server is None or not any(map(_may_advise, notes)):
             return
+        written = (note.resource for note in notes if isinstance(note, ResourceWritten))
+        announced = {(each.source, each.lines) for resource in written for each in _in_conditions(resource)}
         with self.world.committed() as tx:
-            for refusal in self._refusals(tx, self._in_new_events(tx)):
+            advice = (each for each in self._in_new_events(tx) if (each.source, each.lines) not in announced)
+            for refusal in self._refusals(tx, advice):
                 self.world.fail(refusal)
 
     def _in_new_events(self, tx: Tx) -> list[Advice]:

@@ -80,7 +80,8 @@ class ImprovementMix(CloudMix):
 
     def add_bundle(self, bundles: dict[Ref, Document], vcpu: float, gpu: bool = False, **fields: object) -> Document:
         needs = {"requiredCapacity": vcpu, **({"requiredGpuCapacity": 1, "requiredGpuModel": GPU_MODEL} if gpu else {})}
-        ref = Ref("bundle", f"s{len(self.small) + len(self.fillers) + len(self.late)}", "default")
+        prefix = "s" if self.service is None else "m"  # a bundle cannot share the node service's name
+        ref = Ref("bundle", f"{prefix}{len(self.small) + len(self.fillers) + len(self.late)}", "default")
         bundles[ref] = a_bundle(a_job_entry("small", requirements=needs, **fields), update=self.update)
         return bundles[ref]
 

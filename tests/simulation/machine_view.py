@@ -115,15 +115,24 @@ class MachineView:
         return ""
 
     def _owner_outage(self, owner: Bundle | NodeService) -> str:
-        jobs = [job for job in self._services if job.owner == owner.uid and job.spec.role == active_role(owner)]
+        jobs = self._active_jobs(owner)
         if isinstance(owner, NodeService):
             return (
                 "no machine has a ready instance of it"
                 if jobs and not any(self._ready[job.uid] for job in jobs)
                 else ""
             )
-        down = {job.spec.entry for job in jobs} - {job.spec.entry for job in jobs if self._on_the_lan(job)}
+        down = {job.spec.entry for job in self.list_down_jobs(owner)}
         return f"no machine on the LAN has a ready instance of {', '.join(sorted(down))}" if down else ""
+
+    def _active_jobs(self, owner: Bundle | NodeService) -> list[Job]:
+        return [job for job in self._services if job.owner == owner.uid and job.spec.role == active_role(owner)]
+
+    def list_down_jobs(self, bundle: Bundle) -> list[Job]:
+        """Return the active replica's jobs whose whole entry is down."""
+        jobs = self._active_jobs(bundle)
+        serving = {job.spec.entry for job in jobs if self._on_the_lan(job)}
+        return [job for job in jobs if job.spec.entry not in serving]
 
     def _on_the_lan(self, job: Job) -> list[Process]:
         return [process for process in self._ready[job.uid] if process.facts.node not in self._world.lan.isolated]

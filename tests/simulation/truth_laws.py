@@ -49,7 +49,7 @@ class TruthLaws(Laws):
         self._resources: dict[str, AnyResource] = {}
         self._index = StatusIndex()
         self._started: set[str] = set()
-        """The UIDs of the jobs that a machine has started, and of their owners."""
+        """The UIDs of the jobs that a machine has started."""
         self._since: dict[tuple[str, str], float] = {}
         self._servers: list[object] = []
         self._blind_until = 0.0
@@ -65,8 +65,7 @@ class TruthLaws(Laws):
                 pass
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
-        if (job := self.world.watcher.jobs.get(command.job_uid)) is not None:
-            self._started |= {job.uid, job.owner or job.uid}
+        self._started.add(command.job_uid)
 
     def check(self) -> None:
         world, now = self.world, self.world.scheduler.monotonic
@@ -123,14 +122,15 @@ class TruthLaws(Laws):
                 if isinstance(resource, Bundle) and resource.spec.failover and machines.is_due_to_fail_over(resource):
                     seconds = resource.spec.failover.after_seconds + REACTION_SECONDS
                     yield Lie(resource, "is called healthy without switching", outage, seconds)
-            elif not self._is_told(resource, verdicts):
+            elif not self._is_told(resource, verdicts, machines):
                 yield Lie(resource, "is not a problem", outage, seconds)
             elif health.nature == "changing" and (node := machines.absent_data_node(resource)):
                 yield Lie(resource, "is said to be merely changing", f"its data is out of reach on {node}", seconds)
 
-    def _is_told(self, resource: AnyResource, verdicts: StatusSnapshot) -> bool:
+    def _is_told(self, resource: AnyResource, verdicts: StatusSnapshot, machines: MachineView) -> bool:
         """Only the wait for a first start is no problem. A job that is waiting again is reported through its owner."""
-        if isinstance(resource, Job | Bundle) and resource.uid not in self._started:
+        down = machines.list_down_jobs(resource) if isinstance(resource, Bundle) else [resource]
+        if isinstance(resource, Job | Bundle) and self._started.isdisjoint(job.uid for job in down):
             return True
         uids = (resource.uid, resource.owner) if isinstance(resource, Job) else (resource.uid,)
         return any(uid in verdicts.by_uid and verdicts.by_uid[uid].health.is_unready for uid in uids)
