@@ -154,6 +154,7 @@ def detail(
     presenter, document = present(resource, tx.now), show(tx, resource)
     children = resources.children(tx, resource.uid)
     line, *owned = entries(tx, (resource, *children[:MAX_CHILDREN]))
+    listed = (child.ref for child in children[:MAX_CHILDREN])
     ready = conditions.find(resource.status.conditions, "Ready")
     progress = array_progress(tx, resource, line.href)
     restarts = resource.status.restarts if presenter.runs_instances and progress is None else None
@@ -173,7 +174,7 @@ def detail(
         changes=list_changes(tx, resource),
         owned_title=presenter.children_title,
         owned=tuple(owned),
-        route_hrefs=tuple(page_url(*child.ref) for child in children[:MAX_CHILDREN] if child.ref.kind == "route"),
+        route_hrefs=tuple(page_url(*ref) for ref in listed if ref.kind in presenter.route_kinds),
         more_owned=len(children) - len(owned),
         sections=tuple(map(_report_section, _sections(report))),
         steps=report.steps,

@@ -80,6 +80,8 @@ class Presenter(Generic[R]):
     """The charts to show on the resource's web page."""
     children_title: ClassVar[str] = "Owned resources"
     """The heading for the resource's children on its web page."""
+    route_kinds: ClassVar[tuple[str, ...]] = ()
+    """The kinds of children that its web page lists as routes instead."""
 
     def __init__(self, resource: R, now: float) -> None:
         self.resource = resource

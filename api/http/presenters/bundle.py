@@ -26,6 +26,7 @@ from rmctl.store.db.transaction import Tx
 class BundlePresenter(Presenter[Bundle]):
     kind = "bundle"
     children_title = "Jobs"
+    route_kinds = ("route",)
 
     def where(self, _tiers: Tiers) -> str:
         return self.resource.spec.pool
