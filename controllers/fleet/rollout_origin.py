@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.workloads.rollout_cause import Owner, read_trail
+from rmctl.controllers.workloads.rollout_cause import Owner, Trail, find_unproven_entries, read_trail
 from rmctl.controllers.workloads.rollout_inputs import RolloutOrigin
+from rmctl.controllers.workloads.spec_fields import changed_fields, entries, is_rolled
 from rmctl.resources.kinds.template import Template
 
 
@@ -18,4 +19,37 @@ def observe_change(owner: Owner, templates: Sequence[Template], reader: FleetRea
     restored = origins[0].repeats if origins[0].written_at == latest else None
     restorable = tuple(reader.pinned_images(owner.uid, restored)) if undo else ()
     trail = read_trail(owner, templates, reader.revisions)
-    return RolloutOrigin(any(origin.guarded for origin in origins), undo, restorable, trail)
+    unproven = _find_unproven(owner, templates, trail, reader) if undo else frozenset()
+    return RolloutOrigin(any(origin.guarded for origin in origins), undo, restorable, trail, unproven)
+
+
+def _find_unproven(
+    owner: Owner, templates: Sequence[Template], trail: Trail | None, reader: FleetReader
+) -> frozenset[str]:
+    """Return the entries that an undo has not returned to a good version."""
+    resources: tuple[Owner | Template, ...] = (owner, *templates)
+    restored = {resource.ref for resource in resources if _is_restored(resource, trail, reader)}
+    if trail is not None:
+        return find_unproven_entries(owner, trail, restored)
+    return frozenset() if len(restored) == len(resources) else frozenset(entries(owner.name, owner.document))
+
+
+def _is_restored(resource: Owner | Template, trail: Trail | None, reader: FleetReader) -> bool:
+    """Return True if an undo has replaced the resource's version with that of a generation that became ready.
+
+    An undo to the last good version does not count, because it may have reverted only some of the fields.
+    """
+    number = reader.origin(resource).repeats
+    if number is None or (trail is not None and number == _last_good_generation(resource, trail)):
+        return False
+    revisions = reader.revisions(resource, number)
+    if revisions[0].number != number or not revisions[0].was_ready:
+        return False
+    before, current = revisions[-2].document, resource.document
+    return any(is_rolled(field, before, current) for field in changed_fields(before, current))
+
+
+def _last_good_generation(resource: Owner | Template, trail: Trail) -> int | None:
+    if isinstance(resource, Template):
+        return trail.last_good.templates.get(resource.name)
+    return trail.last_good.generation

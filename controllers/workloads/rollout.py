@@ -73,6 +73,8 @@ class Policy:
     max_unavailable: int = 1
     min_ready_seconds: float = 0.0
     canary: int = 0
+    canary_groups: frozenset[str] | None = None
+    """If set, only these groups pause after their canaries."""
     timeout_seconds: float | None = None
     all_at_once: bool = False
     skips_down: bool = False
@@ -363,6 +365,8 @@ class _Rollout:
     def canaries_left(self, group: str, watched: Sequence[Member]) -> int | None:
         """Return the number of canaries still to be released, or None if the rollout will not pause."""
         if not self.policy.canary or self.progress.promoted:
+            return None
+        if self.policy.canary_groups is not None and group not in self.policy.canary_groups:
             return None
         return max(self.policy.canary - self.changed_count(group, watched), 0)
 

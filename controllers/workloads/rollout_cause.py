@@ -125,6 +125,13 @@ def find_cause(owner: Owner, trail: Trail, jobs: Iterable[Job], rollout: Rollout
     return RolloutCause(last_good=trail.last_good, changes=tuple(changes), restart=restart)
 
 
+def find_unproven_entries(owner: Owner, trail: Trail, restored: Collection[Ref]) -> frozenset[str]:
+    """Return the entries that differ from the last good version, except through the specs of `restored`."""
+    writes = (*_own_writes(owner, trail), *_template_writes(owner, trail))
+    unproven = (write for write in writes if _ref_of(write.template, owner) not in restored)
+    return frozenset(entry for write in unproven for entry in write.rolled)
+
+
 def _own_writes(owner: Owner, trail: Trail) -> Iterator[_Write]:
     names = frozenset(entries(owner.name, trail.own[-1].document))
     if trail.own[0].number != trail.last_good.generation:
@@ -202,7 +209,11 @@ def _restart(trail: Trail) -> Restart | None:
 
 
 def ref_of(change: SpecChange, owner: Owner) -> Ref:
-    return Ref("template", change.name, owner.project or PROJECT) if change.kind == "template" else owner.ref
+    return _ref_of(change.name if change.kind == "template" else "", owner)
+
+
+def _ref_of(template: str, owner: Owner) -> Ref:
+    return Ref("template", template, owner.project or PROJECT) if template else owner.ref
 
 
 def undo_targets(cause: RolloutCause, owner: Owner) -> tuple[Ref, ...]:

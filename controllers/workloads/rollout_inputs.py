@@ -35,17 +35,18 @@ def spec_version(spec: JobSpec) -> str:
 
 
 def policy_of(owner: Bundle | NodeService, change: RolloutOrigin, specs: Iterable[tuple[JobSpec, JobSpec]]) -> Policy:
-    """Build the rollout policy. Undos and plain restarts skip the canary.
+    """Build the rollout policy. Plain restarts skip the canary, and so do the entries that an undo rolls back.
 
     `specs` holds the current and desired spec of each outdated job.
     """
     update = owner.spec.update
     default_min_ready = GUARDED_MIN_READY_SECONDS if change.undone_on_failure(update.on_failure) else 0.0
-    has_canary = update.canary > 0 and not change.undo and not all(_is_restart(*pair) for pair in specs)
+    has_canary = update.canary > 0 and not change.is_rollback and not all(_is_restart(*pair) for pair in specs)
     return Policy(
         max_unavailable=update.max_unavailable,
         min_ready_seconds=default_min_ready if update.min_ready_seconds is None else update.min_ready_seconds,
         canary=update.canary if has_canary else 0,
+        canary_groups=change.unproven if change.undo else None,
         timeout_seconds=update.ready_timeout_seconds,
         all_at_once=isinstance(owner, Bundle) and owner.spec.update.strategy == "allAtOnce",
         skips_down=isinstance(owner, NodeService),
@@ -185,12 +186,18 @@ class RolloutOrigin:
     guarded: bool = False
     """True if the owner or one of its templates was written by an `apply --undo-on-failure` that is still in effect."""
     undo: bool = False
-    """True if the latest write to the owner or its templates was an undo. An undo skips the canary pause."""
+    """True if the latest write to the owner or its templates was an undo."""
     restorable: tuple[ImagePin, ...] = ()
     """For an undo, the image digests of earlier versions, best match first."""
     trail: Trail | None = None
     """The specs written since the last good version. None unless a rollout is in progress or may begin."""
+    unproven: frozenset[str] = frozenset()
+    """For an undo, the entries whose version has never been good. Not every undo goes back."""
+
+    @property
+    def is_rollback(self) -> bool:
+        return self.undo and not self.unproven
 
     def undone_on_failure(self, on_failure: str) -> bool:
         """Return True if a failed rollout would be undone automatically. If so, `minReadySeconds` defaults to 30."""
-        return not self.undo and (self.guarded or on_failure == "undo")
+        return not self.is_rollback and (self.guarded or on_failure == "undo")

@@ -16,7 +16,7 @@ from rmctl.api.http.operations.undo_watcher import settle
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch
 from rmctl.api.http.resources.references import References
-from rmctl.api.http.resources.writes import WriteResult
+from rmctl.api.http.resources.writes import WriteResult, delete
 from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import guard_batch
 from rmctl.resources.canonical_json import Document
@@ -45,6 +45,9 @@ class ApiUser:
     def scale(self, name: str, entry: str, count: int) -> WriteResult:
         request, options = ScaleRequest(entry, count, delete_volumes=False), WriteOptions("rmctl")
         return self._write(lambda tx: _recorded(tx, scale(tx, ref_of(name), request, options, References(tx))))
+
+    def delete(self, name: str) -> None:
+        self._write(lambda tx: delete(tx, ref_of(name), CALLER))
 
     def promote(self, name: str) -> None:
         self._write(lambda tx: promote(tx, ref_of(name), CALLER.name))
