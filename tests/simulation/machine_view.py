@@ -106,7 +106,7 @@ class MachineView:
     def absent_data_node(self, resource: AnyResource) -> str:
         """Return the unreachable node with the persistent data of a job that is down, or of such a job of a bundle."""
         for job in self._services:
-            if resource.uid not in (job.uid, job.owner) or self._ready[job.uid]:
+            if resource.uid not in (job.uid, job.owner) or self._on_the_lan(job):
                 continue
             for volume in filter(None, (self._volumes.get((job.project, name)) for name in job.spec.volumes.values())):
                 is_replaced = volume.status.operation is not None or not volume.is_persistent
