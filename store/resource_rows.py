@@ -217,7 +217,7 @@ def list_pending(tx: Tx, kind: str) -> tuple[AnyResource, ...]:
 
 
 def _is_pending(row: Any) -> bool:
-    if '"needsSlots":true' in row.status or '"wait":{' in row.status or '"preemption":{' in row.status:
+    if any(mark in row.status for mark in ('"needsSlots":true', '"wait":{', '"preemption":{', '"nomination":{')):
         return True
     may_be_pending = '"pending"' in row.status or '"phase"' not in row.status
     return may_be_pending and json.loads(row.status).get("phase") in (None, "pending")

@@ -63,8 +63,8 @@ class Outcome(NamedTuple):
     has_edge: bool
     doubt: str = ""
     """Why a launch that the recovery needs may fail."""
-    preempts: bool = False
-    """Whether the recovery preempts jobs. Queued jobs then compete for what is left, which only a preview foresees."""
+    depends_on_queue: bool = False
+    """Whether a job preempts others, or has to queue because it is preemptible. Only a preview foresees the result."""
 
     @property
     def down(self) -> int:
@@ -72,7 +72,7 @@ class Outcome(NamedTuple):
 
     @property
     def is_harmless(self) -> bool:
-        return not (self.stranded or self.uncovered or self.has_edge or self.preempts)
+        return not (self.stranded or self.uncovered or self.has_edge or self.depends_on_queue)
 
 
 class SurvivalCheck:
@@ -124,7 +124,8 @@ class SurvivalCheck:
         recovering -= excluded | {job.ref for job in exhausted}
         with Trial(self._view) as trial:
             placed = dict(self._recover(jobs, recovering, case, trial))
-            doubt, preempts = self._find_doubt(trial), trial.has_preempted
+            doubt = self._find_doubt(trial)
+        queues = self.pool.spec.queue is not None and any(job.spec.preemptible for job in jobs if job.ref in covered)
         obstacles = {job.ref: self._find_start_obstacle(job) for job in jobs if job.ref in placed}
         started = {ref: node for ref, node in placed.items() if not obstacles.get(ref)}
         stranded = {ref: obstacles.get(ref, "") for ref in covered - started.keys()}
@@ -135,7 +136,9 @@ class SurvivalCheck:
         elif stranded:
             reason = "CannotStart" if all(stranded.values()) else "NoRoom"
         targets = {ref: node for ref, node in started.items() if ref in covered}
-        return Outcome(case, targets, stranded, others.difference(started), reason, has_edge, doubt, preempts)
+        return Outcome(
+            case, targets, stranded, others.difference(started), reason, has_edge, doubt, queues or trial.has_preempted
+        )
 
     def covers(self, job: Job, node: str) -> bool:
         """Return True if the promise applies to a job whose node has already failed."""

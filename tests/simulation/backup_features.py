@@ -38,7 +38,8 @@ def back_up_in_the_end(mix: VolumeMix) -> None:
     """If faults and other operations have prevented every backup, take one of the fleet that they leave behind."""
 
     def finale() -> None:
-        if not mix.world.counts["backups"]:
+        is_protected = any(job.status.protection for job in mix.world.watcher.jobs.values())
+        if not (mix.world.counts["backups"] or is_protected):
             mix.begin("backup")
 
     mix.finales.append(finale)

@@ -136,7 +136,7 @@ class PredictionLaws:
         for outcome in self._on_server(test_every_case):
             if "spares" in self._world.mix.traits and outcome.reason == "Braked":
                 continue  # a surplus spare may be about to be terminated, and then does not count as silent
-            if outcome.preempts:
+            if outcome.depends_on_queue:
                 continue  # the verdict then comes from a preview
             if outcome.case.zone and len(outcome.case.nodes) == 1 and not self._world.profile.cloud:
                 continue  # the same as losing the node

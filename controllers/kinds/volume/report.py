@@ -12,7 +12,7 @@ from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.volume import Copy, Operation
+from rmctl.resources.kinds.volume import ABORTED, Copy, Operation
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.reasons import VolumeReason, meaning_of
 
@@ -70,7 +70,7 @@ def _find_lost_node(builder: DecisionBuilder) -> Ref | None:
 def _find_backup_failure(builder: DecisionBuilder) -> str:
     """Return the error of this data's last backup, unless an earlier one is recent enough."""
     policy, status = builder.volume.spec.backup, builder.status
-    attempt = next((past for past in status.finished if past.action == "backup"), None)
+    attempt = next((past for past in status.finished if past.action == "backup" and past.error != ABORTED), None)
     if policy is None or attempt is None or status.backups_since is None or attempt.started_at < status.backups_since:
         return ""
     last = status.last_backup

@@ -16,6 +16,7 @@ from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import clouds_in
 from tests.support.disruptions import alive, protect, variants, waits_for
 from tests.support.elastic_fleet import elastic_fleet, ref_of
+from tests.support.previews import read_fleet
 
 WEB = "job/svc/primary/web"
 
@@ -110,6 +111,16 @@ def test_a_change_preempts_what_it_needs_once_and_keeps_its_instance_meanwhile(f
     assert all(nominee.ref != ref_of(WEB) for nominee in fleet.manager.fleet.backlog("local").nominees)
 
 
+def test_a_restarted_server_knows_what_is_held_for_an_update_that_is_stopping(fleet):
+    finish_stops = delay_stops(fleet)
+    fleet.apply("bundle/svc", service(1.5))
+    finish_stops()
+    assert fleet.get(WEB).status.phase == "stopping"
+    with fleet.store.read() as tx:
+        nominees = read_fleet(fleet.store, tx).backlog("local").nominees
+    assert ref_of(WEB) in [nominee.ref for nominee in nominees]
+
+
 @variants("change", "update", "drain", "migration")
 def test_nothing_is_preempted_until_the_gate_lets_the_change_proceed(fleet, change):
     begin, victims = CHANGES[change]
@@ -180,7 +191,7 @@ def test_survival_counts_on_preemption_as_a_real_loss_does(fleet, is_protected, 
         copy = fleet.manager.fleet.copy()
         check = SurvivalCheck(FleetReader(tx, copy, 0.0), copy, fleet.get("pool/local"))
         (outcome,) = (check.test(case) for case in check.cases() if case.name == "node/a")
-    assert (outcome.reason, outcome.preempts, outcome.is_harmless) == (reason, not is_protected, False)
+    assert (outcome.reason, outcome.depends_on_queue, outcome.is_harmless) == (reason, not is_protected, False)
 
 
 @variants("change", "update", "drain", "migration", "new job")
