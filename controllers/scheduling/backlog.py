@@ -18,6 +18,7 @@ from rmctl.placement import FleetView, Request
 from rmctl.placement.filters import may_host, may_host_with_devices
 from rmctl.placement.usage import Demand
 from rmctl.resources import conditions
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import QueuePolicy
 from rmctl.resources.kinds.reservation import Reservation
@@ -408,7 +409,8 @@ def _rank(resource: Pending) -> tuple[bool, int, float]:
     Reservations that preempt others rank first. Otherwise, the jobs and reservations that they are about to preempt
     would be granted capacity, only to lose it again.
     """
-    since = resource.status.waiting_since or resource.created_at
+    # A stored time has millisecond precision, which must not put its job ahead of one that has yet to store it.
+    since = resource.status.waiting_since or whole_milliseconds(resource.created_at)
     if isinstance(resource, Reservation):
         return not resource.spec.preempts, -resource.status.priority, since
     if resource.status.wait is not None and resource.status.wait.reason == "Primary":

@@ -45,7 +45,7 @@ class MachineView:
     def _should_serve(self, job: Job) -> bool:
         """The watcher checks `completed` against the machines. Work that ends by itself has no one to serve."""
         is_over = job.spec.is_over(self._world.scheduler.now) or job.status.phase == "completed"
-        is_finite = job.spec.runs_to_completion or job.spec.is_cron or job.spec.tasks is not None
+        is_finite = job.spec.runs_to_completion or job.spec.schedule is not None or job.spec.tasks is not None
         return job.spec.active and not (job.deleting or is_over or is_finite)
 
     def outage(self, resource: AnyResource) -> str:
