@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from rmctl.controllers.fleet.status_index import StatusIndex, StatusSnapshot
-from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.edge import Edge
@@ -23,7 +22,6 @@ from tests.simulation.machine_view import AnyResource, MachineView
 from tests.simulation.watcher import MASS_FAILURE
 
 if TYPE_CHECKING:
-    from tests.simulation.agent import SimAgent
     from tests.simulation.world import World
 
 JUDGED = (Job, Bundle, NodeService, Node, Volume, Route, Edge, Address)
@@ -49,7 +47,7 @@ class TruthLaws(Laws):
         self._resources: dict[str, AnyResource] = {}
         self._index = StatusIndex()
         self._started: set[str] = set()
-        """The UIDs of the jobs that a machine has started."""
+        """The UIDs of the jobs that a machine has reported as ready. A start that was called off is still the first."""
         self._since: dict[tuple[str, str], float] = {}
         self._servers: list[object] = []
         self._blind_until = 0.0
@@ -64,12 +62,10 @@ class TruthLaws(Laws):
             case _:
                 pass
 
-    def forking(self, agent: SimAgent, command: StartJob) -> None:
-        self._started.add(command.job_uid)
-
     def check(self) -> None:
         world, now = self.world, self.world.scheduler.monotonic
         self._follow_servers(now)
+        self._started |= {process.facts.uid for process in world.processes() if process.is_known_ready}
         if world.server is None:
             return
         with world.committed() as tx:
