@@ -110,7 +110,7 @@ def drain(
         if output_format in ("json", "yaml"):
             emit(preview, output_format)
         else:
-            _print_preview(preview)
+            _print_preview(preview, is_forced=force)
         refuse_incomplete(preview)
         return 0 if all(job["fits"] for job in preview["jobs"]) else UNSCHEDULABLE
     _print_job_warnings(preview)
@@ -220,12 +220,10 @@ def _preview(session: Session, body: Mapping[str, Any], *, is_brief: bool = True
     return session.client.send("POST", paths.DRAIN, dict(body), query=query)
 
 
-def _print_preview(preview: Document) -> None:
-    rows = []
+def _print_preview(preview: Document, *, is_forced: bool) -> None:
+    rows, blocked = [], "would be evicted" if is_forced else "would stay"
     for job in preview["jobs"]:
-        outcome = (
-            f"would move to {job['target']}" if job["target"] else "would stay" if not job["fits"] else job["reason"]
-        )
+        outcome = f"would move to {job['target']}" if job["target"] else blocked if not job["fits"] else job["reason"]
         detail = job["reason"] if job["target"] or not job["fits"] else ""
         rows.append((str(job["node"]), _label(job["job"], job), f"{outcome}: {detail}" if detail else outcome))
     out_lines(table_lines(rows))

@@ -31,7 +31,16 @@ from rmctl.resources.records import copy_requests
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, NodeFacts
 from rmctl.resources.records.copies import CopyRef, CopyReport, Snapshot
 from rmctl.resources.records.copy_requests import BackUp, FillCopy, RemoveCopy, SetCopy
-from rmctl.resources.records.effect import CANCELLED, Applied, ApplyResult, Deferred, EffectRecord, Rejected
+from rmctl.resources.records.effect import (
+    CANCELLED,
+    NO_PROGRAM,
+    PULL_REFUSED,
+    Applied,
+    ApplyResult,
+    Deferred,
+    EffectRecord,
+    Rejected,
+)
 from rmctl.resources.values import changed
 from rmctl.store import effects, listing, nodes, queue, resources
 from rmctl.store.auth import secrets
@@ -48,7 +57,8 @@ UNANSWERED = Deferred("", NEVER_SECONDS)
 class Assumptions:
     """A start takes as long as the job's last one, a launch takes its tier's lead time, and the rest takes no time.
 
-    Nodes that are silent or lost stay so. No job ends unless it is stopped.
+    A program or image that a node has reported as missing stays missing. Nodes that are silent or lost stay so.
+    No job ends unless it is stopped.
     """
 
     def __init__(self, fleet: Fleet, launches: Launches) -> None:
@@ -84,6 +94,9 @@ class Assumptions:
                 self._at(tx.now + job.spec.failover_seconds, partial(queue.enqueue, ref=job.belongs_to))
         self._at(tx.now + VRRP_SECONDS, self._elect)
 
+    def enqueue_at(self, time: float, ref: Ref) -> None:
+        self._at(time, partial(queue.enqueue, ref=ref))
+
     def meet(self, job: Job, now: float) -> None:
         """Note how long a job took to start, before a reconcile clears that, and finish a stop that is in progress."""
         if job.uid not in self._start_seconds:
@@ -116,6 +129,8 @@ class Assumptions:
         is_booting = node is not None and node.spec.instance is not None and nodes.facts(tx, node.name) is None
         if effect.target in self.dead or is_booting or effect.kind == START_SLOTS:  # a slot only has to hold capacity
             return UNANSWERED
+        if effect.code is not None and effect.code in (NO_PROGRAM, PULL_REFUSED):
+            return Deferred(effect.error or "", NEVER_SECONDS, effect.code)
         if effect.kind in COPY_EFFECTS:
             return _change_copy(tx, effect)
         if effect.kind == SET_RANK and (facts := nodes.facts(tx, effect.target)) is not None:

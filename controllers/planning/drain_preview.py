@@ -33,6 +33,7 @@ from rmctl.resources.kinds.node_service import PROJECT, job_name_on
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.names import Ref, job_display_name, job_ref
+from rmctl.resources.reasons import PROTECTED
 
 MIN_OUTAGE_SECONDS = 5.0
 CANNOT_RESTART: Mapping[ObstacleReason | None, str] = {
@@ -63,6 +64,8 @@ class _Planned:
     seen: ObservedJob
     terms: DrainContext
     preview: DrainedJobPreview
+    start_problem: str
+    """Why the job would stay down once a forced drain has evicted it."""
 
 
 def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Document:
@@ -78,6 +81,7 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
     booted = {name for name in sandbox.fleet.nodes.by_name if (view := sandbox.fleet.view.node(name)) and view.booted}
     stuck: dict[Ref, Obstacle] = {}
     victims: dict[Ref, dict[str, str]] = {}
+    start_problems = {seen.ref: seen.start_problem for on_node in jobs.values() for seen in on_node}
 
     def note_victims(reconcile: Reconcile) -> None:
         if isinstance(status := reconcile.decision.status, JobStatus):
@@ -86,18 +90,25 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
     def note_stuck_jobs(reconcile: Reconcile) -> None:
         entries = reconcile.decision.status.jobs if isinstance(reconcile.decision.status, DrainStatus) else ()
         for job in entries:
+            ref = job_ref(job.job_id, job.project)
+            start_problems[ref] = job.start_problem
             if job.obstacle is not None:
-                stuck[job_ref(job.job_id, job.project)] = Obstacle(job.obstacle, job.reason)
+                stuck[ref] = Obstacle(job.obstacle, job.reason)
 
-    def outcome_of(seen: ObservedJob, node: str) -> tuple[MoveTarget | None, Obstacle | None]:
+    def outcome_of(seen: ObservedJob, context: DrainContext) -> tuple[MoveTarget | None, Obstacle | None]:
         """A move that was given a target may still have been called off."""
-        obstacle, late = obstacles.get(seen.ref), stuck.get(seen.ref)
+        node, obstacle, late = context.spec.node, obstacles.get(seen.ref), stuck.get(seen.ref)
         if not seen.needs_target(node):
             return None, obstacle
+        wait = _describe_wait(seen, context, obstacle)
+        if (until := _protected_until(seen, obstacle)) is not None and not spec.force:
+            if until > context.now + context.timeout_seconds:
+                return None, obstacle
+            obstacle = None
         taken = [allocation.node for allocation in sandbox.jobs[seen.ref].allocations if allocation.node not in nodes]
         has_stayed = node in sandbox.fleet.view.nodes_of(owner_of(seen.ref))
         if taken and not (has_stayed and late):
-            return MoveTarget(sandbox.launches.describe(taken[-1])), obstacle if spec.force else None
+            return MoveTarget(sandbox.launches.describe(taken[-1]), wait), obstacle if spec.force else None
         if late is not None and late.reason == "NoFit":
             return MoveTarget(None, late.message), obstacle
         return None, obstacle or (late if has_stayed else None)
@@ -106,11 +117,14 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
     sandbox.on_reconcile.extend((note_stuck_jobs, note_victims))
     siblings = (other for on_node in jobs.values() for seen in on_node for other in seen.siblings)
     sandbox.enqueue(sorted({job.ref for job in siblings if _is_restarting(job)}))
+    for seen in (seen for on_node in jobs.values() for seen in on_node):
+        if (until := _protected_until(seen, obstacles.get(seen.ref))) is not None:
+            sandbox.assumptions.enqueue_at(until, seen.ref)  # the sandbox drops a running job's timer
     document = spec.model_dump(mode="json", by_alias=True, exclude={"node"}, exclude_unset=True)
     sandbox.write(lambda tx: [drains.request(tx, name, document) for name in nodes])
     sandbox.settle()
     planned = [
-        _Planned(seen, node, _preview(seen, node, *outcome_of(seen, node.spec.node), sandbox))
+        _Planned(seen, node, _preview(seen, node, *outcome_of(seen, node), sandbox), start_problems[seen.ref])
         for node in terms
         for seen in jobs[node.spec.node]
     ]
@@ -122,16 +136,38 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
     return {"jobs": previews, "warnings": [*outages, *edge.warnings(forced=spec.force), *staying], **incomplete}
 
 
+def _protected_until(seen: ObservedJob, obstacle: Obstacle | None) -> float | None:
+    """Return the end of the job's protection, if that holds up its move or its update."""
+    if seen.job is None or seen.job.status.protection is None or obstacle is None:
+        return None
+    deferred = seen.job.status.deferred
+    holds_update = obstacle.reason == "UpdateBlocked" and deferred is not None and deferred.reason == PROTECTED
+    return seen.job.status.protection.until if obstacle.reason == PROTECTED or holds_update else None
+
+
+def _describe_wait(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle | None) -> str:
+    """Say when a job would move if its obstacle ends by itself."""
+    if (until := _protected_until(seen, obstacle)) is not None:
+        return f"once its protection ends at {rfc3339(until)}"
+    if obstacle is not None and obstacle.reason == "NodeSilent":
+        return f"once {terms.spec.node} responds again or is declared lost"
+    if obstacle is not None and obstacle.reason == "OutsideWindow" and terms.next_window is not None:
+        return f"once its pool allows moves at {rfc3339(terms.next_window)}"
+    return ""
+
+
 def _held_by_address(node: str, address: StayingAddress) -> DrainedJobPreview:
     proxy, reason = job_display_name(job_name_on(SERVICE, node)), f"{address.ref} {address.reason}"
     return DrainedJobPreview(node, proxy, PROJECT, reason=reason, fits=False, obstacle=address.obstacle)
 
 
 def _with_warnings(planned: _Planned, victims: Mapping[str, str]) -> DrainedJobPreview:
-    """Add the protection that a forced drain overrides, and the jobs that the move would preempt."""
+    """Add what a forced drain overrides or leaves down, and the jobs that the move would preempt."""
     job, warnings = planned.seen.job, [planned.preview.warning]
     if planned.terms.forced and job is not None and not job.deleting and job.status.protection is not None:
         warnings.insert(0, f"is protected until {rfc3339(job.status.protection.until)}, but will be stopped anyway")
+    if planned.terms.forced and planned.start_problem:
+        warnings.append(f"would stay down once it is evicted, because {planned.start_problem}")
     if victims:
         warnings.append(f"would preempt {name_victims(victims)}")
     return replace(planned.preview, warning=", and ".join(filter(None, warnings)))
@@ -284,8 +320,8 @@ def _outage(
     serving = [job, *filter(disruption.is_serving, peers)]
     if any(member.uid not in planned for member in serving):
         return ""
-    if all(planned[member.uid].preview.obstacle in CANNOT_RESTART for member in serving):
-        return f"running: {CANNOT_RESTART[drained.preview.obstacle]}"
+    if all(_why_down(planned[member.uid]) for member in serving):
+        return f"running: {_why_down(drained)}"
     histories = [sandbox.jobs[member.ref] for member in serving]
     targets = [history.allocations[-1].node for history in histories if history.allocations]
     needs_boot = bool(targets) and not any(node in booted for node in targets)
@@ -304,3 +340,12 @@ def _outage(
     if needs_boot:
         return f"ready {late}"
     return ""
+
+
+def _why_down(drained: _Planned) -> str:
+    """Return what would prevent the job from restarting elsewhere once it is evicted, or ""."""
+    if drained.preview.obstacle in CANNOT_RESTART:
+        return CANNOT_RESTART[drained.preview.obstacle]
+    if not drained.start_problem:
+        return ""
+    return "its update cannot start" if drained.seen.missing_secret is None else CANNOT_RESTART["NoSecret"]

@@ -17,6 +17,7 @@ from rmctl.controllers.planning.explanation import advice_of, explain, members_o
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
 from rmctl.controllers.scheduling.conversions import node_of
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
+from rmctl.controllers.scheduling.preemption import nominate_bypassing
 from rmctl.controllers.scheduling.queue_messages import describe_queued, name_victims, victims_of
 from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, schedule
 from rmctl.controllers.workloads.dependencies import awaits_dependencies
@@ -38,6 +39,7 @@ from rmctl.resources.kinds.job_entry import Schedule
 from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.reasons import PROTECTED
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.records.local_times import format_local_time, format_local_times
 from rmctl.resources.values import changed
@@ -259,7 +261,7 @@ class JobPreviews:
         for subject in self._open.values():
             if not self._sandbox.may_continue():
                 answer = Preview(subject.name, None, None, self._sandbox.problem, "unknown")
-            elif (probe := self._probe(reader, subject)) is None or isinstance(probe.result, NoFit):
+            elif (probe := self._probe_preempting(reader, subject)) is None or isinstance(probe.result, NoFit):
                 answer = self._unschedulable(reader, subject, None, "")
             else:
                 request, plan, placed, machine = probe.result.assignments[0]
@@ -274,7 +276,26 @@ class JobPreviews:
                 owner = reader.find(subject.before.belongs_to) if subject.before else None
                 if isinstance(owner, Bundle | NodeService) and owner.status.rollout.is_paused:
                     answer = replace(answer, waits_for=quoted("promote", owner.ref))
+                elif _awaits_protection(reader, subject):
+                    answer = replace(answer, waits_for="its protection to end")
             self._answers[subject.ref] = answer
+
+    def _probe_preempting(self, reader: FleetReader, subject: _Subject) -> _Probe | None:
+        """Like `_probe`, but a running job preempts as its update would. Its victims are dropped from the fleet."""
+        probe, job = self._probe(reader, subject), reader.by_name(Job, subject.ref.name, subject.ref.project)
+        if probe is None or not isinstance(probe.result, NoFit):
+            return probe
+        if job is None or job.spec.node_service or not is_serving(job):
+            return probe
+        with reader.fleet().without(subject.allocation_ids(reader)) as view:
+            provisioner = reader.provisioner(probe.pool)
+            nomination = nominate_bypassing([probe.result.request], view, provisioner, reader.turn(job))
+        if nomination is None or not nomination.victims:
+            return probe
+        self._victims.setdefault(subject.ref, {}).update(nomination.victims)
+        for allocation in nomination.victims:
+            reader.fleet().drop_claim(allocation)
+        return self._probe(reader, subject)
 
     def _trace(self, reader: FleetReader, subject: _Subject) -> str:
         probe = self._probe(reader, subject) if self._traced else None
@@ -339,6 +360,11 @@ def _running_dependencies(reader: FleetReader, job: Job) -> Iterator[Job]:
                         waiting.append(other)
                 elif goal != "ready" and reader.allocations(uid=other.uid):
                     yield other
+
+
+def _awaits_protection(reader: FleetReader, subject: _Subject) -> bool:
+    job = reader.by_name(Job, subject.ref.name, subject.ref.project)
+    return job is not None and job.status.deferred is not None and job.status.deferred.reason == PROTECTED
 
 
 def _no_pool(subject: _Subject) -> Preview:

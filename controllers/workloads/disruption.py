@@ -245,6 +245,14 @@ def _would_stay_down(job: Job) -> bool:
     return deferred is not None and (meaning_of("job", deferred.reason).cannot_start or bool(deferred.needs))
 
 
+def find_start_problem(job: Job) -> str:
+    """Return why a job that is stopped now could not start again, as a clause to follow "because", or ""."""
+    deferred = job.status.deferred
+    if deferred is None or not _would_stay_down(job):
+        return ""
+    return f"its update is deferred: {deferred.message}"
+
+
 def find_successor(job: Job, others: Sequence[Job]) -> Job | None:
     """Return the job's counterpart if stopping the job would disable the active replica, and the standby is fit."""
     if not is_vital(job) or job.spec.is_standby or job.spec.failover_seconds is None:

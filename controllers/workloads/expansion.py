@@ -142,7 +142,8 @@ def expand(
         texts |= {digest_of(text): text for source in (entry, template) if source is not None for text in source.texts}
         merged.append(_merged(entry, template) | ({"owner": owner} if owner else {}))
         if not merged[index].get("command") and not merged[index].get("image"):
-            problem = f'required (not provided by template "{_template(entry)}")'
+            absent = ", which does not exist" if template is None and not owner else ""
+            problem = f'required (not provided by template "{_template(entry)}"{absent})'
             errors.append(FieldError(f"spec.jobs[{index}].command", problem))
         probe_error = probe_problem(entry, merged[index])
         if probe_error is not None:

@@ -115,6 +115,8 @@ class DrainedJob(Frozen):
     node. `CoLocated`: another job must share its node. `NoSecret`: a secret key is missing. `UpdateBlocked`: its own
     update is blocked. `OutsideWindow`: the pool's maintenance window is closed. `NodeSilent`: the node is not
     responding. `Protected`: `rmctl protect` holds it. Unset after a failed move."""
+    start_problem: str = ""
+    """Why a stuck or evicted job could not start on another node: a missing secret, or an update that cannot start."""
 
 
 class StayingReservation(Frozen):
@@ -195,7 +197,7 @@ class DrainStatus(Status):
     @property
     def force_helps(self) -> bool:
         """False if forcing the drain would stop a job that could not restart on any node."""
-        return all(job.obstacle != "NoSecret" for job in self.jobs)
+        return all(job.obstacle != "NoSecret" and not job.start_problem for job in self.jobs)
 
 
 class Drain(Resource[DrainSpec, DrainStatus]):

@@ -182,7 +182,7 @@ def test_a_duplicate_document_is_rejected(served):
 def test_a_required_field_that_no_template_supplies_is_rejected(served):
     response = served.apply(a_document(spec={"pool": "local", "jobs": [{"jobName": "encode", "requirements": {}}]}))
     assert set(causes(response)) == {
-        (0, "spec.jobs[0].command", 'required (not provided by template "encode")'),
+        (0, "spec.jobs[0].command", 'required (not provided by template "encode", which does not exist)'),
     }
 
 

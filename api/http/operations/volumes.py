@@ -16,16 +16,17 @@ from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref, write_
 from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet import volume_requests
-from rmctl.controllers.fleet.volumes import copy_ref, list_users
+from rmctl.controllers.fleet.volumes import copy_ref, list_neighbors, list_users
 from rmctl.controllers.providers.volume_commands import Secrets, with_secrets
 from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.workloads.disruption import find_start_problem
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.volume import Action, Volume
 from rmctl.resources.model import Bool, Frozen, Text
-from rmctl.resources.names import VOLUME_RULE, Ref, volume_name
+from rmctl.resources.names import VOLUME_RULE, Ref, job_display_name, volume_name
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.copies import ENGINE_NAME, RESTIC, CopyRef
 from rmctl.resources.records.copy_requests import Repository, VolumeStream
@@ -79,12 +80,16 @@ class VolumeRoutes(RouteGroup):
         if ref.kind != "volume" or volume_name(ref.name) is None:
             raise bad_request(f"{ref} is not a volume" + f": {VOLUME_RULE}" * (ref.kind == "volume"))
         wanted = await messages.document(request, partial(parse, OperationRequest, path="", by_name=False))
+
+        def operate(tx: Tx) -> tuple[Document, list[str]]:
+            return _operate(tx, ref, caller, wanted), forced_move_warnings(tx, ref) if wanted.force else []
+
         try:
             dry_run = wanted.dry_run or write_options(request).dry_run
-            result = await self._threads.write(lambda tx: _operate(tx, ref, caller, wanted), dry_run=dry_run)
+            result, warnings = await self._threads.write(operate, dry_run=dry_run)
         except volume_requests.VolumeRefused as refused:
             raise Problem(409, "Conflict", str(refused), hint=refused.hint) from None
-        return messages.json_response(result, 202)
+        return messages.json_response(result, 202, warnings=warnings)
 
 
 def _operate(tx: Tx, ref: Ref, caller: Caller, wanted: OperationRequest) -> Document:
@@ -111,6 +116,17 @@ def _operate(tx: Tx, ref: Ref, caller: Caller, wanted: OperationRequest) -> Docu
     message = f"requested a forced move: {wanted.reason}" if wanted.force else f"requested {wanted.action}"
     audit.record(tx, ref, volume.uid, message, by=caller.name, operation=operation.id)
     return operation.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+
+def forced_move_warnings(tx: Tx, ref: Ref) -> list[str]:
+    """Name the jobs that a forced move of the volume stops although they cannot start again."""
+    reader = Reader(tx, 0.0)
+    jobs = {job.name: job for user in list_users(ref, reader) for job in (user, *list_neighbors(user, reader))}
+    return [
+        f"{job_display_name(name)} would stay down once it is stopped, because {problem}"
+        for name, job in jobs.items()
+        if (problem := find_start_problem(job))
+    ]
 
 
 def _get(tx: Tx, ref: Ref) -> Volume:

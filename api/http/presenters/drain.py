@@ -85,6 +85,14 @@ class DrainPresenter(Presenter[Drain]):
         if status.phase in ("waiting", "partial", "failed") and not status.cancelled:
             if status.address is not None:
                 return (command("why", status.address.ref), f"rmctl uncordon {name}")
-            first = f"rmctl drain {name} --force --reason TEXT" if status.force_helps else "rmctl secret set NAME KEY"
-            return (first, f"rmctl uncordon {name}")
+            return (self._remedy(), f"rmctl uncordon {name}")
         return (f"rmctl uncordon {name}",) if status.is_finished else (command("get", self.resource.ref, "-w"),)
+
+    def _remedy(self) -> str:
+        status = self.resource.status
+        if status.force_helps:
+            return f"rmctl drain {self.resource.spec.node} --force --reason TEXT"
+        if any(job.obstacle == "NoSecret" for job in status.jobs):
+            return "rmctl secret set NAME KEY"
+        blocked = next(job for job in status.jobs if job.start_problem)
+        return command("why", job_ref(blocked.job_id, blocked.project))

@@ -193,12 +193,11 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
     entries: list[DrainedJob] = []
     migrations: list[Apply] = []
     for observed in context.view.jobs:
+        before = previous.get((observed.ref.project, jobs.name_of(observed)))
         if not observed.on_node:
-            entries.append(
-                jobs.departed_job(observed, node, previous.get((observed.ref.project, jobs.name_of(observed))))
-            )
+            entries.append(jobs.departed_job(observed, node, before))
             continue
-        result = _remaining_job(context, observed, targets.get(observed.ref), obstacles.get(observed.ref))
+        result = _remaining_job(context, observed, before, targets.get(observed.ref), obstacles.get(observed.ref))
         if isinstance(result, Apply):
             migrations.append(result)
             result = jobs.entry(observed, "migrating", "is waiting for its turn", result.ref.name)
@@ -219,14 +218,18 @@ def _volumes_to_move(context: _ReconcileContext) -> tuple[MoveVolume, ...]:
 
 
 def _remaining_job(
-    context: _ReconcileContext, observed: ObservedJob, target: MoveTarget | None, obstacle: Obstacle | None
+    context: _ReconcileContext,
+    observed: ObservedJob,
+    previous: DrainedJob | None,
+    target: MoveTarget | None,
+    obstacle: Obstacle | None,
 ) -> DrainedJob | Apply:
     """Return the status entry for a job that is still on the node, or the migration that it needs."""
     node, job, move = context.drain.spec.node, observed.job, observed.active_migration
     if job is None or job.deleting:
         return jobs.entry(observed, "stuck", f"is being deleted and is stopping on {node}")
     if context.ends_jobs and not (move is not None and is_irreversible(move.status)):
-        return jobs.evicted_job(observed)
+        return jobs.evicted_job(observed, previous)
     if move is not None and observed.arrives_at(node):
         return jobs.entry(
             observed, "stuck", f"is arriving from {move.status.source_node} and will move again", move.name

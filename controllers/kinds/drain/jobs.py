@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from rmctl.controllers.runtime.decision import Apply
-from rmctl.controllers.workloads.disruption import Budget, is_running_to_completion
+from rmctl.controllers.workloads.disruption import Budget, find_start_problem, is_running_to_completion
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
@@ -44,6 +44,15 @@ class ObservedJob:
         """True if the job has a new spec. It will restart on another node, which would abort a migration."""
         job = self.job
         return job is not None and job.status.run_fingerprint not in ("", run_fingerprint(job.spec))
+
+    @property
+    def start_problem(self) -> str:
+        """Why the job would stay down if it were evicted, as a clause to follow "because"."""
+        if self.job is None or not self.job.spec.active:
+            return ""
+        if self.missing_secret is not None:
+            return f"secret {self.missing_secret.secret} has no key {self.missing_secret.key}"
+        return find_start_problem(self.job)
 
     @property
     def is_between_attempts(self) -> bool:
@@ -136,13 +145,21 @@ def stuck_job(observed: ObservedJob, obstacle: ObstacleReason, reason: str, woul
     if observed.job is not None and (end := observed.job.spec.end_date_time) is not None:
         reason += f"; its endDateTime is {rfc3339(end)}"
     stuck = entry(observed, "stuck", reason, None if move is None else move.name)
-    return stuck.model_copy(update={"obstacle": obstacle, "would_fit": would_fit})
+    return stuck.model_copy(
+        update={"obstacle": obstacle, "would_fit": would_fit, "start_problem": observed.start_problem}
+    )
 
 
-def evicted_job(observed: ObservedJob) -> DrainedJob:
+def evicted_job(observed: ObservedJob, previous: DrainedJob | None) -> DrainedJob:
+    """The eviction clears the job's deferral, so a recorded start problem is retained."""
+    if previous is not None and previous.status == "terminated" and previous.start_problem:
+        return previous
     if observed.job is not None and observed.job.spec.tasks is not None:
         return entry(observed, "terminated", "had any unfinished tasks evicted")
     dropped = observed.is_dropped_by_eviction
+    if not dropped and (problem := observed.start_problem):
+        evicted = entry(observed, "terminated", f"was evicted; it cannot start again, because {problem}")
+        return evicted.model_copy(update={"start_problem": problem})
     outcome = (
         "will not restart because onRuntimeFailure is drop" if dropped else "will restart elsewhere without penalty"
     )

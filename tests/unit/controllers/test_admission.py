@@ -174,7 +174,7 @@ def test_a_stored_bundle_may_keep_its_dangling_parameter_references():
 def test_a_required_field_must_come_from_the_entry_or_its_template():
     entry = {"jobName": "encode", "requirements": {}}
     assert sorted(problems("bundle", {"pool": "local", "jobs": [entry]})) == [
-        ("spec.jobs[0].command", 'required (not provided by template "encode")'),
+        ("spec.jobs[0].command", 'required (not provided by template "encode", which does not exist)'),
     ]
 
 
@@ -192,7 +192,7 @@ def test_a_template_in_another_project_is_ignored():
     template = {key: value for key, value in an_entry().items() if key != "jobName"}
     known = FakeCluster(templates={("other", "encode"): template})
     assert problems("bundle", {"pool": "local", "jobs": [{"jobName": "encode"}]}, known) == [
-        ("spec.jobs[0].command", 'required (not provided by template "encode")')
+        ("spec.jobs[0].command", 'required (not provided by template "encode", which does not exist)')
     ]
 
 

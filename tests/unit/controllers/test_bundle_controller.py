@@ -288,7 +288,7 @@ def test_a_deleted_template_stalls_the_bundle_and_leaves_its_jobs_running() -> N
     stage.templates.clear()
     decision = stage.run()
     assert decision.children == ()
-    problem = 'spec.jobs[0].command: required (not provided by template "web")'
+    problem = 'spec.jobs[0].command: required (not provided by template "web", which does not exist)'
     assert stage.condition_tuple() == ("False", "RollingOut", f"cannot be expanded into jobs: {problem}")
     assert stage.condition_tuple("Stalled") == ("True", "InvalidSpec", problem)
     assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary replica is running")

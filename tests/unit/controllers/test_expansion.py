@@ -124,7 +124,7 @@ def test_template_names_include_implicit_and_explicit_templates() -> None:
 def test_a_missing_required_field_is_reported_with_its_path() -> None:
     entry = {"jobName": "encode", "requirements": {"onRuntimeFailure": "avoidSpare"}}
     assert problems(spec(entry, resiliencePolicy={})) == [
-        ("spec.jobs[0].command", 'required (not provided by template "encode")'),
+        ("spec.jobs[0].command", 'required (not provided by template "encode", which does not exist)'),
     ]
 
 

@@ -203,3 +203,10 @@ def test_a_victim_is_preempted_as_soon_as_its_protection_ends(fleet, change):
     assert stopped_scavengers(fleet) == 0
     fleet.advance(4)
     assert stopped_scavengers(fleet) == victims
+
+
+def test_a_plan_names_the_victims_of_a_protected_job(fleet):
+    protect(fleet, WEB)
+    (updated,) = fleet.plan(svc=service(1.5))
+    assert (updated.outcome, updated.would_fit, updated.waits_for) == ("restarts", (), "its protection to end")
+    assert [warning.count("scav/primary/s") for warning in updated.warnings] == [2]

@@ -276,7 +276,9 @@ def test_a_service_without_a_command_is_stalled_and_keeps_its_jobs():
     assert stage.run().children == ()
     stalled = stage.condition_tuple("Stalled")
     assert stalled is not None
-    assert stalled[2].startswith('spec.job.command: required (not provided by template "ship"). Fix the cause')
+    assert stalled[2].startswith(
+        'spec.job.command: required (not provided by template "ship", which does not exist). Fix the cause'
+    )
 
 
 def test_deletion_removes_the_jobs_before_the_finalizer():
