@@ -82,3 +82,13 @@ def test_an_eviction_without_a_terminal_needs_yes(api: FakeApi, rmctl: Rmctl) ->
         ],
     )
     assert [request.query for request in api.sent("POST", "nodes/drain")] == [{"dryRun": "All", "brief": "true"}]
+
+
+@pytest.mark.parametrize(("flags", "outcome"), [((), "would stay"), (("--force", "--reason", "x"), "would be evicted")])
+def test_a_dry_run_says_what_happens_to_a_blocked_job(
+    api: FakeApi, rmctl: Rmctl, flags: tuple[str, ...], outcome: str
+) -> None:
+    job = {"job": "ch/primary/db", "node": "a", "target": None, "fits": False, "reason": "no node fits"}
+    api.on("POST nodes/drain", Response({"jobs": [job]}))
+    result = rmctl("drain", "a", "--dry-run", *flags)
+    assert (result.code, result.out.split()) == (6, f"a ch/primary/db {outcome}: no node fits".split())
