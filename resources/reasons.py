@@ -65,6 +65,7 @@ HEALTHY, CHANGING, WAITING = Meaning("healthy"), Meaning("changing"), Meaning("w
 BLOCKED, NEEDS_OPERATOR, ENDED = Meaning("blocked"), Meaning("needsOperator"), Meaning("ended")
 
 QUIET = Meaning("waiting", is_quiet=True)
+NO_FIT = Meaning("blocked", needs_capacity=True, cannot_start=True, slurm="Resources")
 
 # The Ready reasons, by kind. A name that occurs with both statuses is in a healthy row, and in one other row.
 
@@ -99,7 +100,7 @@ JobReason = (
     | Annotated[Literal["Protected"], Meaning("waiting", is_quiet=True, for_owner="RollingOut")]
     | Annotated[Literal["RunningToCompletion"], Meaning("waiting", for_owner="RollingOut")]
     | Annotated[Literal["CrashLooping"], BLOCKED]
-    | Annotated[Literal["NoFit"], Meaning("blocked", needs_capacity=True, cannot_start=True, slurm="Resources")]
+    | Annotated[Literal["NoFit"], NO_FIT]
     | Annotated[Literal["Recovering"], BLOCKED]
     | Annotated[Literal["Broken"], Meaning("blocked", is_collateral=True, for_owner="Recovering")]
     | Annotated[Literal["NotReady"], Meaning("blocked", needs_agent=True, for_owner="JobNotReady")]
@@ -124,6 +125,7 @@ BundleReason = (
     | Annotated[Literal["Starting", "Stopping", "RollingOut"], CHANGING]
     | Annotated[Literal["Scheduled"], WAITING]
     | Annotated[Literal["Protected"], QUIET]
+    | Annotated[Literal["NoFit"], NO_FIT]
     | Annotated[Literal["JobNotReady", "SwitchHeld"], BLOCKED]
     | Annotated[Literal["RolloutFailed", "JobDropped", "Broken"], NEEDS_OPERATOR]
     | Annotated[Literal["Completed", "Cancelled"], ENDED]

@@ -71,7 +71,9 @@ class MachineView:
     def is_sound(self, node: Node) -> bool:
         """Whether no fault has cut the node off, and nobody has asked for its machine to end."""
         is_connected = self._is_in_touch(node.name) and self._world.node(node.name).connected_at is not None
-        return is_connected and node.status.terminate is None
+        hangs = () if self._world.cluster is None else self._world.cluster.hangs
+        is_server_hung = any(ends > self._world.scheduler.monotonic for _, ends in hangs)
+        return is_connected and node.status.terminate is None and not is_server_hung
 
     def absent_node(self, resource: AnyResource) -> str:
         """Return an unreachable node that accounts for the resource's trouble, because it holds a job or the data."""

@@ -92,6 +92,8 @@ class PredictionLaws:
             actual, predicted = jobs[job["job"]].status.node, job["target"] or node
             if jobs[job["job"]].spec.peers and node not in (actual, predicted):
                 continue  # a new address can cancel its move, and how long a stop takes then decides its node
+            if actual is None and any(f"preempt {job['job']}" in other["warning"] for other in preview["jobs"]):
+                continue  # as predicted, a job that moved later has preempted it
             self._expect(f"the node of the drained {job['job']}", _among(predicted, existing), _among(actual, existing))
         self._world.counts["predicted drains"] += 1
 

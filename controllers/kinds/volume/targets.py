@@ -9,6 +9,7 @@ from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volume_requests import REPLACING
 from rmctl.controllers.fleet.volumes import Group, Site
+from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
@@ -42,13 +43,16 @@ def choose_target(
     target = Target(operation.node) if operation.action == "adopt" else _choose(volume, operation, group, reader)
     others = (other for other in group.volumes if other.name != volume.name and operation.action in REPLACING)
     for other in (other for other in others if other.node not in (None, target.node)):
-        if not Site.read(other.node or "", reader).is_lost:
+        site = Site.read(other.node or "", reader)
+        if not site.is_lost:
             move = quoted("migrate", volume.ref, "--to", other.node or "")
             remedy = f"adopt its copy on {target.node}, or run {move}"
             return target._replace(warning=f"its jobs also need {other.ref}, which is on {other.node}: {remedy}")
         if other.is_persistent:
             has_backup = other.spec.backup is not None and other.status.last_backup is not None
             remedy = quoted("volume restore" if has_backup else "volume reset", Name(other.ref))
+            if not site.abandoned:
+                remedy = f"{node_lost_command(site.name)}, then {remedy}, unless the node will return"
             return target._replace(warning=f"its jobs also need {other.ref}, which is lost: run {remedy}")
     return target
 

@@ -86,12 +86,11 @@ def pool_capacities(
     tx: Tx, lines: StatusSnapshot, usage: UsageByName, trends: Mapping[str, Trend]
 ) -> tuple[PoolCapacity, ...]:
     nodes = Counter(node.pool for node in lines.of("node"))
-    names = fleet_capacity.unavailable_nodes(tx)
-    unavailable = Counter(node.pool for node in lines.of("node") if node.stored_name in names)
     stored = [pool for _, pool in read_resources(tx, lines.of("pool")) if isinstance(pool, Pool)]
     promises = {pool.name: conditions.find(pool.status.conditions, "Survives") for pool in stored}
     queues = {pool.name: pool.status.queue for pool in stored}
     waiting = {pool.name: pool.status.waiting_jobs for pool in stored}
+    unavailable = {pool.name: pool.status.unavailable_nodes for pool in stored}
     summaries = []
     for name in sorted(line.stored_name for line in lines.of("pool")):
         vcpu, queue = usage.get(name, {}).get("vcpu", CapacityUsage()), queues.get(name)
@@ -99,7 +98,7 @@ def pool_capacities(
             PoolCapacity(
                 name,
                 nodes[name],
-                unavailable[name],
+                unavailable.get(name, 0),
                 vcpu.claimed * 100 // vcpu.capacity if vcpu.capacity else 0,
                 format_vcpu(vcpu.claimed),
                 format_vcpu(vcpu.free),
