@@ -19,7 +19,7 @@ from rmctl.resources.labels import HAS_DEPENDENCIES, USES_OTHERS, after_label, u
 from rmctl.resources.names import ROLES, JobKey, Ref, job_display_name
 
 State = Literal["met", "waiting", "missing", "failed"]
-Progress = Literal["outdated", "unready", "stopped", "broken", "ready", "completed", "dropped"]
+Progress = Literal["unobserved", "outdated", "unready", "stopped", "broken", "ready", "completed", "dropped"]
 SATISFIED_BY: dict[Goal, tuple[Progress, ...]] = {
     "ready": ("ready", "completed"),
     "completed": ("completed",),
@@ -45,6 +45,8 @@ class Dependency(NamedTuple):
     """Why waiting alone may not be enough."""
     is_broken: bool = False
     """True if the job cannot start until its bundle is repaired."""
+    is_unobserved: bool = False
+    """True if a job has yet to act on a change to its spec, which may or may not retry it."""
 
     def describe(self) -> str:
         """Complete the phrase "is waiting for …"."""
@@ -82,7 +84,8 @@ def _read(job: Job, name: str, goal: Goal, reader: Reader) -> Dependency:
     other, progress = min(unmet, key=lambda pair: (pair[1] != "dropped", pair[1] != "broken"))
     obstacle = f"{other.display_name} {OBSTACLES[progress]}" if progress in OBSTACLES else ""
     state: State = "failed" if progress == "dropped" else "waiting"
-    return Dependency(name, goal, state, Ref("job", other.wire, job.project), obstacle, is_broken=progress == "broken")
+    subject, is_unobserved = Ref("job", other.wire, job.project), any(each == "unobserved" for _, each in unmet)
+    return Dependency(name, goal, state, subject, obstacle, is_broken=progress == "broken", is_unobserved=is_unobserved)
 
 
 def find_blocking(dependencies: Sequence[Dependency]) -> Dependency | None:
@@ -133,8 +136,10 @@ def _unmet(
 def progress_of(job: Job) -> Progress:
     """Return how far the job has got with its current spec, as seen by the jobs that depend on it."""
     spec, status = job.spec, job.status
-    if job.deleting or status.observed_generation != job.generation:
+    if job.deleting:
         return "unready"
+    if status.observed_generation != job.generation:
+        return "unobserved"
     if status.run_fingerprint != run_fingerprint(spec):
         return "outdated"
     if ending_of(job) is not None:

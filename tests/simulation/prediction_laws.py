@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.planning.drain_preview import preview_drain
+from rmctl.controllers.planning.loss_forecast import job_name
 from rmctl.controllers.planning.loss_preview import Loss, preview_loss
 from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.controllers.planning.survival import NEW_INSTANCE, SurvivalCheck
@@ -24,7 +25,8 @@ from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool, Survive
 from rmctl.resources.model import updated
-from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.names import Ref
+from rmctl.resources.records.loss_terms import qualified
 from rmctl.resources.values import changed
 from rmctl.store import changes, resources
 from tests.simulation import stories
@@ -88,9 +90,9 @@ class PredictionLaws:
         stories.until(self._world, 600, lambda: not self._world.watcher.drains.latest(node).is_active)
         self._settle()
         jobs = self._jobs()
-        for job in (job for job in preview["jobs"] if jobs[job["job"]].spec.active):
-            actual, predicted = jobs[job["job"]].status.node, job["target"] or node
-            if jobs[job["job"]].spec.peers and node not in (actual, predicted):
+        for job in (job for job in preview["jobs"] if jobs[_name_in(job)].spec.active):
+            actual, predicted = jobs[_name_in(job)].status.node, job["target"] or node
+            if jobs[_name_in(job)].spec.peers and node not in (actual, predicted):
                 continue  # a new address can cancel its move, and how long a stop takes then decides its node
             if actual is None and any(f"preempt {job['job']}" in other["warning"] for other in preview["jobs"]):
                 continue  # as predicted, a job that moved later has preempted it
@@ -113,7 +115,7 @@ class PredictionLaws:
             for name, job in self._jobs().items():
                 if not job.spec.node_service and ready_instance(job) not in (None, ready_instance(before[name])):
                     back_at.setdefault(name, world.scheduler.monotonic - lost_at)
-        jobs, listed = self._jobs(), {job["job"]: job for job in loss["jobs"]}
+        jobs, listed = self._jobs(), {_name_in(job): job for job in loss["jobs"]}
         restarted = {name for name in back_at if before[name].status.phase != "pending"}
         self._expect("the restarted jobs that the loss does not list", set(), restarted - listed.keys())
         for name, predicted in listed.items():
@@ -143,9 +145,9 @@ class PredictionLaws:
             if outcome.case.zone and len(outcome.case.nodes) == 1 and not self._world.profile.cloud:
                 continue  # the same as losing the node
             loss = self._preview(partial(preview_loss, losses=[Loss.parse(outcome.case.name)]))
-            rows = (row for row in loss["jobs"] if row["node"] and jobs[row["job"]].ref not in outcome.uncovered)
-            previewed = {row["job"]: _among(row.get("target"), existing) for row in rows if row["outcome"] != "idle"}
-            checked = {job_display_name(ref.name): node for ref, node in outcome.targets.items()}
+            rows = (row for row in loss["jobs"] if row["node"] and jobs[_name_in(row)].ref not in outcome.uncovered)
+            previewed = {_name_in(row): _among(row.get("target"), existing) for row in rows if row["outcome"] != "idle"}
+            checked = {job_name(ref): node for ref, node in outcome.targets.items()}
             checked |= dict.fromkeys(previewed.keys() - checked.keys())
             if not (outcome.case.zone and self._world.profile.cloud):  # launches that the zone refuses reorder the jobs
                 self._expect(f"the promise's view of losing {outcome.case.name}", previewed, checked)
@@ -177,7 +179,7 @@ class PredictionLaws:
         return server.call(partial(work, server), 60.0)
 
     def _jobs(self) -> dict[str, Job]:
-        return {job_display_name(job.name): job for job in self._world.watcher.jobs.values()}
+        return {job_name(job.ref): job for job in self._world.watcher.jobs.values()}
 
     def _nodes(self) -> list[str]:
         with self._world.committed() as tx:
@@ -218,6 +220,10 @@ def draw_bundle(pick: Callable[..., Any]) -> Document:
         entries[1]["requirements"]["requiredHostPorts"] = []
     backup = pick({}, {}, {}, {"resiliencePolicy": {"sameNode": pick("forbid", "allow")}})
     return {"pool": "local", "priority": pick(0, 0, 5), "jobs": entries, **backup}
+
+
+def _name_in(row: Document) -> str:
+    return qualified(row["job"], row["project"])
 
 
 def _among(node: str | None, existing: set[str]) -> str | None:

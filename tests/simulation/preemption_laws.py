@@ -99,7 +99,7 @@ class PreemptionLaws(Laws):
         held = sum(node.vcpu_milli for node in nomination.nodes)
         if held < milli(spec.requirements.required_capacity) * (spec.gang_size or 1):
             yield f"gets only {held} milli-vCPUs"
-        for name in members:
+        for name in sorted(members.keys() & {node.name for node in self.world.nodes}):  # others are being launched
             agent = self.world.node(name)
             needed = sum(node.vcpu_milli for node in nomination.nodes if node.node == name)
             staying = sum(claim.capacity_milli for claim in claims if claim.node == name and claim.id not in victims)

@@ -45,6 +45,8 @@ class TimeLimitLaws(Laws):
         if process.slot is None and instance != wanted(job.uid, job.status):
             return
         shown = job.status.time_limit_seconds
+        if shown is None and job.status.phase == "starting":
+            return  # no server has run since the start was recorded
         if shown is None or seconds < shown:
             self.world.fail(f"{job.ref} times out after {seconds:g} s, but its status shows a limit of {shown}")
 

@@ -41,7 +41,8 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         return builder.with_status(dependencies_met=True)  # `after` was added to a job that had already started
     dependencies, verdict = builder.view.dependencies, builder.status.verdict
     if verdict is not None:
-        if verdict.reason != "DependencyFailed" or any(other.state in ("failed", "missing") for other in dependencies):
+        may_have_failed = any(other.state in ("failed", "missing") or other.is_unobserved for other in dependencies)
+        if verdict.reason != "DependencyFailed" or may_have_failed:
             return builder
         builder = changed(builder, status=without_verdict(builder.status))
     blocking = find_blocking(builder.view.dependencies)

@@ -136,7 +136,9 @@ def find_placement_wait(builder: DecisionBuilder) -> Wait | None:
         places = " and ".join(f"{ref} is on {name}" for name, ref in homes.items())
         volumes = (*filter(None, builder.view.volumes.values()), *builder.view.neighbor_volumes)
         stalls_after = None if any(volume.status.operation for volume in volumes) else 0.0
-        return Wait(f"its volumes to be on one node: {places}", command("migrate", first, "--to", node), stalls_after)
+        absent = next((ref for name, ref in homes.items() if not builder.view.node(name).connected), None)
+        step = command("migrate", first, "--to", node) if absent is None else command("why", absent)
+        return Wait(f"its volumes to be on one node: {places}", step, stalls_after)
     moved = _new_home(builder)
     home = next(iter(homes), None) or (moved and moved.node)
     bound = spec.data_node if spec.bundle_volumes or not _homes(builder) else None

@@ -303,3 +303,17 @@ def test_why_suggests_a_restart_that_does_not_rerun_a_completed_dependency(fleet
     fleet.exit("job/pipe/primary/second", 1)
     suggested = {fleet.why(name).steps[-1] for name in ("bundle/pipe", "job/pipe/primary/second")}
     assert suggested == {"rmctl restart bundle/pipe --failed"}
+
+
+@pytest.mark.parametrize("dependent", ["a", "c"])
+def test_an_essential_dependent_stays_failed_when_it_breaks_the_bundle(fleet: ElasticFleet, dependent: str) -> None:
+    optional = step("b", requirements={**DROP, "essential": False})
+    entries = sorted([a_job_entry(dependent, after={"b": "completed"}), optional], key=lambda entry: entry["jobName"])
+    fleet.apply("bundle/p", a_bundle(*entries))
+    fleet.exit(B, 1)
+    job = fleet.get(f"job/p/primary/{dependent}")
+    assert (job.status.verdict.reason, job.generation, fleet.condition("bundle/p")[0]) == (
+        "DependencyFailed",
+        2,
+        "Broken",
+    )
