@@ -40,7 +40,7 @@ class EndTimeLaws(Laws):
         world = self.world
         if not world.counts["ends"] or world.seconds_since_fault() < STOP_SECONDS:
             return
-        for node in (node for node in world.nodes if node.connected_for() > STOP_SECONDS):
+        for node in (node for node in world.nodes if node.link.open and node.connected_for() > STOP_SECONDS):
             for process in node.machine.alive():
                 job = world.watcher.jobs.get(process.facts.uid)
                 if job is not None and (late := self._seconds_since_end(job)) > STOP_SECONDS:
