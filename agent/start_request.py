@@ -464,7 +464,9 @@ class Deferred:
 
     @classmethod
     def after(cls, error: OSError, detail: str, retry_after: float) -> Deferred:
-        return cls(detail, retry_after, DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else "")
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            return cls(detail, retry_after, "")
+        return cls(f"{detail}: {error.filename}" if error.filename else detail, retry_after, DISK_FULL)
 
 
 FinalOutcome = Applied | Rejected

@@ -41,6 +41,10 @@ class State(NamedTuple):
     uid: str = ""
     """Empty for a root that is known only from a reference, such as a missing secret."""
     owner: str | None = None
+    has_running_jobs: bool = False
+    """True for a bundle that is unavailable although some of its jobs are running."""
+    filling: str = ""
+    """The action that is filling a volume, such as `restore`."""
 
     @property
     def is_down(self) -> bool:

@@ -17,6 +17,7 @@ from rmctl.resources.canonical_json import canonical
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import (
     CANCELLED,
+    DISK_FULL,
     INVALID_SPEC,
     NODE_SPECIFIC_ERRORS,
     ROUTINE_KINDS,
@@ -210,6 +211,13 @@ def any_open(tx: Tx, uid: str) -> bool:
 def rejected_starts(tx: Tx, target: str, since: float) -> tuple[EffectRecord, ...]:
     """Return the job starts that a node has rejected after `since` because of a node problem, oldest first."""
     return tuple(map(record_of, tx.execute(_refused_starts, {"t": target, "since": since})))
+
+
+def find_disk_error(tx: Tx, target: str) -> str | None:
+    """Return the error of the oldest command that a node is postponing because its disk is full."""
+    postponed = select(table.c.error).where(OPEN, table.c.target == target, table.c.code == DISK_FULL)
+    error: str | None = tx.execute(postponed.order_by(table.c.created_at, table.c.uid, table.c.key).limit(1)).scalar()
+    return error
 
 
 def owners_of_lacking_starts(tx: Tx, target: str, since: float) -> tuple[str, ...]:

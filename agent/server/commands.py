@@ -167,7 +167,7 @@ class CommandExecutor:
         except OSError as error:
             if step.kind == "stop":  # the job may be filling the disk, and a stop is safe to repeat without the journal
                 await step.run()
-            return _journal_write_failed(error)
+            return _journal_write_failed(self._journal, error)
         if step.kind in STARTS and not is_connected():
             return Deferred("the connection closed before the instance started", RETRY_SECONDS)
         outcome = await step.run()
@@ -175,7 +175,7 @@ class CommandExecutor:
             try:
                 await self._journal.record_result(step.effect, outcome)
             except OSError as error:
-                return _journal_write_failed(error)
+                return _journal_write_failed(self._journal, error)
         return outcome
 
     async def _dispatch(self, command: wire.Command) -> Outcome:
@@ -312,9 +312,9 @@ class CommandExecutor:
         return Applied()
 
 
-def _journal_write_failed(error: OSError) -> Deferred:
+def _journal_write_failed(journal: Journal, error: OSError) -> Deferred:
     log.warning("cannot write the journal", error=str(error))
-    return Deferred.after(error, "the agent cannot write to its journal", RETRY_SECONDS)
+    return Deferred.after(error, f"the agent cannot write to its journal {journal.path}", RETRY_SECONDS)
 
 
 def _image_request(command: wire.Command) -> ImageRequest:

@@ -59,7 +59,7 @@ class Journal:
     def __init__(
         self, path: Path, *, max_commands: int = RETAINED_COMMANDS, compact_bytes: int = COMPACT_BYTES
     ) -> None:
-        self._path = path
+        self.path = path
         self._max_commands = max_commands
         self._compact_bytes = self._compact_at = compact_bytes
         self._next_batch = Batch()
@@ -156,8 +156,8 @@ class Journal:
                 self._compact_at = self._file.size + self._compact_bytes
 
     def _load(self) -> None:
-        if self._path.exists():
-            data = self._path.read_bytes()
+        if self.path.exists():
+            data = self.path.read_bytes()
             for line in data.split(b"\n"):
                 record = _decode_record(line)
                 if record is not None:
@@ -167,7 +167,7 @@ class Journal:
             if self.corrupt_lines and data.endswith(self.corrupt_lines[-1]):
                 self.corrupt_lines.pop()  # a torn write from a crash, which the agent never acted on
         if self.corrupt_lines:
-            replace_file(self._path.with_name("journal.damaged"), b"\n".join(self.corrupt_lines) + b"\n")
+            replace_file(self.path.with_name("journal.damaged"), b"\n".join(self.corrupt_lines) + b"\n")
 
     def _apply(self, record: Document) -> None:
         """Apply a new or replayed record to the in-memory state."""

@@ -13,9 +13,10 @@ from rmctl.api.http.problems import bad_request
 from rmctl.api.http.services import Caller
 from rmctl.api.http.threads import Threads
 from rmctl.api.http.undo_guarding import guard_rollout
+from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION, LOST_REASON
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job_protection import protection_of
+from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL, protection_of
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.names import Ref
@@ -23,6 +24,7 @@ from rmctl.resources.records.event import AUDIT, Event
 from rmctl.resources.resource import Resource
 from rmctl.store import events, referrers, resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.pauses import PAUSED
 from rmctl.store.specs import generations
 
 SERVER = Ref("server", "server")
@@ -57,12 +59,14 @@ def record_write(
     *,
     spec_changed: bool = True,
     repeats: int | None = None,
+    before: Resource[Any, Any] | None = None,
 ) -> None:
     """Audit a write, add the new generation to the resource's history, and set up its undo guard.
 
     `outcome` is created, configured, deleted or unchanged. Nothing is recorded for an unchanged resource. `repeats` is
-    the generation that an undo rolled back to.
+    the generation that an undo rolled back to. `before` is the version whose labels or annotations were changed.
     """
+    reason = ""
     match outcome:
         case "unchanged":
             return
@@ -73,15 +77,37 @@ def record_write(
         case _ if spec_changed:
             verb = f"applied generation {resource.generation}"
         case _:
-            verb = "changed labels or annotations"
-            if (protection := protection_of(resource)) is not None and protection.until > tx.now:
-                verb += f"; protected until {rfc3339(protection.until)}"
+            verb, reason = _describe_metadata_change(before or resource, resource)
     add = events.add_new if outcome == "created" else events.add
-    add(tx, resource.ref, resource.uid, _event(verb, caller.name, "", {}))
+    add(tx, resource.ref, resource.uid, _event(verb, caller.name, printable(reason[:MAX_REASON]), {}))
     if spec_changed and outcome != "deleted":
         generations.record(tx, resource, caller.name, repeats, _last_good_generations(tx, resource))
         if outcome == "configured" and repeats is None:
             guard_rollout(tx, caller, resource)
+
+
+def _describe_metadata_change(before: Resource[Any, Any], after: Resource[Any, Any]) -> tuple[str, str]:
+    """Return the verb and the reason. Protecting, pausing and declaring a node lost are stored as annotations."""
+    old, new = before.annotations, after.annotations
+    unnamed = {key for key in {*old, *new} if old.get(key) != new.get(key)}
+    verbs, reason = [], ""
+    if LOST_ANNOTATION in unnamed and LOST_ANNOTATION in new and after.ref.kind == "node":
+        verbs.append("declared the node lost")
+        reason = new.get(LOST_REASON, "")
+        unnamed -= {LOST_ANNOTATION, LOST_REASON}
+    if PAUSED in unnamed:
+        verbs.append("paused reconciliation" if PAUSED in new else "resumed reconciliation")
+        reason = reason or new.get(PAUSED, "")
+        unnamed.remove(PAUSED)
+    if PROTECTED_UNTIL in unnamed:
+        protection = protection_of(after)
+        verbs.append(
+            f"marked it as protected until {rfc3339(protection.until)}" if protection else "removed the protection"
+        )
+        unnamed.remove(PROTECTED_UNTIL)
+    if unnamed or before.labels != after.labels or not verbs:
+        verbs.append("changed labels or annotations")
+    return ", and ".join(verbs), reason
 
 
 def _last_good_generations(tx: Tx, resource: Resource[Any, Any]) -> Iterator[int]:

@@ -37,6 +37,13 @@ REFERRED_PREDICATES = {
     "DiskFull": ("has a full disk", "have full disks"),
 }
 """The same for the roots that are known only from a reference."""
+FILLING_PREDICATES = {
+    "restore": ("is being restored", "are being restored"),
+    "import": ("is being imported", "are being imported"),
+    "reset": ("is being reset", "are being reset"),
+    "adopt": ("is adopting a copy", "are adopting copies"),
+}
+"""The same for the actions that replace a volume's lost data."""
 SECRET_PREDICATES = ("is missing or incomplete", "are missing or incomplete")
 NOT_READY = ("is not ready", "are not ready")
 
@@ -50,6 +57,8 @@ def describe(incident: Incident, now: float | None = None) -> str:
 def describe_roots(incident: Incident) -> str:
     roots, kind = incident.roots, incident.roots[0].ref.kind
     singular, plural = _predicates(roots[0])
+    if any(root.filling != roots[0].filling for root in roots):
+        singular, plural = NOT_READY
     if len(roots) == 1:
         return f"{_name(roots[0]) if kind in ('job', 'node') else roots[0].ref} {singular}"
     if kind == "node" and len(roots) <= MAX_NAMED_NODES:
@@ -60,6 +69,8 @@ def describe_roots(incident: Incident) -> str:
 def _predicates(root: State) -> tuple[str, str]:
     if root.ref.kind == "secret":
         return SECRET_PREDICATES
+    if root.filling:
+        return FILLING_PREDICATES.get(root.filling, NOT_READY)
     if not root.uid:
         return REFERRED_PREDICATES.get(root.health.reason, NOT_READY)
     return PREDICATES.get(root.health.reason, NOT_READY) if root.ref.kind in BUILT_IN else NOT_READY
@@ -72,7 +83,9 @@ def describe_effects(incident: Incident) -> str:
     down = [bundle for bundle in bundles if bundle.available == "False"]
     clauses = [_outage(bundle, incident) for bundle in down]
     if len(down) > MAX_NAMED_BUNDLES:
-        clauses = [f"{len(down):,} bundles are down"]
+        partly = sum(bundle.has_running_jobs for bundle in down)
+        counts = {"down": len(down) - partly, "partly down": partly}
+        clauses = [f"{counted(n, 'bundle')} {'is' if n == 1 else 'are'} {state}" for state, n in counts.items() if n]
     clauses += _state_of([bundle for bundle in bundles if bundle.available == "Unknown"], "may be down", "may be down")
     if routes := sum(state.ref.kind == "route" and state.is_down for state in incident.effects):
         clauses.append(f"{counted(routes, 'route')} {'is' if routes == 1 else 'are'} down")
@@ -87,11 +100,12 @@ def describe_effects(incident: Incident) -> str:
 
 
 def _outage(bundle: State, incident: Incident) -> str:
-    """Name the job that the bundle lacks, unless the roots' title has already named it."""
+    """Name the job that the bundle lacks, unless nothing of it is running and the roots' title names that job."""
     job = bundle.cause.ref if bundle.cause is not None and bundle.cause.ref.kind == "job" else None
-    key = None if job is None or incident.root_of[bundle.ref].ref == job else job_key(job.name)
-    if key is None or key.job == key.bundle:
-        return f"{_name(bundle)} is down"
+    key = None if job is None else job_key(job.name)
+    is_redundant = incident.root_of[bundle.ref].ref == job and not bundle.has_running_jobs
+    if key is None or key.job == key.bundle or is_redundant:
+        return f"{_name(bundle)} is {'partly down' if bundle.has_running_jobs else 'down'}"
     return f"{_name(bundle)} has no {key.job}"
 
 

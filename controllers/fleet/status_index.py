@@ -88,6 +88,10 @@ class StatusEntry(NamedTuple):
     """True for an unfinished migration or drain."""
     condition_keys: tuple[ConditionKey, ...]
     alertable: tuple[Problem, ...]
+    kept: bool = False
+    """True for a job that keeps running with its old spec while a change is waiting."""
+    filling: str = ""
+    """The action that is filling a volume. `since` is then the time at which it was requested."""
 
     @property
     def health(self) -> Health:
@@ -102,6 +106,13 @@ class StatusEntry(NamedTuple):
         return self.health.is_queued
 
     @property
+    def is_running(self) -> bool:
+        """True for a job that is known to have a ready instance, even one that was started from an older spec."""
+        if self.ready == "True":
+            return self.reason in ("Running", "Moving")
+        return self.kept and self.ready == "False" and self.reason != "Deleting"
+
+    @property
     def is_settled(self) -> bool:
         busy = self.pending or self.moving or self.waiting_since is not None
         return self.ready == "True" and not (busy or self.available == "False" or self.alertable)
@@ -111,7 +122,8 @@ class StatusEntry(NamedTuple):
 
     def state(self, now: float) -> State:
         ref, is_problem = Ref(self.kind, self.stored_name, self.project), self.is_problem(now)
-        return State(ref, self.health, self.since, is_problem, self.caused_by, self.available, self.uid, self.owner)
+        state = State(ref, self.health, self.since, is_problem, self.caused_by, self.available, self.uid, self.owner)
+        return state._replace(filling=self.filling) if self.filling else state
 
     def look(self, now: float) -> str:
         """Return the CSS class for the resource's state."""
@@ -162,10 +174,10 @@ class StatusSnapshot:
         return self._incidents(self.limited_to, now)
 
     def _incidents(self, projects: Collection[str] | None, now: float) -> tuple[Incident, ...]:
-        entries = (self if self._whole is None else self._whole).unsettled.values()
-        unready = (entry for entry in entries if entry.ready != "True")
+        whole = self if self._whole is None else self._whole
+        unready = (entry for entry in whole.unsettled.values() if entry.ready != "True")
         relevant = (entry for entry in unready if entry.caused_by or entry.stalled or not entry.is_queued)
-        return find_incidents((entry.state(now) for entry in relevant), projects)
+        return find_incidents((_state_of(entry, whole.of("job"), now) for entry in relevant), projects)
 
     def unready(self) -> int:
         """Return the number of resources that `rmctl get resources --problems` lists."""
@@ -233,6 +245,15 @@ class StatusIndex:
         staged, self._staged = self._staged, None
         if staged is not None and any(notification is staged for notification in notifications):
             self._committed = staged
+
+
+def _state_of(entry: StatusEntry, jobs: Sequence[StatusEntry], now: float) -> State:
+    if entry.kind != "bundle" or entry.available != "False":
+        return entry.state(now)
+    # Jobs are sorted by name, so those of a bundle are adjacent. "0" is the character after the slash.
+    first, end = (bisect_left(jobs, entry.name + suffix, key=attrgetter("name")) for suffix in "/0")
+    has_running_jobs = any(job.owner == entry.uid and job.is_running for job in jobs[first:end])
+    return entry.state(now)._replace(has_running_jobs=has_running_jobs)
 
 
 def _with_unheard(snapshot: StatusSnapshot, workloads: unheard.Workloads) -> StatusSnapshot:
@@ -327,6 +348,9 @@ def entry_of(row: Any) -> StatusEntry:
     else:
         message, since = verdict.message, _transition_time(ready) or row.created_at
         conditions["Ready"] = {**ready, "status": verdict.status, "reason": verdict.reason, "message": message}
+    filling = status.get("operation") if (kind, verdict.reason) == ("volume", "Filling") else None
+    if filling:
+        since = instant(filling["startedAt"])
     state = (intern(verdict.status), intern(verdict.reason), message, since)
     labels = NO_LABELS if row.labels == "{}" else json.loads(row.labels)
     waiting_since = status.get("waitingSince") if kind in ("job", "reservation") else None
@@ -363,6 +387,8 @@ def entry_of(row: Any) -> StatusEntry:
         moving=_is_moving(row, status),
         condition_keys=_condition_keys(kind, states),
         alertable=() if verdict.is_cancelled else _alertable(row, conditions, labels),
+        kept=kind == "job" and bool(status.get("kept")),
+        filling=filling["action"] if filling else "",
     )
 
 

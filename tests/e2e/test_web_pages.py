@@ -97,7 +97,7 @@ def test_the_overview_shows_a_summary_and_links_to_every_kind(served):
     served.apply(a_document(), a_document(name="a-first"))
     page = see(served, "/ui")
     assert "No jobs are running." in page.text
-    assert "4 resources are being updated." in page.text
+    assert "bundle/a-first, bundle/ch-1, node/node-a and 1 more are being updated." in page.text
     assert {"/ui/pools", "/ui/nodes", "/ui/bundles", "/ui/pool/local"} <= set(page.links)
     assert all(link.startswith(("/", "#")) or not link for link in page.links), "the page has an external link"
 

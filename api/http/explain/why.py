@@ -70,7 +70,7 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
     headline, steps = findings.headline or presenter.headline(), findings.steps or (presenter.command("describe"),)
     sections = (
         *findings.sections,
-        *([_conditions(resource, headline)] if presenter.lists_conditions else ()),
+        *([_conditions(resource, headline, findings.omitted_conditions)] if presenter.lists_conditions else ()),
         old_secrets_section(tx, (job for job in (resource, *owned) if isinstance(job, Job))),
         _open_effects(tx, resource.uid),
         _recent_events(tx, resource.uid),
@@ -98,12 +98,12 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
     )
 
 
-def _conditions(resource: Resource[Any, Any], headline: str) -> Section:
+def _conditions(resource: Resource[Any, Any], headline: str, omitted: tuple[str, ...]) -> Section:
     """List the conditions, omitting Ready=True, Moving (which is shown separately), and any quoted in the summary."""
     rows = tuple(
         (condition.type, condition.status, condition.reason, shortened(condition.message))
         for condition in resource.status.conditions
-        if condition.type != "Moving"
+        if condition.type not in ("Moving", *omitted)
         and (condition.type != "Ready" or condition.status != "True")
         and (not condition.message or on_one_line(condition.message) not in headline)
     )

@@ -151,7 +151,9 @@ class CoreNodeRoutes(RouteGroup):
             except UncordonRequired:
                 uncordon(tx, ref.name, options, caller.name, abort_moves=False)
                 return show(tx, resources.get(tx, ref))
-            audit.record_write(tx, caller, written.resource, written.outcome, spec_changed=written.spec_changed)
+            audit.record_write(
+                tx, caller, written.resource, written.outcome, spec_changed=written.spec_changed, before=written.before
+            )
             return show(tx, written.resource)
 
         return await self._threads.write(patch_and_audit, dry_run=options.dry_run)

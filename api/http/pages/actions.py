@@ -127,7 +127,7 @@ async def _confirm_restart(request: Request, target: Target) -> Confirmation:
         warnings = await dry_run()
         if (protection := job.status.protection) is not None:
             warnings += (f"The job is protected until {rfc3339(protection.until)}, but this restarts it anyway.",)
-        return Confirmation("The job will be restarted, possibly on another node.", (), warnings)
+        return Confirmation(_describe_job_restart(job), (), warnings)
     warnings, outcome = await forecast(request, target, dry_run)
     bundle = outcome.after.get(target.ref)
     held = bundle.status.held if isinstance(bundle, Bundle) else ()
@@ -142,6 +142,14 @@ async def _confirm_restart(request: Request, target: Target) -> Confirmation:
     return Confirmation(
         message, limited(rows), (*(text for text in warnings if text not in repeated), *outcome.warnings)
     )
+
+
+def _describe_job_restart(job: Job) -> str:
+    if node := job.spec.node:
+        return f"The job will be restarted. It is pinned to {node}, and will stay down while that node cannot take it."
+    if job.data_node:
+        return f"The job will be restarted. Its volumes are on {job.data_node}, so it will not move."
+    return "The job will be restarted, possibly on another node."
 
 
 def _describe_restart(fate: JobFate, held: Sequence[str]) -> str:
@@ -263,10 +271,7 @@ async def _uncordon(request: Request, target: Target, _form: Form) -> str:
 async def _confirm_drain(request: Request, target: Target) -> Confirmation:
     response = await call(request, "POST", f"{ROOT}/nodes/drain", {"nodes": [target.name]}, query=DRY_RUN)
     jobs = response.body["jobs"]
-    unschedulable = sum(not job.get("fits") for job in jobs)
-    message = f"The node will be cordoned, and {counted(len(jobs), 'job', 'jobs')} will move to other nodes."
-    if unschedulable:
-        message += f" {counted(unschedulable, 'job', 'jobs')} cannot be scheduled elsewhere yet and will wait here."
+    message = _summarize_drain(jobs)
     if target.field("spec", "provider") not in (None, "agent"):
         message += " The instance will be terminated once it is empty."
     fields = (
@@ -274,6 +279,20 @@ async def _confirm_drain(request: Request, target: Target) -> Confirmation:
         Field("timeout", "Timeout", "30 minutes,1 hour,4 hours"),
     )
     return Confirmation(message, tuple(map(_drain_row, jobs[:MAX_LISTED])), response.warnings, fields)
+
+
+def _summarize_drain(jobs: Sequence[Document]) -> str:
+    """Count each job once. One that has neither a target nor an obstacle may be finishing, or following its volume."""
+    moving = sum(bool(job["target"]) for job in jobs)
+    staying = sum(not job["target"] and not job["fits"] for job in jobs)
+    sentences = ["The node will be cordoned."]
+    if moving:
+        sentences.append(f"{counted(moving, 'job will move to another node', 'jobs will move to other nodes')}.")
+    if staying:
+        sentences.append(f"{counted(staying, 'job', 'jobs')} cannot move yet, and will wait here.")
+    if others := len(jobs) - moving - staying:
+        sentences.append(f"{counted(others, 'job', 'jobs')} will be handled as listed below.")
+    return " ".join(sentences) if jobs else "The node will be cordoned. No job has to move."
 
 
 def _drain_row(job: Document) -> tuple[str, str]:

@@ -164,7 +164,7 @@ def detail(
         plural=stored_kind(resource.ref.kind).plural,
         command=presenter.command("why"),
         sentence=report.headline,
-        since=ready.last_transition_time if ready is not None and ready.reason == line.reason else 0.0,
+        since=presenter.since() if ready is not None and ready.reason == line.reason else 0.0,
         line=line,
         closed_reasons=presenter.closed_reasons(),
         owner=_owner(tx, resource),

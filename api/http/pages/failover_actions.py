@@ -13,7 +13,7 @@ from rmctl.api.http.pages.forecast import Forecast, forecast
 from rmctl.api.http.pages.target import Target
 from rmctl.api.http.pages.volume_actions import describe_lost_writes
 from rmctl.api.http.presenters.machines import UNREACHABLE_PHASES
-from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
+from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION, LOST_REASON
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted
 from rmctl.resources.instants import rfc3339
@@ -26,7 +26,6 @@ from rmctl.resources.names import job_display_name
 from rmctl.resources.records.messages import abridged
 from rmctl.store.pauses import PAUSED
 
-LOST_REASON = "rmctl/lost-reason"
 MAX_NAMED = 8
 
 

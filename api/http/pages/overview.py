@@ -22,8 +22,11 @@ from rmctl.api.http.pages.parts.trends import DAY_HOURLY, read_trends
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
+from rmctl.resources.commands import command
 from rmctl.resources.kind import Kind
-from rmctl.resources.reasons import QUEUED
+from rmctl.resources.names import Ref
+from rmctl.resources.reasons import PROTECTED, QUEUED
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.registry import BUILT_IN, all_kinds, stored_kind
 from rmctl.store import events
 from rmctl.store.capacity import fleet_capacity
@@ -38,6 +41,7 @@ EVENT_SCAN_LIMIT = 1000
 PAGE_LOGIN_AUDIT_VERB = "issued a token for the web pages"
 MAX_NAMED_CORRUPT_ROWS = 3
 """Maximum corrupt rows listed by name."""
+MAX_NAMED_UPDATES = 3
 RESERVATION_ORDER = 40
 """Sorts reservations before bundles, as `rmctl get resources` does."""
 
@@ -133,31 +137,56 @@ def _summary(lines: StatusSnapshot, ranked: Sequence[Cause]) -> tuple[str, str, 
         return f"{counted(len(lines.corrupt), 'row is', 'rows are')} corrupt: {names}.", "", "rmctl doctor"
     if not len(lines):
         return "There are no resources yet.", "", "rmctl apply -f FILE"
+    unsettled = lines.unsettled.values()
+    protected = _outermost(line for line in unsettled if line.reason == PROTECTED and line.health.nature == "waiting")
+    held = _describe_held_updates(protected)
     if ranked:
         rest = len(lines) - lines.unready()
         lead = f"{rest:,} of {len(lines):,} resources {'is' if rest == 1 else 'are'} healthy." if rest else ""
-        return headline(ranked), lead, ranked[0].command
-    running, nodes = sum(line.reason == "Running" for line in lines.of("job")), len(lines.of("node"))
+        return headline(ranked), f"{lead} {held}".strip(), ranked[0].command
+    running, nodes = sum(line.is_running for line in lines.of("job")), len(lines.of("node"))
     jobs = f"{running:,} {'job is' if running == 1 else 'jobs are'} running" if running else "no jobs are running"
     where = f" on {nodes:,} {'node' if nodes == 1 else 'nodes'}" if running and lines.limited_to is None else ""
     queued = sum(line.is_queued for line in lines.pending_jobs)
     waiting = f", and {queued:,} {'is' if queued == 1 else 'are'} queued" if queued else ""
-    if changing := lines.unready():
-        updating = counted(changing, "resource is", "resources are")
-        return f"{updating} being updated.", f"{jobs[0].upper()}{jobs[1:]}{where}{waiting}.", ""
-    return f"Everything is healthy: {jobs}{where}{waiting}.", "", ""
+    if changing := _outermost(line for line in unsettled if line.health.is_unready and not line.is_finished):
+        sentence = f"{_names(changing)} {'is' if len(changing) == 1 else 'are'} being updated."
+        return sentence, f"{jobs[0].upper()}{jobs[1:]}{where}{waiting}. {held}".strip(), command("why", changing[0])
+    return f"Everything is healthy: {jobs}{where}{waiting}.", held, command("why", protected[0]) if protected else ""
+
+
+def _outermost(lines: Iterable[StatusEntry]) -> list[Ref]:
+    """Omit the resources whose owner is also listed, such as a bundle's jobs."""
+    by_uid = {line.uid: line for line in lines}
+    return sorted(
+        Ref(line.kind, line.stored_name, line.project) for line in by_uid.values() if line.owner not in by_uid
+    )
+
+
+def _names(refs: Sequence[Ref]) -> str:
+    names = [str(ref) for ref in refs]
+    if 1 < len(names) <= MAX_NAMED_UPDATES:
+        return f"{', '.join(names[:-1])} and {names[-1]}"
+    return abridged(names, MAX_NAMED_UPDATES)
+
+
+def _describe_held_updates(protected: Sequence[Ref]) -> str:
+    if len(protected) > 1:
+        return f"The updates of {_names(protected)} are waiting for protections to end."
+    return f"The update of {protected[0]} is waiting for a protection to end." if protected else ""
 
 
 def _metrics(lines: StatusSnapshot, pools: UsageByName, prices: Mapping[str, float | None]) -> tuple[Metric, ...]:
     jobs, nodes = lines.of("job"), lines.of("node")
-    running = sum(line.reason == "Running" for line in jobs)
+    running = [line for line in jobs if line.is_running]
+    running_filter = "?state=Running" if all(line.reason == "Running" for line in running) else ""
     desired = sum(line.reason != "Dormant" and line.health.nature != "ended" for line in jobs)
     connected = sum(line.ready == "True" for line in nodes)
     scarcest = find_scarcest(pools.values())
     moving = sum(not line.is_finished for line in lines.of("migration"))
     drains = sum(not line.is_finished for line in lines.of("drain"))
     metrics = [
-        Metric("Jobs running", f"{running:,}", f"of {desired:,} desired", f"{HOME}/jobs?state=Running"),
+        Metric("Jobs running", f"{len(running):,}", f"of {desired:,} desired", f"{HOME}/jobs{running_filter}"),
         Metric("Nodes connected", f"{connected:,}", f"of {len(nodes):,}", f"{HOME}/fleet"),
         Metric(
             f"{scarcest.title} claimed",

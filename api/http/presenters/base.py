@@ -60,6 +60,8 @@ class Findings(NamedTuple):
     sections: Sequence[Section]
     steps: tuple[str, ...] = ()
     headline: str = ""
+    omitted_conditions: tuple[str, ...] = ()
+    """The types of the conditions that would mislead next to these findings."""
 
 
 class Presenter(Generic[R]):
@@ -106,6 +108,11 @@ class Presenter(Generic[R]):
     def predicate(self) -> str:
         """Return text to use instead of the Ready message in the summary sentence, or an empty string."""
         return ""
+
+    def since(self) -> float:
+        """Return when the resource entered the state that its Ready condition reports, or 0 if it has none."""
+        ready = conditions.find(self.resource.status.conditions, "Ready")
+        return 0.0 if ready is None else ready.last_transition_time
 
     def closed_reasons(self) -> Sequence[str]:
         """Return the reasons the resource is not accepting new jobs, for the web page."""

@@ -434,7 +434,17 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
         and (ready is None or ready.status != "True")
     ):
         return (command("describe", node.ref), node_data.mark_lost_command(tx, node.name))
-    return _steps_for_halt(tx, job) or _steps_for_reason(tx, job)
+    cause = None if ready is None else ready.cause
+    return _steps_for_halt(tx, job) or _steps_for_cause(tx, job, cause) or _steps_for_reason(tx, job)
+
+
+def _steps_for_cause(tx: Tx, job: Job, cause: conditions.Cause | None) -> tuple[str, ...]:
+    """Lead to a full disk or a missing secret. The job has no output that would explain either."""
+    if cause is not None and cause.reason == "DiskFull":
+        return (command("why", cause.ref),)
+    if cause is not None and cause.kind == "secret":
+        return permits.set_missing_secrets(tx, job)
+    return ()
 
 
 def _steps_for_reason(tx: Tx, job: Job) -> tuple[str, ...]:

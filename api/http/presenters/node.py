@@ -54,12 +54,14 @@ class NodePresenter(Presenter[Node]):
         for block in status.no_schedule:
             cause = spec.cordon_reason if block.by == "spec" else block.by
             causes.setdefault(_label(self.resource, block.reason).lower(), []).append(cause)
-        if self.ready.reason == "Silent" or (spec.provider != "agent" and self.ready.reason in LAUNCH_REASONS):
+        is_launching = spec.provider != "agent" and self.ready.reason in LAUNCH_REASONS
+        if self.ready.reason in ("Silent", "Lost") or is_launching:
             causes.pop("unreachable", None)  # the message already says that its agent is not connected
         blocks = (f"{reason} ({joined(*by)})" if any(by) else reason for reason, by in causes.items())
         # A redacted node has neither a message nor a list of jobs.
         state = self._usage() if self.ready.reason == "Connected" and self.ready.message else self.ready.message
-        return joined(state, "spare" if self.resource.is_spare else "", *blocks)
+        marks = joined("spare" if self.resource.is_spare else "", *blocks)
+        return joined(state, marks, separator="; " if self.ready.reason == "Lost" else ", ")
 
     def has_subject(self) -> bool:
         """Return True for launch messages, whose subject is the cloud instance rather than the node."""
@@ -114,6 +116,8 @@ class NodePresenter(Presenter[Node]):
             Section("stays", "Why the instance stays", stays),
             Section("drain-advice", "To stop paying for the instance", drain_advice),
         ]
+        if not termination and self.ready.status == "True" and (error := effects.find_disk_error(tx, node.name)):
+            return _explain_full_disk(node, error, sections)
         steps = (f"rmctl drain {node.name}",) if drain_advice else _next_steps(tx, node)
         return Findings(sections, steps, _termination_failure(node, termination) if termination else "")
 
@@ -173,6 +177,17 @@ def _evidence(tx: Tx, node: Node) -> Iterator[Section]:
     owners = sorted({allocation.owner for allocation in ledger.list_allocations(tx, node=node.name)})
     yield Section("jobs", "Jobs", tuple(Link(owner) for owner in owners if owner.kind == "job"))
     yield Section("reservations", "Reservations", tuple(Link(owner) for owner in owners if owner.kind == "reservation"))
+
+
+def _explain_full_disk(node: Node, error: str, sections: Iterable[Section]) -> Findings:
+    remedy = "free some space on the machine; its postponed commands are then retried automatically"
+    cordon = f"{command('cordon', node.name)}   # keeps new jobs away until you have freed space"
+    return Findings(
+        [Section("disk", "To let jobs start", (remedy,)), *sections],
+        () if node.status.no_schedule else (cordon,),
+        f"{node.ref} has a full disk: {on_one_line(error)}",
+        omitted_conditions=("Schedulable",),
+    )
 
 
 def _amount(name: str, value: int) -> str:

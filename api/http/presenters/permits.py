@@ -55,8 +55,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
         case "RunningToCompletion":
             return (command("logs", Name(job.ref), "-f"), f"{command('stop', Name(job.ref), '--now')}   # ends the run")
         case "NoSecret":
-            keys = dict.fromkeys((key.secret, key.key) for _, key in job.spec.secret_keys())
-            return tuple(set_secret(job.project, *key) for key in keys if not secrets.contains(tx, job.project, *key))
+            return set_missing_secrets(tx, job)
         case "NoProgram":
             return (command("edit", job.belongs_to), *_undo_steps(tx, job))
         case "ReplacementFailed":
@@ -64,6 +63,12 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
             return (command("logs", Name(job.ref), "--previous"), *remedies)
         case _:
             return ()
+
+
+def set_missing_secrets(tx: Tx, job: Job) -> tuple[str, ...]:
+    """Return a command for each secret key that the job needs and that does not exist."""
+    keys = dict.fromkeys((key.secret, key.key) for _, key in job.spec.secret_keys())
+    return tuple(set_secret(job.project, *key) for key in keys if not secrets.contains(tx, job.project, *key))
 
 
 def _undo_steps(tx: Tx, job: Job) -> tuple[str, ...]:

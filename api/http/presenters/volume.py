@@ -32,6 +32,10 @@ class VolumePresenter(Presenter[Volume]):
             backup = joined(backup, "the last backup failed")
         return joined(state or self.ready.message, backup, f"{retired} retired" if retired else "", separator="; ")
 
+    def since(self) -> float:
+        operation = self.resource.status.operation
+        return operation.started_at if operation is not None and self.ready.reason == "Filling" else super().since()
+
     def facts(self) -> Iterable[Fact]:
         volume, status, last = self.resource, self.resource.status, self.resource.status.last_backup
         yield Fact("Node", volume.node, Ref("node", volume.node)) if volume.node else Fact("Node", "-")

@@ -250,7 +250,9 @@ def apply(
     def write(submission: Submission) -> writes.WriteResult:
         written = writes.apply(tx, submission, options, lookups, yielding=True)
         if audited is not None:
-            audit.record_write(tx, audited, written.resource, written.outcome, spec_changed=written.spec_changed)
+            audit.record_write(
+                tx, audited, written.resource, written.outcome, spec_changed=written.spec_changed, before=written.before
+            )
         return written
 
     def write_or_replay(submission: Submission) -> writes.WriteResult:

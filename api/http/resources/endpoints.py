@@ -170,7 +170,9 @@ class ResourceRoutes(RouteGroup):
 
         def write_and_audit(tx: Tx) -> tuple[writes.WriteResult, Document, Warnings]:
             written = write(tx)
-            audit.record_write(tx, caller, written.resource, written.outcome, spec_changed=written.spec_changed)
+            audit.record_write(
+                tx, caller, written.resource, written.outcome, spec_changed=written.spec_changed, before=written.before
+            )
             return written, show(tx, written.resource), pause_warnings(tx)
 
         rehearse = (

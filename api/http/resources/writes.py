@@ -87,6 +87,8 @@ class WriteResult:
     spec_changed: bool = True
     """Whether the write created a new generation."""
     secret: SecretChange | None = None
+    before: AnyResource | None = None
+    """The previous version, if the write changed only labels or annotations."""
 
     def with_warnings(self, warnings: Iterable[str]) -> WriteResult:
         return replace_with(self, warnings=(*self.warnings, *warnings))
@@ -459,7 +461,10 @@ def _result(
     if written is live:
         return WriteResult(live, "unchanged", all_warnings, hint=hooks.retry_hint(live) or _hint_for_unchanged(live))
     changes = tuple(hooks.changes(live, written))
-    return WriteResult(written, "configured", all_warnings, interrupted, changes=changes, spec_changed=spec_changed)
+    before = None if spec_changed else live
+    return WriteResult(
+        written, "configured", all_warnings, interrupted, changes=changes, spec_changed=spec_changed, before=before
+    )
 
 
 def _warn_of_pause(tx: Tx, written: AnyResource) -> list[str]:

@@ -15,6 +15,7 @@ from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.job import Job, JobStatus, LastExit, Refusal, Verdict
 from rmctl.resources.reasons import JobReason
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.effect import DISK_FULL, EffectRecord
 from rmctl.resources.records.exits import exit_status
 
 RECOVERING = "recovering from this node"
@@ -116,3 +117,10 @@ def last_exit(last: LastExit) -> str:
 
 def files_refused(job: Job, error: str | None) -> str:
     return f"{error}. Fix the error, then run `{retry_command(job)}` to apply the new files"
+
+
+def delayed_start(start: EffectRecord, *, lacks_secret: bool) -> str:
+    """Describe a start that is being retried. A full disk or a missing secret will not pass by itself."""
+    if start.code == DISK_FULL:
+        return f"cannot start on {start.target} until space is freed on its disk: {start.error}"
+    return f"{'cannot start' if lacks_secret else 'is starting'} on {start.target}: {start.error}"

@@ -21,6 +21,7 @@ from rmctl.controllers.kinds.job import (
 from rmctl.controllers.kinds.job.conversions import unpinned_reason
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown
+from rmctl.controllers.kinds.job.messages import delayed_start
 from rmctl.controllers.kinds.job.moves import colocation, paused_output
 from rmctl.controllers.kinds.job.stopping import (
     await_report,
@@ -191,12 +192,13 @@ def _wait_for_start(builder: DecisionBuilder, allocation: Allocation, start: Eff
         return builder.with_status(phase="starting").report(
             _booting(builder, allocation.node), placed_on=allocation.node
         )
-    delay = f": {start.error}" if start.error and start.state == "pending" else ""
-    if delay and start.error:
+    message = f"is starting on {allocation.node}"
+    if start.error and start.state == "pending":
+        message = delayed_start(start, lacks_secret=builder.view.absent_secret is not None)
         builder = builder.blocked_by("StartFailed" if start.code else "StartDelayed", start.error)
     ready = silent_condition(builder, allocation.instance, allocation.node, "is starting on")
     starting = await_report(builder, start).with_status(phase="starting")
-    return starting.report(ready or _starting(f"is starting on {allocation.node}{delay}"), placed_on=allocation.node)
+    return starting.report(ready or _starting(message), placed_on=allocation.node)
 
 
 def _wait_for_outcome(builder: DecisionBuilder, allocation: Allocation, start: EffectRecord) -> DecisionBuilder:

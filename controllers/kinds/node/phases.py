@@ -24,6 +24,7 @@ from rmctl.store.capacity import unheard
 
 LOST_ANNOTATION = "rmctl/lost"
 """The time at which an operator declared the node lost. A later heartbeat overrides it."""
+LOST_REASON = "rmctl/lost-reason"
 BRAKED_POLL_SECONDS = 5.0
 """Polling interval for a silent node that the pool's brake prevents from being declared lost."""
 HEALTHY_POLL_SECONDS = 300.0
@@ -155,17 +156,20 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
             message = f"is not responding; it will be declared lost after {timeout} without a heartbeat"
             return condition("Ready", None, "Silent", message)
         case "lost" if liveness.terminated:
-            return condition("Ready", False, "Lost", "is lost: its instance has been terminated")
+            return condition("Ready", False, "Lost", "has no instance: it has been terminated")
         case "lost" if liveness.abandoned:
-            return condition("Ready", False, "Lost", "is lost and is not expected to return")
+            return condition("Ready", False, "Lost", "is not expected to return")
         case "lost":
-            remedy = f"Restart the agent, or run {node_lost_command(node.name)} if the node will not return"
+            remedy = (
+                f"Restart its agent, or run {node_lost_command(node.name)} if it will not return: "
+                "its volumes and its jobs with `onDisconnect: hold` wait for that declaration"
+            )
             if node.spec.provider != "agent":
                 remedy = (
                     "Its instance will be terminated unless it returns. "
                     f"To terminate it now, run `rmctl delete node/{node.name}`"
                 )
-            return condition("Ready", False, "Lost", f"is lost: its agent is not sending heartbeats. {remedy}")
+            return condition("Ready", False, "Lost", f"has stopped sending heartbeats. {remedy}")
         case "booting":
             message = f"has never connected. Run `rmctl node join {node.name}` to get its join command"
             return condition("Ready", False, "NoInventory", message)

@@ -127,8 +127,11 @@ def test_node_goes_silent_then_lost_then_recovers() -> None:
     assert (blocks_of(env.at(59)), env.node.status.phase) == ((), "silent")
     decision = env.at(60)
     assert (env.node.status.phase, env.node.status.lost_at, decision.requeue_after) == ("lost", NOW + 60, None)
-    remedy = "Restart the agent, or run `rmctl node lost node-a` if the node will not return"
-    assert env.condition_tuple() == ("False", "Lost", f"is lost: its agent is not sending heartbeats. {remedy}")
+    remedy = (
+        "Restart its agent, or run `rmctl node lost node-a` if it will not return: "
+        "its volumes and its jobs with `onDisconnect: hold` wait for that declaration"
+    )
+    assert env.condition_tuple() == ("False", "Lost", f"has stopped sending heartbeats. {remedy}")
     assert (decision.enqueue, [e.type for e in decision.events]) == ((Ref("pool", "local"), JOB), ["NodeStopped"])
     env.facts = facts(NOW + 70)
     decision = env.at(71)
@@ -271,7 +274,7 @@ def test_operator_can_declare_a_silent_node_lost_despite_the_brake() -> None:
     env.node = replace(env.node, annotations={"rmctl/lost": "1970-01-12T13:47:00Z"})
     env.at(25)
     assert (env.node.status.phase, env.node.status.given_up) == ("lost", True)
-    assert env.condition_tuple() == ("False", "Lost", "is lost and is not expected to return")
+    assert env.condition_tuple() == ("False", "Lost", "is not expected to return")
     env.facts = facts(NOW + 90)
     env.at(91)
     assert (env.node.status.phase, env.node.status.given_up) == ("running", False)

@@ -6,6 +6,7 @@ from rmctl.controllers.kinds.job import addresses, launches, preemption, queuein
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.idle import decide_if_idle, ended
+from rmctl.controllers.kinds.job.messages import delayed_start
 from rmctl.controllers.kinds.job.restart_policy import mark_failed
 from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.controllers.providers.slot_commands import START_SLOTS
@@ -155,7 +156,7 @@ def _starting(array: ArrayState, builder: DecisionBuilder) -> tuple[DecisionBuil
     starts = (effect for effect in array.view.effects if effect.kind == START_SLOTS and not effect.final)
     if delayed := next((effect for effect in starts if effect.error), None):
         builder = builder.blocked_by("StartFailed" if delayed.code else "StartDelayed", delayed.error or "")
-        message = f"is starting on {delayed.target}: {delayed.error}"
+        message = delayed_start(delayed, lacks_secret=builder.view.absent_secret is not None)
     return builder, condition("Ready", False, "Starting", message)
 
 

@@ -336,3 +336,38 @@ def test_a_route_is_listed_once_and_has_a_place_in_the_navigation(ben: User) -> 
     assert ben.offered(f"route/{HOST}") == ["Reconcile"]
     current = [texts('aria-current="page">(.*?)<', ben.read(page)) for page in (f"route/{HOST}", "volume/shop/pg")]
     assert current == [["Routes"], ["Volumes"]]
+
+
+def test_a_restart_promises_no_other_node_to_a_job_that_is_bound_to_one(scene: IncidentScene, ben: User) -> None:
+    scene.fleet.apply("bundle/pinned", a_bundle(a_job_entry(node="b")))
+    scene.fleet.advance(3)
+    assert "It is pinned to b, and will stay down" in ben.read("job/pinned/primary/web/restart")
+    assert "Its volumes are on a, so it will not move." in ben.read(f"{DB}/restart")
+    assert "possibly on another node" in ben.read(f"{PRIMARY}/restart")
+
+
+def test_a_drain_preview_counts_each_job_once(scene: IncidentScene, ben: User) -> None:
+    scene.fleet.apply("bundle/pinned", a_bundle(a_job_entry(node="b")))
+    scene.fleet.advance(3)
+    summary = "The node will be cordoned. 1 job will move to another node. 1 job cannot move yet, and will wait here."
+    assert summary in ben.read("node/b/drain")
+
+
+def test_events_name_the_actions_that_are_stored_as_annotations(scene: IncidentScene, ben: User) -> None:
+    until = rfc3339(round(scene.fleet.clock.time + 3600))
+    ben.do("bundle/tv/protect", duration="1 hour")
+    ben.do("bundle/tv/unprotect")
+    ben.do("bundle/tv/pause", reason="audit")
+    ben.do("bundle/tv/resume")
+    scene.silence("a")
+    ben.do("node/a/lost", name="a", reason="burnt out")
+    events = (
+        event for name in ("node/a", "bundle/tv") for event in scene.served.get("events", **{"for": name})["items"]
+    )
+    assert [event["message"] for event in events if event["type"] == "AuditAppended"] == [
+        "ben declared the node lost: burnt out",
+        "ben resumed reconciliation",
+        "ben paused reconciliation: audit",
+        "ben removed the protection",
+        f"ben marked it as protected until {until}",
+    ]

@@ -16,6 +16,8 @@ from rmctl.cli.main import main
 from rmctl.controllers.fleet import volume_requests
 from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.resources.conditions import Cause, find
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import DISK_FULL, Deferred
 from rmctl.store import effects, resources
@@ -166,6 +168,90 @@ def test_a_full_disk_is_named_although_its_node_is_connected(fleet, reading):
     assert (cause_of(fleet, "job/site/primary/web"), cause_of(fleet, "bundle/site")) == (None, None)
 
 
+def test_a_full_disk_leads_from_the_job_to_the_remedy(fleet):
+    error = "No space left on device: /var/lib/rmctl/jobs"
+    fleet.refusal = lambda _agent, _start: Deferred(error, 30, DISK_FULL)
+    deploy(fleet, "site", a_job_entry(node="a"))
+    job, node = fleet.why("job/site/primary/web"), fleet.why("node/a")
+    assert (job.headline, job.steps) == (
+        f"job/site/primary/web cannot start on a until space is freed on its disk: {error}",
+        ("rmctl why node/a",),
+    )
+    assert (node.headline, node.steps) == (
+        f"node/a has a full disk: {error}",
+        ("rmctl cordon a   # keeps new jobs away until you have freed space",),
+    )
+    assert "is accepting new jobs" not in str(node.sections)
+    assert "disk" not in fleet.why("node/b").headline
+    fleet.refusal = lambda _agent, _start: None
+    fleet.advance(35, step=5)
+    assert fleet.why("node/a").headline.startswith("node/a is connected")
+
+
+def test_a_bundle_is_called_down_only_if_none_of_its_jobs_is_running(fleet, reading):
+    huge = {"requiredCapacity": 99}
+    small = a_job_entry(requirements={"requiredCapacity": 0.1})
+    deploy(fleet, "shop", small, a_job_entry("thumbnails", requirements=huge))
+    with reading(fleet) as reader:
+        assert reader.first_screen()[0] == "shop/primary/thumbnails is waiting for a node. shop has no thumbnails."
+        deploy(fleet, "blog", small, a_job_entry("blog", requirements=huge))
+        assert reader.first_screen()[0].endswith(". blog is partly down, and shop has no thumbnails.")
+        deploy(fleet, "sho", a_job_entry(requirements=huge))
+        assert reader.first_screen()[0].endswith(". 1 bundle is down, and 2 bundles are partly down.")
+
+
+def test_an_update_that_waits_for_a_protection_is_mentioned_and_its_job_is_counted(fleet, reading):
+    deploy(fleet, "news")
+    until = {PROTECTED_UNTIL: rfc3339(round(fleet.clock.time + 3600))}
+    fleet.write(lambda tx: resources.replace(tx, resources.get(tx, ref_of("bundle/news")), annotations=until))
+    fleet.apply("bundle/news", {"jobs": [a_job_entry(command=["changed"])]})
+    fleet.advance(3)
+    with reading(fleet) as reader:
+        overview = reader.get("/ui").json()
+    assert [overview[field] for field in ("sentence", "lead", "step")] == [
+        "Everything is healthy: 1 job is running on 3 nodes.",
+        "The update of bundle/news is waiting for a protection to end.",
+        "rmctl why bundle/news",
+    ]
+    assert (overview["figures"][0]["number"], overview["figures"][0]["note"]) == ("1", "of 1 desired")
+
+
+def test_the_overview_names_what_is_being_updated(fleet, reading):
+    fleet.becomes_ready = False
+    deploy(fleet, "api", a_job_entry(count=2))
+    with reading(fleet) as reader:
+        overview = reader.get("/ui").json()
+    assert (overview["sentence"], overview["step"]) == ("bundle/api is being updated.", "rmctl why bundle/api")
+
+
+def test_a_restore_is_named_and_has_its_own_age(fleet, reading):
+    deploy_shop(fleet)
+    back_up(fleet, fails=False)
+    fleet.agents["b"].copies.by_name.clear()
+    fleet.agents["b"].report_copies()
+    fleet.advance(50, step=10)
+    fleet.copy_result = lambda _agent, _command: Deferred("busy", 30)
+    began = fleet.clock.time
+    fleet.write(lambda tx: volume_requests.begin(tx, ref_of(PG), "restore"))
+    fleet.advance(2)
+    with reading(fleet) as reader:
+        overview = reader.get("/ui").json()
+        assert overview["sentence"].startswith(f"{PG} is being restored.")
+        ages = [overview["causes"][0]["since"], reader.get(f"/ui/{PG}").json()["since"]]
+    assert ages == pytest.approx([began, began], abs=0.001, rel=0)
+
+
+def test_a_lost_node_says_what_waits_for_the_declaration(fleet, reading):
+    lose(fleet, "a")
+    message = (
+        "has stopped sending heartbeats. Restart its agent, or run `rmctl node lost a` if it will not return: "
+        "its volumes and its jobs with `onDisconnect: hold` wait for that declaration"
+    )
+    with reading(fleet) as reader:
+        assert reader.get("/ui").json()["causes"][0]["detail"] == message
+        assert reader.get("/ui/node/a").json()["line"]["detail"] == message
+
+
 def test_a_deleted_secret_is_named_once_a_job_needs_it(fleet, reading):
     fleet.secrets["default", "db", "password"] = "hunter2"
     deploy(fleet, "site", a_job_entry(secretEnv={"PASSWORD": {"secret": "db", "key": "password"}}))
@@ -178,6 +264,9 @@ def test_a_deleted_secret_is_named_once_a_job_needs_it(fleet, reading):
             "rmctl why job/site/primary/web",
         )
         assert "<code>rmctl secret set db password</code>" in reader.get("/ui", accept="text/html").text
+    why = fleet.why("job/site/primary/web")
+    assert why.headline.startswith("job/site/primary/web cannot start on ")
+    assert why.steps == ("rmctl secret set db password",)
 
 
 def test_a_bad_release_is_named_and_ranks_after_a_dead_bundle(fleet, reading):
