@@ -46,8 +46,11 @@ def put(tx: Tx, certificate: StoredCertificate) -> None:
 
 
 def remove(tx: Tx, name: str) -> None:
+    """Keep the answer for a renewal, whose order may still be open."""
+    certificate, answer = find(tx, name), find_answer(tx, name)
     meta.remove(tx, PREFIX + name)
-    remove_answer(tx, name)
+    if certificate is not None and answer is not None and answer.at < certificate.renew_at:
+        remove_answer(tx, name)
 
 
 def find_answer(tx: Tx, name: str) -> Answer | None:

@@ -12,8 +12,9 @@ import pytest
 from rmctl.controllers.providers import acme_client, certificates
 from rmctl.controllers.providers.certificates import FINISH_ORDER, OPEN_ORDER, PROVIDER, REGISTER, CertificateDriver
 from rmctl.resources.names import Ref
+from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.effect import Applied, Deferred, EffectRecord, Rejected
-from rmctl.store.auth.certificates import find_account
+from rmctl.store.auth.certificates import find_account, put
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.cluster.sealed_secrets import SealedSecrets
 from tests.support import postgres
@@ -110,6 +111,15 @@ def test_a_restarted_server_does_not_answer_again(authority, clock, tmp_path):
         assert first.driver.apply(effect) == IN_PROGRESS
     with closing(open_store(tmp_path, clock)) as store:
         assert (type(Server(store, clock, files).finish(effect)), authority.posts) == (Applied, [1])
+
+
+def test_forgetting_an_expired_certificate_keeps_the_answer_for_its_renewal(authority, server, clock):
+    expired = StoredCertificate(id="acme-app", digest="", issuer="", not_before=0, not_after=clock.time - 1, source="")
+    server.store.write(lambda tx: put(tx, expired))
+    effect = server.order(authority)
+    assert server.driver.apply(effect) == IN_PROGRESS
+    server.driver.prune()
+    assert (type(server.finish(effect)), authority.posts) == (Applied, [1])
 
 
 @pytest.mark.needs("postgres")
