@@ -92,6 +92,8 @@ class RolloutLaws:
         self._releases.pop(job.uid, None)
         self._first_released_at.setdefault(_group_version(job, version), self._world.scheduler.now)
         self._ready.discard(job.uid)
+        if before.status.phase == "stopping":
+            return  # the stop was recorded earlier, and DisruptionLaws has judged it
         if self._world.readiness.is_serving(before) and _is_service(before) and _is_service(job):
             self._check_batch(owner, job, version)
             self._releases[job.uid] = Release(version, owner.generation, self._world.scheduler.now)
