@@ -244,8 +244,10 @@ class Backlog:
         rank = _rank(resource)
         if self.policy is None:
             return rank
-        owner, member = (resource.spec.bundle, resource.spec.member) if isinstance(resource, Job) else ("", 0)
-        return *rank, resource.created_at, resource.project, owner, member, resource.name
+        position = ("", False, 0)
+        if isinstance(resource, Job):
+            position = (resource.spec.bundle, resource.spec.role == "backup", resource.spec.member)
+        return *rank, resource.created_at, resource.project, *position, resource.name
 
     def order(self, resource: Pending, now: float, added: Mapping[str, Demand] | None = None) -> Rank:
         """Return the current sort key: priority, then share, then age. `added` is extra usage to assume, by project."""

@@ -75,7 +75,7 @@ def _read(job: Job, name: str, goal: Goal, reader: Reader) -> Dependency:
     roles = (job.spec.role,) if key.bundle == job.spec.bundle else ROLES[: bundle.spec.replica_count]
     keys = [JobKey(key.bundle, role, member) for role in roles for member in entry.members]
     held = [key for key in keys if key.display_name in bundle.status.held]
-    if held and _may_use_old_version(job, reader):
+    if held and _may_use_old_version(job, reader, is_sibling=key.bundle == job.spec.bundle):
         unmet = list(_unmet(held, goal, (), bundle.project, reader))
     else:
         unmet = list(_unmet(keys, goal, held, bundle.project, reader))
@@ -103,10 +103,11 @@ def _has_written_jobs(bundle: Bundle, reader: Reader) -> bool:
     return is_observed and all(template is None or template.generation == seen for template, seen in templates)
 
 
-def _may_use_old_version(job: Job, reader: Reader) -> bool:
+def _may_use_old_version(job: Job, reader: Reader, *, is_sibling: bool) -> bool:
     """Return True if the job is no part of the change that a rollout is withholding from its dependency.
 
     That is so if it has the last good version, or if its entry's other jobs have already started with the same one.
+    Each replica has its own siblings, so the other replica's jobs prove nothing about those.
     """
     bundle = reader.by_name(Bundle, job.spec.bundle, job.project)
     if bundle is None:
@@ -119,7 +120,7 @@ def _may_use_old_version(job: Job, reader: Reader) -> bool:
     return any(
         other.uid != job.uid and other.status.dependencies_met and not awaits_dependencies(other)
         for other in peers
-        if job_display_name(other.name) not in held
+        if job_display_name(other.name) not in held and (other.spec.role == job.spec.role or not is_sibling)
     )
 
 

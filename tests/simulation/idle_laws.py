@@ -114,9 +114,10 @@ class IdleLaws:
             return False
         retained = _is_true(node, "Retained") and _is_true(self._pool, "Retained")
         failing = node.status.machine is not None and node.status.machine.trouble is not None
-        return (retained and bool(self._jobs_with_data_on(node.name))) or (
-            failing and _is_true(self._pool, "ProviderDegraded")
-        )
+        agent = self._world.find_node(node.name)
+        has_copies = agent is not None and bool(agent.machine.volumes.reports())
+        has_data = has_copies or bool(self._jobs_with_data_on(node.name))
+        return (retained and has_data) or (failing and _is_true(self._pool, "ProviderDegraded"))
 
     def _jobs_with_data_on(self, node: str) -> list[str]:
         jobs = self._world.watcher.jobs.values()

@@ -210,3 +210,10 @@ def test_a_plan_names_the_victims_of_a_protected_job(fleet):
     (updated,) = fleet.plan(svc=service(1.5))
     assert (updated.outcome, updated.would_fit, updated.waits_for) == ("restarts", (), "its protection to end")
     assert [warning.count("scav/primary/s") for warning in updated.warnings] == [2]
+
+
+def test_a_queued_primary_goes_before_its_backup(fleet):
+    fleet.apply("bundle/pair", service(1, preemptible=True) | {"resiliencePolicy": {"sameNode": "allow"}})
+    backlog = fleet.manager.fleet.backlog("local")
+    primary, backup = (fleet.get(f"job/pair/{role}/web") for role in ("primary", "backup"))
+    assert backlog.order(primary, fleet.clock.time) < backlog.order(backup, fleet.clock.time)

@@ -7,7 +7,7 @@ import pytest
 from rmctl.api.http.operations.promotion import promote
 from rmctl.api.http.resources.references import EXPERIMENTS
 from rmctl.controllers.admission.node_service import NODE_SERVICES
-from rmctl.resources.records.effect import INVALID_SPEC, Rejected
+from rmctl.resources.records.effect import INVALID_SPEC, Deferred, Rejected
 from rmctl.store.db import meta
 from tests.support import previews
 from tests.support.api_user import ApiUser
@@ -307,3 +307,17 @@ def test_the_dry_run_of_a_promotion_names_the_jobs_that_it_restarts(fleet, user,
     )
     user.promote(BUNDLE)
     assert started_with(fleet) == ["new"] * 3
+
+
+def test_a_job_waits_for_its_own_dependency_although_the_other_replica_has_been_updated(fleet, user):
+    def shop(version):
+        db = a_job_entry("db", count=2, command=["db", version], requirements=SMALL)
+        web = a_job_entry("web", command=["web", version], requirements=SMALL, after={"db": "ready"})
+        return a_bundle(db, web, resiliencePolicy={"sameNode": "allow"}, update={"maxUnavailable": 1})
+
+    user.apply(BUNDLE, shop("good"))
+    fleet.refusal = lambda _, start: Deferred("busy", 60) if "primary.db" in start.job else None
+    user.apply(BUNDLE, shop("new"))
+    fleet.advance(12, step=3)
+    starts = (start.spec for start in fleet.agents["a"].starts)
+    assert [spec.role for spec in starts if list(spec.command) == ["web", "new"]] == ["backup"]
