@@ -98,7 +98,7 @@ def test_a_broken_promise_is_reported_everywhere_and_a_loss_happens_as_predicted
     for verb in ("plan", "apply"):
         result = send(fleet, verb, "bundle", "b", a_service())
         assert (result.code, result.err.count(f"pool/default {warning}")) == (0, 1), result
-    assert await_promise(fleet, "NoRoom").startswith(warning)
+    until(lambda: await_promise(fleet, "NoRoom").startswith(warning))  # a sweep reports the first failure at once
     assert "would not survive" not in send(fleet, "apply", "bundle", "c", a_service(startMode="manual")).err
     assert 'rm_pool_survives{pool="default"} 0.0' in fetch(fleet, "/metrics")
     assert warning in fetch(fleet, "/ui/")

@@ -102,7 +102,7 @@ def test_a_large_fleet_refreshes_its_totals_less_often(tmp_path, monkeypatch, no
     monkeypatch.setattr(domain, "LARGE_FLEET", 2)
     with closing(SingleThreadedServer(tmp_path, nodes=nodes)) as server:
         for _ in range(3):
-            server.wait(10)
+            server.wait(2)  # the nodes send no heartbeats, and silent ones do not count
         server.run(1)
         claimed = []
         for _ in range(delays):
