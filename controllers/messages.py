@@ -45,7 +45,9 @@ def migrate_command(job: Job) -> str:
     is_moving = conditions.find(job.status.conditions, "Moving") is not None
     if is_fixed or is_moving or job.deleting or not spec.active:
         return ""
-    if spec.volumes and job.status.phase != "running":  # its data may be lost, or may not exist yet
+    ready = conditions.find(job.status.conditions, "Ready")
+    is_unheard = ready is not None and ready.status == "Unknown"
+    if spec.volumes and (job.status.phase != "running" or is_unheard):  # its data cannot be read, or does not exist yet
         return ""
     return command("migrate", Name(job.ref))
 

@@ -39,6 +39,8 @@ class Meaning(NamedTuple):
     """The reason under which its bundle or node service reports it, if that is another one."""
     slurm: str = ""
     """The reason that `squeue` shows, if that is another one."""
+    has_instance: bool = False
+    """If it is Ready, that is because an instance is ready, and not because none is needed."""
     needs_capacity: bool = False
     """It would start if other jobs released capacity."""
     holds_back: bool = False
@@ -83,10 +85,11 @@ CommonReason = (
 )
 # Of two jobs whose reasons have the same nature, the one with the earlier reason speaks for their owner.
 JobReason = (
-    Annotated[Literal["Running"], Meaning("healthy", is_routine=True)]
+    Annotated[Literal["Running"], Meaning("healthy", is_routine=True, has_instance=True)]
     | Annotated[Literal["Moving", "Dormant", "Scheduled"], HEALTHY]
     | Annotated[Literal["Starting"], Meaning("changing", is_routine=True, needs_agent=True)]
-    | Annotated[Literal["Reloading", "Moving"], CHANGING]
+    | Annotated[Literal["Reloading"], CHANGING]
+    | Annotated[Literal["Moving"], Meaning("changing", has_instance=True)]
     | Annotated[Literal["Pulling", "Replacing"], Meaning("changing", is_preparation=True)]
     | Annotated[Literal["Stopping"], Meaning("changing", is_collateral=True)]
     | Annotated[Literal["Busy", "Active"], Meaning("changing", awaits_turn=True)]

@@ -109,7 +109,7 @@ class StatusEntry(NamedTuple):
     def is_running(self) -> bool:
         """True for a job that is known to have a ready instance, even one that was started from an older spec."""
         if self.ready == "True":
-            return self.reason in ("Running", "Moving")
+            return self.health.meaning.has_instance
         return self.kept and self.ready == "False" and self.reason != "Deleting"
 
     @property

@@ -7,7 +7,7 @@ from collections import Counter
 from functools import cache
 
 from rmctl.resources.names import BUILT_IN_KINDS
-from rmctl.resources.reasons import DECLARATIONS, CommonReason, rows_of
+from rmctl.resources.reasons import DECLARATIONS, CommonReason, meaning_of, rows_of
 from tests.architecture.tree import PACKAGES, modules, relative_path
 
 TABLE = "resources/reasons.py"
@@ -105,3 +105,10 @@ def test_owners_declare_the_names_that_they_give_to_the_reasons_of_jobs() -> Non
     renamed = {meaning.for_owner for each in (DECLARATIONS["job"], CommonReason) for _, meaning in rows_of(each)}
     for owner in ("bundle", "node-service"):
         assert renamed - names_of(DECLARATIONS[owner]) - names_of(DECLARATIONS["job"]) == {""}
+
+
+def test_a_ready_job_has_an_instance_only_while_it_is_running_or_moving() -> None:
+    assert {name for name in names_of(DECLARATIONS["job"]) if meaning_of("job", name).has_instance} == {
+        "Running",
+        "Moving",
+    }

@@ -27,6 +27,8 @@ QUOTED_COMMAND = re.compile(r"`(rmctl [^`]+)`(,? (?:and )?then )?")
 MENTION = re.compile(r"rmctl (promote|restart|stop|node lost|volume restore|plan --lose)")
 """Without a subject, as in "was stopped with `rmctl stop`", these name a command rather than suggest one."""
 LOOKING = re.compile(r"rmctl (-n \S+ )?(describe|get|logs|why) ")
+RESTART = re.compile(r"rmctl (-n \S+ )?restart bundle/")
+MISSING_TEMPLATE = re.compile(r'template "\S+" not found')
 ROUTINE_EVERY = 8
 """Every run has the same healthy and changing verdicts, so only every eighth seed asks `why` about them."""
 RECONCILE_SECONDS = 3.0
@@ -137,7 +139,10 @@ class AdviceLaws(Laws):
             if each.key in self._accepted:
                 continue
             self.world.counts["suggested commands"] += 1
-            if error := self._terminal.refusal(tx, *each.lines):
+            error = self._terminal.refusal(tx, *each.lines)
+            if error and RESTART.match(each.lines[-1]) and MISSING_TEMPLATE.search(error):
+                continue  # the manual says that the template has to be restored first
+            if error:
                 commands = "`, then `".join(each.lines)
                 yield f"{each.source} ({each.situation}) suggests `{commands}`, which fails: {error}"
             else:
