@@ -23,6 +23,9 @@ from rmctl.resources.quantities import milli
 MAX_NOMINATIONS = 8
 """How many nominations may hold nodes in a pool. Each project may have as many again that hold only its limits."""
 
+MAX_SURPLUS_SECONDS = 60.0
+"""How much longer than necessary a nomination may say that it needs its capacity."""
+
 
 class Contender(NamedTuple):
     """A job or reservation that competes for a pool's capacity."""
@@ -237,7 +240,7 @@ class Turn:
         latest = max((nominee.precedence[1] for nominee in self.ahead), default=0.0)
         since = round(max(self.now, latest + 0.001), 3) if current is None else current.since
         amounts = {resource: amount / 1000 for resource, amount in sorted(demand.items()) if amount}
-        seconds = None if end is None else round(end - start, 3)
+        seconds = None if end is None else self._steady_seconds(round(end - start, 3))
         if find is None:
             within_limits = self._find_start_within_limits(requests[0], demand, seconds, fleet)
             return Nomination(since=since, amounts=amounts, start=_rounded_up(within_limits), seconds=seconds)
@@ -251,6 +254,14 @@ class Turn:
             seconds=seconds,
             victims=None if expected.victims is None else dict(expected.victims),
         )
+
+    def _steady_seconds(self, seconds: float) -> float:
+        """The time until an `endDateTime` keeps shrinking, and every change to a nomination causes more reconciles."""
+        current = self.contender.nomination
+        if current is None or current.seconds is None:
+            return seconds
+        tolerance = min(self.now - current.since + 1.0, MAX_SURPLUS_SECONDS)
+        return current.seconds if 0 <= current.seconds - seconds < tolerance else seconds
 
     def _find_start_within_limits(
         self, request: Request, demand: Demand, seconds: float | None, fleet: FleetView
