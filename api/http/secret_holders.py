@@ -133,7 +133,7 @@ def _find_obstacle(job: Job) -> Advice | None:
 
 
 def _advise_restart(tx: Tx, jobs: Sequence[Job]) -> Advice:
-    """A restart of several jobs in one command would stop them all at once, so the commands are chained."""
+    """A restart of several jobs in one command would stop them together, so the commands are chained."""
     first = jobs[0]
     if len(jobs) == 1:
         return Advice(f"To restart {first.ref}", command("restart", first.ref))

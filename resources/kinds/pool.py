@@ -480,7 +480,7 @@ class FailedBoot(Frozen):
     """An instance that was launched, but whose agent did not connect in time."""
 
     at: Instant
-    """When the instance was given up."""
+    """When the boot failed."""
     reason: str
     """The error message."""
 

@@ -115,7 +115,7 @@ class Terminal:
                 raise CliError(f"it exits with {code}")
 
     def _follow_up(self, line: str) -> None:
-        """No controller runs on a draft, so record for the next command that a node has been given up."""
+        """No controller runs on a draft, so record for the next command that a node has been declared lost."""
         if line.startswith("rmctl node lost "):
             node = resources.get(self._threads.draft, Ref("node", line.split()[3]))
             resources.replace_status(self._threads.draft, node, updated(node.status, phase="lost", given_up=True))
