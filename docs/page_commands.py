@@ -1,21 +1,29 @@
-"""Runs the commands in the docs against a demo: `python docs/page_commands.py [-v] [--fork] [PAGE...]`.
+"""Runs the commands in the docs against a demo: `python docs/page_commands.py [OPTION...] [PAGE...]`.
 
 `-v` prints their output. `--fork` saves CPU time by forking `rmctl` from a process that has already imported it, except
-on pages with containers, whose commands run in another network namespace.
+on pages with containers, whose commands run in another network namespace. Without a PAGE, it runs the pages that are
+not marked `night`, or with `--night`, those that are.
 
 A comment before an indented block specifies how the block is used. A page's blocks are processed in order:
 
     <!-- run -->            run the block; every command must exit with 0
     <!-- run: exit 6 -->    run the block, which is one command; it must exit with 6
+    <!-- run: as ana -->    run the block as this user, in the user's home directory. Requires `own machine`
     <!-- file: a.yaml -->   write the block to this file
     <!-- more: a.yaml -->   append the block to this file
 
-Three directives do not take a block:
+These directives do not take a block:
 
     <!-- setup: COMMAND --> run a command that is hidden from readers
     <!-- own server -->     the page starts its own server, in an empty data directory
-    <!-- containers -->     the page's agents have Podman and the image `busybox:1`. Requires `own server`, and the
-                            page is skipped without root and the programs from `./dev setup`; in CI, it fails
+    <!-- containers -->     the page's agents have Podman and the image `busybox:1`. Requires `own server`. The page
+                            runs as root in its own network namespace, where it may listen on any port
+    <!-- own machine -->    the page runs as root on the host `head`, under a private systemd. rmctl is installed in
+                            /opt/rmctl, but no unit is. The users ana and ben are in the group lab
+    <!-- needs: restic -->  the page requires these programs, as named in tests/support/programs.py
+    <!-- night -->          the page is too slow for CI, and runs in `./dev night guides`
+
+A page is skipped if it lacks root or a program from `./dev setup`. In CI and with `--night`, it fails instead.
 """
 
 from __future__ import annotations
@@ -47,6 +55,7 @@ from rmctl.cli.flags import Flags
 from rmctl.cli.manifests.documents import load
 from tests.support.container_nodes import NETWORK_PROGRAMS, a_container_node
 from tests.support.forks import forking_command
+from tests.support.lab import a_fresh_machine
 from tests.support.programs import is_available
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -58,6 +67,9 @@ BLOCK = re.compile(
 )
 OWN_SERVER = "<!-- own server -->"
 CONTAINERS = "<!-- containers -->"
+OWN_MACHINE = "<!-- own machine -->"
+NIGHT = "<!-- night -->"
+NEEDS = re.compile(r"<!-- needs: (.+?) -->")
 PAGE_TIMEOUT_SECONDS = 600
 STARTS_SERVER = re.compile(r"^rmctl server(?: [^&\n]*)?&", re.MULTILINE)
 STARTS_AGENT = re.compile(r"rmctl agent --node ([a-z0-9-]+)[^&\n]*&", re.MULTILINE)
@@ -71,6 +83,10 @@ on_exit() {
 }
 trap on_exit EXIT
 server_pid() { rmctl server status -o jsonpath={.pid} 2>/dev/null || true; }
+as_user() {
+    setpriv --reuid="$1" --regid="$1" --init-groups \\
+        env -i --chdir="/home/$1" PATH="$PATH" HOME="/home/$1" USER="$1" LOGNAME="$1" bash -eu -o pipefail -c "$2"
+}
 """
 AWAIT_SERVER = 'until [ -n "$(server_pid)" ]; do sleep 0.5; done\n'
 
@@ -85,23 +101,46 @@ class Block(NamedTuple):
 
 
 def main(arguments: list[str]) -> int:
-    verbose = "-v" in arguments
-    pages = [Path(argument).resolve() for argument in arguments if argument not in ("-v", "--fork")]
-    pages = pages or sorted((ROOT / "docs").glob("*.md"))
-    pages = [page for page in pages if blocks(page.read_text(encoding="utf-8"))]
+    verbose, at_night = "-v" in arguments, "--night" in arguments
+    named = [Path(argument).resolve() for argument in arguments if argument not in ("-v", "--fork", "--night")]
+    pages = named or select_pages(ROOT / "docs", at_night=at_night)
+    texts = {page: text for page in pages if blocks(text := page.read_text(encoding="utf-8"))}
+    passed = []
+    for page, text in list(texts.items()):
+        if missing := [program for program in required_programs(text) if not is_available(program)]:
+            print(f"skip {page.name}: it needs {', '.join(missing)}; run ./dev setup and ./dev docs as root")
+            passed.append("CI" not in os.environ and not at_night)
+            del texts[page]
+    separate = [page for page, text in texts.items() if OWN_SERVER in text or OWN_MACHINE in text]
+    shared = [page for page in texts if page not in separate]
     with tempfile.TemporaryDirectory(prefix="rmctl-bin-") as name, ExitStack() as stack:
         directory = Path(name)
         executed = usual = write_program(directory / "executed", (sys.executable, "-m", "rmctl"))
         if "--fork" in arguments:
             usual = write_program(directory / "forked", stack.enter_context(forking_command(directory / "socket")))
-        programs = {page: executed if CONTAINERS in page.read_text(encoding="utf-8") else usual for page in pages}
-        with demo() as data, ThreadPoolExecutor(max_workers=2) as pool:
-            separate = [page for page in pages if OWN_SERVER in page.read_text(encoding="utf-8")]
-            pending = [pool.submit(run, page, data, programs[page], verbose=verbose) for page in separate]
-            passed = [run(page, data, programs[page], verbose=verbose) for page in pages if page not in separate]
+        programs = {page: executed if CONTAINERS in text else usual for page, text in texts.items()}
+        data = stack.enter_context(demo()) if shared else None
+        with ThreadPoolExecutor(max_workers=2) as pool:
+            pending = [pool.submit(run, page, None, programs[page], verbose=verbose) for page in separate]
+            passed += [run(page, data, programs[page], verbose=verbose) for page in shared]
             passed += [result.result() for result in pending]
     print(f"{sum(passed)} passed, {len(passed) - sum(passed)} failed")
     return 0 if all(passed) else 1
+
+
+def select_pages(directory: Path, *, at_night: bool) -> list[Path]:
+    """Return the guides, and then the reference pages. Each is run either in CI or at night."""
+    pages = (*sorted(directory.glob("*.md")), *sorted(directory.glob("reference/*.md")))
+    return [page for page in pages if (NIGHT in page.read_text(encoding="utf-8")) == at_night]
+
+
+def required_programs(page: str) -> list[str]:
+    programs = [program for names in NEEDS.findall(page) for program in names.replace(",", " ").split()]
+    if CONTAINERS in page:
+        programs += NETWORK_PROGRAMS
+    if OWN_MACHINE in page:
+        programs += ("root", "systemd-analyze", "dbus-daemon", "ip")
+    return programs
 
 
 def write_program(directory: Path, command: Sequence[str]) -> Path:
@@ -135,24 +174,26 @@ def demo() -> Iterator[Path]:
                 processes.stop()
 
 
-def run(page: Path, data: Path, programs: Path, *, verbose: bool = False) -> bool:
+def run(page: Path, demo_data: Path | None, programs: Path, *, verbose: bool = False) -> bool:
     """Run a page's commands, and return True if each exited with the expected code."""
-    name, text = str(page.relative_to(ROOT)), page.read_text(encoding="utf-8")
-    if CONTAINERS in text and not all(map(is_available, NETWORK_PROGRAMS)):
-        print(f"skip {name}: run ./dev setup and ./dev docs as root", flush=True)
-        return "CI" not in os.environ
+    name, text = os.path.relpath(page, ROOT), page.read_text(encoding="utf-8")
+    commands = script(name, text, verbose=verbose)
     started = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="rmctl-page-") as directory, ExitStack() as engines:
-        page_data = Path(directory) / "data" if OWN_SERVER in text else data
+    with tempfile.TemporaryDirectory(prefix="rmctl-page-") as directory, ExitStack() as stack:
+        data = demo_data or Path(directory) / "data"
         path = f"{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
-        environment = {**os.environ, "PATH": path, "RM_DATA": str(page_data)}
+        environment = {**os.environ, "PATH": path, "RM_DATA": str(data)}
         environment |= {"HOME": directory, "RMCTL_CONFIG": f"{directory}/config.toml"}
         for unwanted in ("RMCTL_SERVER", "RM_JOIN_TOKEN"):
             environment.pop(unwanted, None)
-        command = ["bash", "-c", script(name, text, verbose=verbose)]
-        if CONTAINERS in text:
-            node = engines.enter_context(a_container_node())
+        command = ["bash", "-c", commands]
+        if OWN_MACHINE in text:
+            command = stack.enter_context(a_fresh_machine()).command("root", commands)
+        elif CONTAINERS in text:
+            node = stack.enter_context(a_container_node())
             command, environment["DOCKER_HOST"] = [*node.enter, *command], f"unix://{node.socket}"
+        if OWN_SERVER in text:
+            stack.callback(_stop_server, data, environment)
         try:
             result = subprocess.run(
                 command,
@@ -162,9 +203,6 @@ def run(page: Path, data: Path, programs: Path, *, verbose: bool = False) -> boo
             code, output = result.returncode, result.stdout
         except subprocess.TimeoutExpired as timeout:
             code, output = 124, (timeout.stdout or b"").decode(errors="replace")
-        finally:
-            if page_data is not data:
-                _stop_server(page_data, environment)
     print(f"{'ok  ' if code == 0 else 'FAIL'} {name}  {time.monotonic() - started:.1f} s", flush=True)
     if code or verbose:
         print(textwrap.indent(output, "  | "), flush=True)
@@ -188,6 +226,8 @@ def script(name: str, page: str, *, verbose: bool = False) -> str:
         if block.use in ("file", "more"):
             sign = ">" if block.use == "file" else ">>"
             parts.append(f"cat {sign}{block.argument} <<'END OF BLOCK'\n{block.text}END OF BLOCK\n")
+        elif block.use == "run" and block.argument.startswith("as "):
+            parts.append(f"as_user {block.argument.removeprefix('as ')} {shlex.quote(block.text)}\n")
         elif block.use == "run" and block.argument:
             expected = int(block.argument.removeprefix("exit "))
             parts.append(f"got=0; ( {block.text.rstrip()} ) || got=$?\n[ $got = {expected} ]\n")

@@ -71,9 +71,10 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("mutants", 6, ("tests.mutants", *(mutant.name for mutant in some_mutants))),
         Suite("powerloss", 1.5, ("tests.powerloss", "1000", str(seed))),
         Suite("manual", 1.5, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
+        Suite("guides", 3, ("docs.page_commands", "--night")),
         Suite("failover", 4.5, ("tests.failover", "90", "10", str(seed))),
         Suite("executed", 3, (*pytest, "-n", "3", "tests/e2e"), {"RMCTL_EXEC": "1"}),
-        Suite("tests", 34, (*pytest, "-n", "6", "--all", *shuffled, *some_files), {"RMCTL_WHOLE": "1"}),
+        Suite("tests", 31, (*pytest, "-n", "6", "--all", *shuffled, *some_files), {"RMCTL_WHOLE": "1"}),
     ]
 
 

@@ -105,6 +105,14 @@ def test_code_blocks_are_extracted_with_their_directives() -> None:
     ]
 
 
+def test_each_page_runs_either_in_ci_or_at_night(tmp_path) -> None:
+    (tmp_path / "reference").mkdir()
+    for name, text in {"quick.md": "", "slow.md": "<!-- night -->", "reference/api.md": ""}.items():
+        (tmp_path / name).write_text(text, encoding="utf-8")
+    in_ci, at_night = (COMMANDS["select_pages"](tmp_path, at_night=at_night) for at_night in (False, True))
+    assert (in_ci, at_night) == ([tmp_path / "quick.md", tmp_path / "reference/api.md"], [tmp_path / "slow.md"])
+
+
 def test_a_generated_script_fails_on_an_unexpected_exit_code() -> None:
     script = COMMANDS["script"]("docs/x.md", "<!-- run: exit 6 -->\n\n    rmctl plan -f a.yaml\n\nWords.\n")
     assert script.startswith("set -eu -o pipefail\n")

@@ -68,6 +68,22 @@ exec env -i container=other SYSTEMD_UNIT_PATH=/run/lab/units:/run/systemd/transi
     SYSTEMD_GENERATOR_PATH=/nonexistent SYSTEMD_ENVIRONMENT_GENERATOR_PATH=/nonexistent \\
     {SYSTEMD} --system --unit=lab.target --log-target=null
 """
+RESET = f"""\
+set -e
+hostname head
+sed -i -E '/^rmctl(-agent)?:/d' /etc/passwd /etc/group
+cd /run/lab/units
+rm rmctl-server.service {" ".join(f"{node}.service" for node in NODES)}
+mkdir rmctl-.service.d /run/opt /run/opt-work
+cat > rmctl-.service.d/zz-lab.conf
+mount --bind . /etc/systemd/system
+mount -t overlay -o lowerdir=/opt,upperdir=/run/opt,workdir=/run/opt-work overlay /opt
+mkdir -p /opt/rmctl/share/rmctl
+cp -r {UNITS} /opt/rmctl/share/rmctl/systemd
+"""
+SERVER_DROP_INS = "/etc/systemd/system/rmctl-server.service.d"
+SERVER_ACCESS = "ProtectHome=read-only\nPrivateTmp=no"
+"""The checkout may be in /home or /tmp."""
 EARLY = "[Unit]\nDefaultDependencies=no\n"
 BASE_UNITS = {
     "lab.target": f"{EARLY}Wants=dbus.socket dbus.service\n",
@@ -150,6 +166,17 @@ def a_lab(agent_flags: str = "--capacity 4") -> Iterator[Lab]:
 
 
 @contextmanager
+def a_fresh_machine() -> Iterator[Lab]:
+    """Boot the host `head` with rmctl in /opt/rmctl, but without its units and accounts, as the guides expect it."""
+    with booted() as machine:
+        machine.ok("root", RESET, _overrides(""))
+        machine.ok(
+            "root", f"mkdir {SERVER_DROP_INS} && cat > {SERVER_DROP_INS}/zz-access.conf", _overrides(SERVER_ACCESS)
+        )
+        yield machine
+
+
+@contextmanager
 def booted(agent_flags: str = "") -> Iterator[Lab]:
     """Boot the private systemd without starting rmctl. Skips the test where that is impossible."""
     if reason := _find_obstacle():
@@ -217,7 +244,7 @@ def _remove_cgroup(cgroup: Path) -> bool:
 def _write_configuration(directory: Path, agent_flags: str) -> None:
     files = {f"units/{name}": text for name, text in BASE_UNITS.items()}
     files["units/rmctl-server.service"] = (UNITS / "rmctl-server.service").read_text() + _overrides(
-        f'Environment="RMCTL_SERVER_FLAGS={SERVER_FLAGS}"\nProtectHome=read-only\nPrivateTmp=no'
+        f'Environment="RMCTL_SERVER_FLAGS={SERVER_FLAGS}"\n{SERVER_ACCESS}'
     )
     setup = [
         "ip link set lo up; echo head > /etc/hostname; rm -rf /etc/rmctl /etc/hosts; mkdir /etc/rmctl",
