@@ -1,17 +1,24 @@
-"""Generates the tables in docs/kinds from the models. Run `python docs/kinds_reference.py` after changing a kind."""
+"""Generates the field tables and the lists of reasons in docs/reference. Run `python docs/kinds_reference.py`.
+
+Each generated part stands between one of these comments and `<!-- end -->`:
+
+    <!-- fields: pool.spec -->                  the fields under this path, except those that another table covers
+    <!-- fields: template.spec like PATH -->    the same, but those that PATH also has are only named
+    <!-- reasons: job -->                       the kind's Ready reasons, by nature
+"""
 
 from __future__ import annotations
 
 import re
 import runpy
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import cache
 from pathlib import Path
 from typing import get_args
 
 from rmctl.api.http.openapi.schemas import schemas
 from rmctl.cli.client.schemas import SchemaSet, built_in_schemas
-from rmctl.cli.commands.explain import field_rows, unwrap_schema
+from rmctl.cli.commands.explain import Row, field_rows
 from rmctl.resources.field_uses import Declared
 from rmctl.resources.kind import KindSchema
 from rmctl.resources.kinds.bundle import BundleSpec
@@ -19,21 +26,28 @@ from rmctl.resources.kinds.job_entry import JobEntry, PartialRequirements
 from rmctl.resources.kinds.node_service import NodeServiceSpec, ServiceJob
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.reasons import DECLARATIONS, Nature, rows_of
-from rmctl.resources.registry import BUILT_IN, KINDS
+from rmctl.resources.registry import BUILT_IN
 
-DIRECTORY = Path(__file__).resolve().parent / "kinds"
-SHIPPED = DIRECTORY.parents[1] / "controllers" / "definitions" / "shipped" / "resource-managers"
-TABLE = re.compile(r"<!-- (spec|status|metadata|common status) -->\n.*?<!-- end -->\n", re.DOTALL)
-READY_ROW = re.compile(r"^\| `Ready`, \[by nature\].*$", re.MULTILINE)
-COMMON = ("observedGeneration", "conditions")
-PAGES = {**{kind.name: kind.name for kind in KINDS}, "pull-request": "pull-request", "common": KINDS[0].name}
-"""Maps each page to the kind whose fields it shows. Any kind will do for the common fields."""
-WITH_USES: Mapping[str, Mapping[str, type[Declared]]] = {
-    "bundle": {"": BundleSpec, "jobs[]": JobEntry, "jobs[].requirements": PartialRequirements},
-    "node-service": {"": NodeServiceSpec, "job": ServiceJob, "job.requirements": PartialRequirements},
-    "template": {"": TemplateSpec, "requirements": PartialRequirements},
+ROOT = Path(__file__).resolve().parent.parent
+PAGES = [ROOT / "docs" / "reference" / name for name in ("job-fields.md", "kinds.md", "reasons.md")]
+SHIPPED = ROOT / "controllers" / "definitions" / "shipped" / "resource-managers"
+PART = re.compile(
+    r"(?P<comment><!-- (?P<part>fields|reasons): (?P<subject>\S+)(?: like (?P<like>\S+))? -->\n).*?<!-- end -->\n",
+    re.DOTALL,
+)
+NOT_EXPANDED = ("node.spec.instance", "bundle.metadata.ownerReferences", "bundle.spec.jobs[].liveness")
+"""The objects whose fields are not listed, because the server writes them, or because they repeat another table."""
+WITH_USES: Mapping[str, type[Declared]] = {
+    "bundle.spec": BundleSpec,
+    "bundle.spec.jobs[]": JobEntry,
+    "bundle.spec.jobs[].requirements": PartialRequirements,
+    "node-service.spec": NodeServiceSpec,
+    "node-service.spec.job": ServiceJob,
+    "node-service.spec.job.requirements": PartialRequirements,
+    "template.spec": TemplateSpec,
+    "template.spec.requirements": PartialRequirements,
 }
-"""The kinds whose tables say what a change does, each with its models by path."""
+"""The models, by path, whose fields declare what a change does."""
 CHANGES = {
     "restart": "restarts",
     "mayRestart": "may restart",
@@ -47,38 +61,52 @@ UNDOS = {
     "keepInRollout": "; kept by undo during a rollout",
     "merge": "; additions kept by undo during a rollout",
 }
-SKELETON = """\
-# {name}
-
-## Spec
-
-<!-- spec -->
-<!-- end -->
-
-## Status
-
-<!-- status -->
-<!-- end -->
-
-## Conditions
-"""
+TRIVIAL_NOTES = ("default []", 'default ""', "at least 1 character", "at least 1 item")
 
 
-def page(kind: str, text: str) -> str:
-    """Return the page with its tables regenerated from the current models."""
-    text = TABLE.sub(lambda match: f"<!-- {match[1]} -->\n{table(kind, match[1])}<!-- end -->\n", text)
-    return READY_ROW.sub(lambda _: ready_row(kind), text) if kind in DECLARATIONS else text
+def page(text: str) -> str:
+    """Return the page with its generated parts up to date."""
+    tables = {part["subject"] for part in PART.finditer(text) if part["part"] == "fields"}
+
+    def render(part: re.Match[str]) -> str:
+        subject = part["subject"]
+        body = ready_reasons(subject) if part["part"] == "reasons" else fields(subject, part["like"], tables)
+        return f"{part['comment']}\n{body}\n<!-- end -->\n"
+
+    return PART.sub(render, text)
 
 
-def ready_row(kind: str) -> str:
-    """Render the row of the conditions table that lists the Ready reasons by their nature."""
+def ready_reasons(kind: str) -> str:
     groups = []
     for nature in get_args(Nature):
         names = [name for row, meaning in rows_of(DECLARATIONS[kind]) if meaning.nature == nature for name in row]
         if names:
             label = "Needs an operator" if nature == "needsOperator" else nature.capitalize()
-            groups.append(f"{label}: {', '.join(f'`{name}`' for name in names)}")
-    return f"| `Ready`, [by nature](../conditions.md#health) | {'. '.join(groups)} |"
+            groups.append(f"- {label}: {_listed(names)}\n")
+    return "".join(groups)
+
+
+def fields(path: str, like: str | None, tables: Collection[str]) -> str:
+    """Render the fields under a path. `tables` has the paths of all tables on the page."""
+    inner = [other for other in (*tables, *NOT_EXPANDED) if other.startswith(f"{path}.")]
+    elsewhere = tuple(other + separator for other in inner for separator in ".[")
+    rows = [row for row in rows_under(path) if not f"{path}.{row.name}".startswith(elsewhere)]
+    if like is None:
+        return _table(path, rows)
+    described = {(row.name, row.description) for row in rows_under(like)}
+    own = [row for row in rows if (row.name, row.description) not in described]
+    shared = [row.name for row in rows if row not in own]
+    prefixes = tuple(name + separator for name in shared for separator in ".[")
+    outermost = [name for name in shared if not name.startswith(prefixes)]
+    return f"These fields are as described above: {_listed(outermost)}.\n\n{_table(path, own)}"
+
+
+def rows_under(path: str) -> list[Row]:
+    """Return the fields at any depth below a path such as `bundle.spec.jobs[]`, named relative to it."""
+    kind = path.partition(".")[0]
+    models = models_of(kind)
+    rows = field_rows(models, models.of(kind), f"{kind}.", recursive=True)
+    return [row._replace(name=row.name.removeprefix(f"{path}.")) for row in rows if row.name.startswith(f"{path}.")]
 
 
 @cache
@@ -91,34 +119,37 @@ def models_of(kind: str) -> SchemaSet:
     return SchemaSet(schemas(KindSchema(kind, "", {part: model.model_json_schema() for part, model in parts.items()})))
 
 
-def table(kind: str, part: str) -> str:
-    """Render the field table for one part of a kind. The part `common status` has the fields that all kinds share."""
-    models = models_of(kind)
-    inner, _ = unwrap_schema(models, models.of(kind)["properties"][part.removeprefix("common ")])
-    rows = [
-        row
-        for row in field_rows(models, inner, "", recursive=True)
-        if (row.name.partition("[")[0] in COMMON) == (part == "common status")
-    ]
-    cell_rows = [[f"`{row.name}`", *map(_escaped, row[1:])] for row in rows]
-    header = ["field", "type", "default, bounds", "description"]
-    if part == "spec" and kind in WITH_USES:
-        header.insert(3, "[a change](common.md#changes)")
+def _table(path: str, rows: list[Row]) -> str:
+    header = ["field", "value", "description"]
+    cell_rows = [[f"`{row.name}`", _escaped(_describe_value(row)), _escaped(row.description)] for row in rows]
+    if path in WITH_USES:
+        header.append("[a change](#changes)")
         for row, cells in zip(rows, cell_rows, strict=True):
-            cells.insert(3, _describe_use(row.name, WITH_USES[kind]))
+            cells.append(_describe_use(f"{path}.{row.name}"))
     lines = [f"| {' | '.join(cells)} |\n" for cells in (header, *cell_rows)]
     lines.insert(1, f"|{'---|' * len(header)}\n")
-    more = "\nIt also has the [common status fields](common.md#status).\n" if part == "status" else ""
-    return f"\n{''.join(lines)}{more}\n"
+    return "".join(lines)
 
 
-def _describe_use(path: str, models: Mapping[str, type[Declared]]) -> str:
+def _describe_value(row: Row) -> str:
+    """Combine the type, the default and the bounds."""
+    notes = re.sub(r"at least (-?[\d.]+), at most (-?[\d.]+)(?=,|$)", r"\1 to \2", row.notes)
+    kept = [note for note in re.split("[,;] ", notes) if note and note not in TRIVIAL_NOTES]
+    value = row.type.replace(" | ", " or ") if row.type.count(" | ") == 1 else row.type
+    return f"{value}; {', '.join(kept)}" if kept else value
+
+
+def _describe_use(path: str) -> str:
     """Return an empty string for a nested field that follows its parent."""
     parent, _, key = path.rpartition(".")
-    if (model := models.get(parent)) is None:
+    if (model := WITH_USES.get(parent)) is None:
         return ""
     use = next(model.uses[name] for name, field in model.model_fields.items() if field.alias == key)
     return CHANGES[use.change] + ("" if use.change == "request" else UNDOS[use.undo])
+
+
+def _listed(names: list[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
 
 
 def _escaped(cell: str) -> str:
@@ -128,12 +159,6 @@ def _escaped(cell: str) -> str:
     return "`".join(parts).replace("|", "\\|")
 
 
-def write() -> None:
-    for name, kind in PAGES.items():
-        path = DIRECTORY / f"{name}.md"
-        text = path.read_text(encoding="utf-8") if path.exists() else SKELETON.format(name=name)
-        path.write_text(page(kind, text), encoding="utf-8")
-
-
 if __name__ == "__main__":
-    write()
+    for file in PAGES:
+        file.write_text(page(file.read_text(encoding="utf-8")), encoding="utf-8")

@@ -10,7 +10,7 @@ from tests.architecture.tree import ROOT
 
 def test_the_cli_reference_is_up_to_date() -> None:
     generated = runpy.run_path(str(ROOT / "docs" / "cli_reference.py"))["page"]()
-    committed = (ROOT / "docs" / "cli.md").read_text(encoding="utf-8")
+    committed = (ROOT / "docs" / "reference" / "cli.md").read_text(encoding="utf-8")
     assert committed == generated, "run `python docs/cli_reference.py` to regenerate it"
 
 

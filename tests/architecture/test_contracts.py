@@ -48,5 +48,5 @@ def test_kinds_and_controllers_match_one_to_one() -> None:
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 def test_every_kind_is_documented(kind: Kind) -> None:
-    pages = "\n".join(page.read_text(encoding="utf-8").lower() for page in (ROOT / "docs").glob("*.md"))
-    assert re.search(rf"^#+ .*\b{kind.name}s?\b", pages, re.MULTILINE)
+    pages = ((ROOT / "docs" / "reference" / name).read_text(encoding="utf-8") for name in ("job-fields.md", "kinds.md"))
+    assert re.search(rf"^## {kind.name.replace('-', '[- ]')}$", "\n".join(pages), re.MULTILINE | re.IGNORECASE)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 import runpy
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from rmctl.resources.kinds.node import NodeStatus
 from rmctl.resources.reasons import list_names
-from rmctl.resources.registry import BUILT_IN
+from rmctl.resources.registry import KINDS
 from tests.architecture.tree import ROOT
 
 REFERENCE = runpy.run_path(str(ROOT / "docs" / "kinds_reference.py"))
@@ -49,13 +50,24 @@ Words.
 """
 
 
-@pytest.mark.parametrize(("name", "kind"), REFERENCE["PAGES"].items())
-def test_the_tables_of_a_kind_are_up_to_date(name: str, kind: str) -> None:
-    path = ROOT / "docs" / "kinds" / f"{name}.md"
-    assert path.exists(), "run `python docs/kinds_reference.py` to create it"
+@pytest.mark.parametrize("path", REFERENCE["PAGES"], ids=lambda path: path.name)
+def test_the_generated_parts_are_up_to_date(path: Path) -> None:
     text = path.read_text(encoding="utf-8")
-    assert text == REFERENCE["page"](kind, text), "run `python docs/kinds_reference.py` to regenerate it"
-    assert "## Conditions" in text or name not in BUILT_IN
+    assert text == REFERENCE["page"](text), "run `python docs/kinds_reference.py` to regenerate it"
+
+
+def test_the_reference_has_every_spec_that_users_write_and_the_reasons_of_every_kind() -> None:
+    text = "".join(path.read_text(encoding="utf-8") for path in REFERENCE["PAGES"])
+    present = {(part["part"], part["subject"]) for part in REFERENCE["PART"].finditer(text)}
+    specs = {("fields", f"{kind.name}.spec") for kind in KINDS if kind.applied}
+    assert (specs | {("reasons", kind.name) for kind in KINDS}) - present == set()
+
+
+def test_a_job_field_is_described_once() -> None:
+    text = "".join(path.read_text(encoding="utf-8") for path in REFERENCE["PAGES"])
+    descriptions = {row.name: row.description for row in REFERENCE["rows_under"]("bundle.spec.jobs[]")}
+    names = ("stopGraceSeconds", "container.readOnly", "readiness.periodSeconds", "requirements.requiredCapacity")
+    assert [text.count(descriptions[name]) for name in names] == [1, 1, 1, 1]
 
 
 def undescribed(schema: Any, path: str) -> Iterator[str]:
@@ -88,9 +100,8 @@ def test_a_field_without_a_description_is_detected() -> None:
 
 def test_condition_names_match_the_docs() -> None:
     """The manual names no condition or reason that does not exist."""
-    pages = [ROOT / "docs" / "conditions.md", *(ROOT / "docs" / "kinds").glob("*.md")]
-    parts = [page.read_text(encoding="utf-8").partition("## Conditions\n")[2].partition("\n## ")[0] for page in pages]
-    tables = [line for part in parts for line in part.splitlines() if line.startswith("|")]
+    conditions = (ROOT / "docs" / "reference" / "reasons.md").read_text(encoding="utf-8").partition("## Events")[0]
+    tables = [line for line in conditions.splitlines() if line.startswith("|")]
     assert {name for line in tables for name in re.findall("`([A-Z][A-Za-z]+)`", line)} - list_names() == set()
 
 

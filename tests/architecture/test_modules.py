@@ -32,4 +32,4 @@ def test_every_module_opens_with_one_sentence() -> None:
 def test_few_modules_are_directly_in_controllers() -> None:
     """Code that several kinds share belongs in one of the packages on the architecture page."""
     loose = sorted(path.name for path in (ROOT / "controllers").glob("*.py"))
-    assert len(loose) <= MAX_LOOSE_CONTROLLER_MODULES, f"move one of {loose} into a package: see docs/architecture.md"
+    assert len(loose) <= MAX_LOOSE_CONTROLLER_MODULES, f"move one of {loose} into a package"

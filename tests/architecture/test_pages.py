@@ -19,8 +19,10 @@ from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import parse
 from tests.architecture.tree import PACKAGES, ROOT, modules, parsed, relative_path
 
-PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/*.md")])
+PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")])
 ALL_PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "examples" / "README.md"])
+NOT_TASKS = ("index", "settings", "install", "concepts", "coming-from")
+"""The pages beside the guides that need no example."""
 LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
 CONTENTS = re.compile(r"^- \[.+?\]\((.+?\.md)\)", re.MULTILINE)
 MANIFEST = re.compile(r"(?:^ {4,}\S.*\n|^\n)+", re.MULTILINE)
@@ -46,13 +48,23 @@ def test_links_point_to_existing_files() -> None:
     assert [(relative_path(page), target) for page, target in local if not (page.parent / target).exists()] == []
 
 
-def test_every_page_is_in_a_table_of_contents() -> None:
-    """Sphinx builds its navigation from the same lists."""
-    contents = [ROOT / "docs" / "index.md", ROOT / "docs" / "adr" / "index.md"]
-    listed = {
-        page.parent / target for page in contents for target in CONTENTS.findall(page.read_text(encoding="utf-8"))
-    }
-    assert set(ROOT.glob("docs/**/*.md")) - listed - {contents[0]} == set()
+@pytest.mark.parametrize(
+    ("index", "patterns"),
+    [("docs/index.md", ("*.md", "reference/*.md")), ("docs/internals/decisions/index.md", ("*.md",))],
+    ids=["manual", "decisions"],
+)
+def test_the_index_lists_every_page_once(index: str, patterns: tuple[str, ...]) -> None:
+    """Sphinx builds its navigation from the manual's index."""
+    path = ROOT / index
+    listed = [path.parent / target for target in CONTENTS.findall(path.read_text(encoding="utf-8"))]
+    assert sorted([path, *listed]) == sorted(page for pattern in patterns for page in path.parent.glob(pattern))
+
+
+def test_every_guide_begins_with_an_example_that_is_run() -> None:
+    """The example is in the introduction or in the first section."""
+    guides = (page for page in ROOT.glob("docs/*.md") if page.stem not in NOT_TASKS)
+    openings = {page.name: "".join(page.read_text(encoding="utf-8").split("\n## ")[:2]) for page in guides}
+    assert sorted(name for name, opening in openings.items() if "<!-- run" not in opening) == []
 
 
 @pytest.mark.slow
@@ -64,7 +76,7 @@ def test_documented_events_match_the_source() -> None:
         events = (node for node in nodes if isinstance(node, ast.Call) and _callee_name(node) == "Event" and node.args)
         recorded.update(text for event in events for text in _string_literals(ast.walk(event.args[0])))
         texts.update(_string_literals(nodes))
-    _, _, table = (ROOT / "docs" / "conditions.md").read_text(encoding="utf-8").partition("## Events")
+    _, _, table = (ROOT / "docs" / "reference" / "reasons.md").read_text(encoding="utf-8").partition("## Events")
     listed = {name for row in re.findall(r"^\| (`.*?) \|", table, re.MULTILINE) for name in re.findall(r"`(\w+)`", row)}
     assert (recorded - listed, listed - texts) == (set(), set())
 
@@ -108,6 +120,6 @@ def test_every_setting_is_documented(page: str, model: type[BaseModel]) -> None:
 
 def test_every_decision_record_has_a_status_that_links_to_any_successor() -> None:
     status = re.compile(r"Status: (accepted|(accepted; \[\d+\]\(.+\) supersedes|superseded by \[\d+\]\().+)")
-    records = sorted((ROOT / "docs" / "adr").glob("0*.md"))
+    records = sorted((ROOT / "docs" / "internals" / "decisions").glob("0*.md"))
     lacking = [path.name for path in records if not status.fullmatch(path.read_text(encoding="utf-8").splitlines()[2])]
     assert (len(records) > 40, lacking) == (True, [])

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.architecture.tree import ROOT
 
-PAGE = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "internals" / "architecture.md").read_text(encoding="utf-8")
 STEP = re.compile(r"`([\w/]+\.py): ([\w., ]+)`")
 FILE = re.compile(r"`([\w/]+\.py)[`:]")
 

@@ -20,7 +20,7 @@ from tests.architecture.tree import ROOT
 from tests.support.builders import POOL, a_bundle, a_pool
 from tests.support.fake_environment import FakeClock
 
-PAGE = (ROOT / "docs" / "database.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "internals" / "database.md").read_text(encoding="utf-8")
 QUERIES = [textwrap.dedent(block) for block in re.findall(r"(?:^    .*\n)+", PAGE, re.MULTILINE) if "SELECT" in block]
 READ = """
 import json, sqlite3, sys
@@ -31,7 +31,7 @@ print(json.dumps([file.execute(query).fetchall() for query in sys.argv[2:]]))
 
 def documented_columns() -> dict[str, list[str]]:
     """Return each table's columns in the order in which they are documented."""
-    rows = re.findall(r"^\| `(\w+)` \|[^|]*\|([^|]*)\|$", PAGE.partition("\n## Retention")[0], re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \|[^|]*\|([^|]*)\|$", PAGE, re.MULTILINE)
     return {table: re.findall(r"`(\w+)`", re.sub(r"\([^)]*\)", "", columns)) for table, columns in rows}
 
 

@@ -190,5 +190,6 @@ def test_the_docs_list_exactly_the_exported_metrics(scrapes: Scrapes) -> None:
         if not sample.name.endswith("_created")
     }
     names = {re.sub("_(bucket|count|sum)$", "", name) for name in names}
-    rows = re.findall(r"^\| `(rm_\w+)(?:\{[\w,]+\})?` \|", (ROOT / "docs" / "metrics.md").read_text(), re.MULTILINE)
+    page = (ROOT / "docs" / "reference" / "api.md").read_text()
+    rows = re.findall(r"^\| `(rm_\w+)(?:\{[\w,]+\})?` \|", page, re.MULTILINE)
     assert sorted(rows) == sorted(names)
