@@ -141,13 +141,34 @@ def follow(
 
 def finish(session: Session, volume: Target, started: Document, *, warns: bool = True) -> Document:
     """Wait for an operation, print its outcome, and return it. Raises Stalled if it failed."""
-    output_format = session.output("json", "yaml")
     document, operation = follow(session, volume, started)
     if operation["phase"] == "failed":
         problem = f"the {operation['action']} of {volume} failed: {operation.get('error')}"
         raise Stalled(problem, hint=session.command("why", volume))
     if warns and operation.get("warning"):
         warn(operation["warning"])
+    _print_outcome(session, volume, document, operation)
+    return operation
+
+
+def finish_together(session: Session, bundle: Target, members: Sequence[Target], started: Document) -> None:
+    """Like `finish`, for an operation that all of `members` share."""
+    ended = {member: follow(session, member, started) for member in members}
+    operations = {member: operation for member, (_, operation) in ended.items()}
+    if failed := [member for member, operation in operations.items() if operation["phase"] == "failed"]:
+        first = min(failed, key=lambda member: len(operations[member]["error"]))  # the other errors quote it
+        has_switched = any(operation.get("switchedAt") for operation in operations.values())
+        outcome = "failed after the switch" if has_switched else "failed, and no volume was changed"
+        problem = f"the {started['action']} of {bundle} {outcome}: {first}: {operations[first]['error']}"
+        raise Stalled(problem, hint=session.command("why", first))
+    for warning in dict.fromkeys(filter(None, (operation.get("warning") for operation in operations.values()))):
+        warn(warning)
+    for member, (document, operation) in ended.items():
+        _print_outcome(session, member, document, operation)
+
+
+def _print_outcome(session: Session, volume: Target, document: Document, operation: Document) -> None:
+    output_format = session.output("json", "yaml")
     backup = operation.get("backup", {}).get("id", "")[:8]
     outcome = OUTCOMES[operation["action"]].format(
         backup=backup, node=operation.get("node"), copy=operation.get("copyId")
@@ -164,4 +185,3 @@ def finish(session: Session, volume: Target, started: Document, *, warns: bool =
             adopt = session.command("volume adopt", volume, "--copy", copy["id"])
             until = copy.get("expiresAt", "you delete it")
             print_info(safe(f"The previous copy stays on {copy['node']} until {until}. To go back: {adopt}"))
-    return operation

@@ -29,6 +29,7 @@ from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.copies import Snapshot
 
 DECOMPRESSORS = {b"\x1f\x8b": "zcat", b"\x28\xb5\x2f\xfd": "zstdcat", b"\xfd7zXZ": "xzcat"}
+BUNDLE_RESTORES_SINCE = "0.4.0"
 
 app = command_group()
 Name = Annotated[str, typer.Argument(metavar="NAME", help="the volume, such as shop/pg")]
@@ -71,36 +72,49 @@ def restore(
     verify_only: Annotated[bool, typer.Option("--verify-only", help="restore into a temporary copy only")] = False,
     yes: Yes = False,
 ) -> int:
-    """Restore a backup into a new copy, and switch the volume's jobs to it. Exits 8 if the restore fails."""
+    """Restore a backup into a new copy, and switch the volume's jobs to it. Exits 8 if the restore fails.
+
+    The volumes of a bundle switch together, or not at all.
+    """
     session, target = _arguments(context, volume)
-    chosen = {
-        member: _choose_snapshot(session, member, snapshot, to)
-        for member in (_backed_up(session, volume.partition("/")[2]) if volume.startswith("bundle/") else [target])
-    }
+    bundle = Target(BUNDLE, volume.partition("/")[2]) if volume.startswith("bundle/") else None
+    members, others = ([target], []) if bundle is None else _split_by_backups(session, bundle)
+    chosen = {member: _choose_snapshot(session, member, snapshot, to) for member in members}
     if not verify_only:
-        plans = (
+        plans = [
             f"This restores {member} to backup {s.id[:8]} ({format_bytes(s.size_bytes)}). Writes since "
             f"{rfc3339(int(s.at))}, {format_duration(int(session.now() - s.at))} ago, will be missing."
             + _what_is_kept(fetch(session, member))
             for member, s in chosen.items()
-        )
+        ]
+        plans += (f"{other} has no backups, and is not restored." for other in others)
+        is_group = bundle is not None and len(chosen) > 1
+        if is_group and session.client.server.predates(BUNDLE_RESTORES_SINCE):
+            plans.append("The server is too old to switch them together, so the jobs will run on a mix in between.")
+            is_group = False
         volumes.confirm(" ".join(plans), yes=yes)
+        if bundle is not None and is_group:
+            snapshots = {member.name: backup.id for member, backup in chosen.items()}
+            started = volumes.request(session, bundle, "restore", snapshots=snapshots, node=to)
+            volumes.finish_together(session, bundle, members, started)
+            return 0
     for member, backup in chosen.items():
         started = volumes.request(session, member, "verify" if verify_only else "restore", snapshot=backup.id, node=to)
         to = volumes.finish(session, member, started, warns=member == [*chosen][-1])["node"]
     return 0
 
 
-def _backed_up(session: Session, bundle: str) -> list[Target]:
-    fetch(session, Target(BUNDLE, bundle))
-    targets = [
-        Target(VOLUME, name(volume))
+def _split_by_backups(session: Session, bundle: Target) -> tuple[list[Target], list[Target]]:
+    """Return the bundle's volumes that have a backup policy, and those that have none."""
+    fetch(session, bundle)
+    policies = {
+        Target(VOLUME, name(volume)): spec(volume).get("backup")
         for volume in fetch_all(session, VOLUME).items
-        if spec(volume).get("backup") and any(job.startswith(f"{bundle}/") for job in status(volume).get("users", ()))
-    ]
-    if not targets:
-        raise UsageError(f"no volume of bundle/{bundle} has spec.backup", hint=session.command("get volumes"))
-    return targets
+        if any(job.startswith(f"{bundle.name}/") for job in status(volume).get("users", ()))
+    }
+    if not any(policies.values()):
+        raise UsageError(f"no volume of {bundle} has spec.backup", hint=session.command("get volumes"))
+    return [each for each in policies if policies[each]], [each for each in policies if not policies[each]]
 
 
 def _choose_snapshot(session: Session, volume: Target, wanted: str, node: str | None) -> Snapshot:

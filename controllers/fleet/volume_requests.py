@@ -5,6 +5,7 @@ Requests are stored in the status, because an undo of the spec must never repeat
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -13,11 +14,12 @@ from rmctl.controllers.fleet.volumes import Group, Site, list_users, new_id
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.commands import Name, command
 from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.volume import ABORTED, Action, Copy, Operation, Volume, VolumeStatus
 from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.model import updated
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, volume_name
 from rmctl.resources.quoting import quoted
 from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.event import Event
@@ -82,9 +84,7 @@ def begin(
     if action == "import" or engine_volume is not None:
         ensure(tx, ref, VolumeStatus(persistent=True))
     volume, status = _get_idle(tx, ref)
-    if node is not None and not _site(tx, node).connected:
-        problem = "is not connected" if _site(tx, node).exists else "does not exist"
-        raise VolumeRefused(ref, f"cannot use node {quoted(node)}, which {problem}", "rmctl get nodes")
+    _check_node(tx, ref, node)
     _check_possible(tx, volume, status, action)
     now = whole_milliseconds(tx.now)
     operation = Operation(
@@ -109,6 +109,36 @@ def begin(
     return operation
 
 
+def restore_bundle(
+    tx: Tx, bundle: Ref, snapshots: Mapping[str, str] | None = None, *, node: str | None = None
+) -> Operation:
+    """Request one restore, in which all of the bundle's volumes switch or none. Raises VolumeRefused or NotFound.
+
+    `snapshots` maps the volumes to restore to their backups. By default, each volume with backups gets its latest.
+    """
+    jobs = (job for job in resources.children(tx, resources.get(tx, bundle).uid) if isinstance(job, Job))
+    mounted = {name for job in jobs for name in job.spec.volumes.values()}
+    if snapshots is None:
+        stored = (resources.by_name(tx, Volume, name, bundle.project) for name in mounted)
+        snapshots = {volume.name: "latest" for volume in stored if volume and volume.spec.backup}
+    chosen = {volume_name(name) or name: snapshot for name, snapshot in snapshots.items()}
+    if unknown := sorted(chosen.keys() - mounted):
+        raise VolumeRefused(
+            bundle, f"mounts no volume {quoted(unknown[0])}", command("get volumes", project=bundle.project)
+        )
+    if not chosen:
+        raise VolumeRefused(bundle, "has no volume to restore: set spec.backup", "rmctl explain volume.spec.backup")
+    _check_node(tx, bundle, node)
+    members = [_get_idle(tx, Ref("volume", name, bundle.project)) for name in sorted(chosen)]
+    for volume, status in members:
+        _check_possible(tx, volume, status, "restore")
+    now, group = whole_milliseconds(tx.now), tuple(sorted(chosen))
+    operation = Operation(id=new_id(now, tx.new_uuid()), action="restore", started_at=now, node=node, group=group)
+    for volume, status in members:
+        _store(tx, volume, updated(status, operation=updated(operation, snapshot=chosen[volume.name])))
+    return operation
+
+
 def accepts(tx: Tx, ref: Ref, action: Action) -> bool:
     """Return True if the volume's state allows the operation to begin. Raises NotFound."""
     try:
@@ -116,6 +146,12 @@ def accepts(tx: Tx, ref: Ref, action: Action) -> bool:
     except VolumeRefused:
         return False
     return True
+
+
+def _check_node(tx: Tx, ref: Ref, node: str | None) -> None:
+    if node is not None and not (site := _site(tx, node)).connected:
+        problem = "is not connected" if site.exists else "does not exist"
+        raise VolumeRefused(ref, f"cannot use node {quoted(node)}, which {problem}", "rmctl get nodes")
 
 
 def _check_possible(tx: Tx, volume: Volume, status: VolumeStatus, action: Action) -> None:

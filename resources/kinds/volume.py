@@ -124,7 +124,7 @@ class Operation(Frozen):
     """A backup, or a change of the current copy."""
 
     id: str
-    """A unique ID. The volumes that move together share it."""
+    """A unique ID. The volumes that switch together share it."""
     action: Action
     """What the operation does. `verify` restores a backup into a temporary copy."""
     started_at: Instant
@@ -141,7 +141,7 @@ class Operation(Frozen):
     backup: Backup | None = None
     """The backup that was taken or restored."""
     group: tuple[str, ...] = ()
-    """The names of the volumes that move together."""
+    """The names of the volumes that switch together: those of a move, or of a bundle's restore."""
     automatic: bool = False
     """Whether a schedule, `restoreAfterSeconds` or a drain started the operation."""
     stops_users: bool = False

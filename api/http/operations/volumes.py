@@ -1,7 +1,8 @@
-"""`POST …/volumes/NAME/operation`, and the requests that open a stream to a volume's data."""
+"""`POST …/NAME/operation` for volumes and bundles, and the requests that open a stream to a volume's data."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Annotated, Literal
 
@@ -10,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages, projects
+from rmctl.api.http import audit, messages, personal, projects
 from rmctl.api.http.problems import Denied, Problem, bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref, write_options
 from rmctl.api.http.roles import action_paths
@@ -62,6 +63,13 @@ class OperationRequest(Frozen):
         return self
 
 
+class BundleRestoreRequest(Frozen):
+    action: Literal["restore"]
+    dry_run: Bool = False
+    node: Text | None = None
+    snapshots: dict[Text, SnapshotId] | None = None
+
+
 class DataRequest(Frozen):
     action: Literal["export", "import", "history"]
     snapshot: SnapshotId | None = None
@@ -77,6 +85,10 @@ class VolumeRoutes(RouteGroup):
 
     async def operate(self, request: Request) -> Response:
         ref, caller = requested_ref(request), messages.caller(request)
+        if ref.kind == "bundle":
+            personal.check_kind(caller, ref.project, "volume")
+            restore = await messages.document(request, partial(parse, BundleRestoreRequest, path="", by_name=False))
+            return await self._write(request, lambda tx: (_restore(tx, ref, caller, restore), []), restore.dry_run)
         if ref.kind != "volume" or volume_name(ref.name) is None:
             raise bad_request(f"{ref} is not a volume" + f": {VOLUME_RULE}" * (ref.kind == "volume"))
         wanted = await messages.document(request, partial(parse, OperationRequest, path="", by_name=False))
@@ -84,9 +96,13 @@ class VolumeRoutes(RouteGroup):
         def operate(tx: Tx) -> tuple[Document, list[str]]:
             return _operate(tx, ref, caller, wanted), forced_move_warnings(tx, ref) if wanted.force else []
 
+        return await self._write(request, operate, wanted.dry_run)
+
+    async def _write(
+        self, request: Request, work: Callable[[Tx], tuple[Document, list[str]]], dry_run: bool
+    ) -> Response:
         try:
-            dry_run = wanted.dry_run or write_options(request).dry_run
-            result, warnings = await self._threads.write(operate, dry_run=dry_run)
+            result, warnings = await self._threads.write(work, dry_run=dry_run or write_options(request).dry_run)
         except volume_requests.VolumeRefused as refused:
             raise Problem(409, "Conflict", str(refused), hint=refused.hint) from None
         return messages.json_response(result, 202, warnings=warnings)
@@ -115,6 +131,13 @@ def _operate(tx: Tx, ref: Ref, caller: Caller, wanted: OperationRequest) -> Docu
         raise Denied("adopting data that this server does not know requires an admin without project limits")
     message = f"requested a forced move: {wanted.reason}" if wanted.force else f"requested {wanted.action}"
     audit.record(tx, ref, volume.uid, message, by=caller.name, operation=operation.id)
+    return operation.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+
+def _restore(tx: Tx, bundle: Ref, caller: Caller, wanted: BundleRestoreRequest) -> Document:
+    operation = volume_requests.restore_bundle(tx, bundle, wanted.snapshots, node=wanted.node)
+    for ref in (Ref("volume", name, bundle.project) for name in operation.group):
+        audit.record(tx, ref, _get(tx, ref).uid, "requested restore", by=caller.name, operation=operation.id)
     return operation.model_dump(mode="json", by_alias=True, exclude_none=True)
 
 

@@ -1,7 +1,7 @@
 """Carries out a volume's operation: fill a new copy, stop the users, switch, and start them again.
 
-Whatever can fail is tried while the users are still running. Volumes that move together advance in step. The first
-one to switch commits them all: from then on, none of them fails.
+Whatever can fail is tried while the users are still running. Volumes that are moved or restored together advance in
+step. The first one to switch commits them all: from then on, none of them fails.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Action, Backup, Copy, Operation, OperationPhase, Volume
 from rmctl.resources.model import updated
-from rmctl.resources.names import job_display_name
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.copies import Snapshot
 from rmctl.resources.records.copy_requests import BackUp, FillCopy, Repository, SetCopy
 from rmctl.resources.records.effect import EffectRecord
@@ -37,7 +37,6 @@ BLOCKED_RECHECK_SECONDS = 30.0
 """The users enqueue the volume when they change, but their peers do not."""
 RESTORE_RETRY_SECONDS = 60.0
 MAINTENANCE_SECONDS = 7 * 86_400.0
-AWAITING_GROUP = "waiting for the volumes that move with it"
 
 
 def schedule_backup(builder: DecisionBuilder) -> DecisionBuilder:
@@ -95,7 +94,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     operation = builder.status.operation
     if operation is None:
         return builder
-    is_committed = any(share is not None and share.switched_at is not None for share in builder.view.shares)
+    is_committed = any(share.switched_at is not None for share in _shares(builder))
     if is_committed and operation.phase == "copied" and not operation.error:
         return _switch(builder, operation)
     if error := operation.error or _find_problem(builder, operation):
@@ -109,8 +108,8 @@ def _find_problem(builder: DecisionBuilder, operation: Operation) -> str:
         return f"{operation.node} is lost"
     if operation.phase == "starting":
         return "an unclaimed copy has turned up" if status.unclaimed else ""
-    if failures := [share.error if share else "it was deleted" for share in view.shares if not share or share.error]:
-        return f"a volume that moves with it failed: {failures[0]}"
+    if failure := _find_group_failure(builder, operation):
+        return failure
     if operation.copy_id is not None and status.find_copy(operation.copy_id) is None:
         return f"copy {operation.copy_id} is gone"
     if operation.action in ("backup", "move") and (current is None or status.unclaimed):
@@ -123,10 +122,19 @@ def _find_problem(builder: DecisionBuilder, operation: Operation) -> str:
     return f"{site.name} is lost" if site.is_lost and (operation.action == "move" or not site.abandoned) else ""
 
 
+def _find_group_failure(builder: DecisionBuilder, operation: Operation) -> str:
+    for name, share in builder.view.shares.items():
+        if error := "it was deleted" if share is None else share.error:
+            if operation.action == "move":
+                return f"a volume that moves with it failed: {error}"
+            return f"the {operation.action} of {Ref('volume', name, builder.volume.project)} failed: {error}"
+    return ""
+
+
 def _prepare(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     target, current = builder.view.target, builder.status.current
     if target is None:
-        return _poll(builder, AWAITING_GROUP)
+        return _poll_group(builder, operation)
     if target.node is None:
         return _fail(builder, operation, target.problem)
     operation = updated(operation, node=target.node, warning=target.warning)
@@ -188,9 +196,9 @@ def _await_archive(builder: DecisionBuilder, operation: Operation, copy: Copy, f
 
 def _await_turn(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     """Stop the users once all volumes of the group are filled, and the disruption rules allow it."""
-    phases = [PHASES.index(share.phase) for share in builder.view.shares if share is not None]
+    phases = [PHASES.index(share.phase) for share in _shares(builder)]
     if any(phase < PHASES.index("filled") for phase in phases):
-        return _poll(builder, AWAITING_GROUP)
+        return _poll_group(builder, operation)
     is_first = all(phase == PHASES.index("filled") for phase in phases)  # the first volume decides for its group
     clearance = builder.view.clearance if is_first else Clearance()
     if clearance.is_blocked or (clearance.wait is not None and clearance.wait.reason != "Active"):
@@ -248,8 +256,8 @@ def _copy(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
 
 
 def _await_group(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
-    if any(share is not None and share.phase != "copied" for share in builder.view.shares):
-        return _poll(builder, AWAITING_GROUP)
+    if any(share.phase != "copied" for share in _shares(builder)):
+        return _poll_group(builder, operation)
     return _recheck_target(builder, operation) or _switch(builder, operation)
 
 
@@ -367,6 +375,10 @@ def _backup_of(snapshot: Snapshot) -> Backup:
     )
 
 
+def _shares(builder: DecisionBuilder) -> list[Operation]:
+    return [share for share in builder.view.shares.values() if share is not None]
+
+
 def _copy_of(builder: DecisionBuilder, operation: Operation) -> Copy:
     copy = builder.status.find_copy(operation.copy_id)
     assert copy is not None
@@ -381,6 +393,10 @@ def _enter(builder: DecisionBuilder, operation: Operation, phase: OperationPhase
 
 def _poll(builder: DecisionBuilder, waiting: str) -> DecisionBuilder:
     return changed(builder, waiting=waiting).requeue_at(builder.now + RECHECK_SECONDS)
+
+
+def _poll_group(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+    return _poll(builder, f"waiting for the other volumes of the {operation.action}")
 
 
 def _wait_or_fail(builder: DecisionBuilder, operation: Operation, rejected: EffectRecord | None) -> DecisionBuilder:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import takewhile
 from typing import NamedTuple
 
 from rmctl.controllers.cloud.supply import Supply
@@ -12,7 +13,7 @@ from rmctl.controllers.fleet.volumes import Group, Site
 from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.scheduling.provisioner import Provisioner
-from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
+from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, Trial
 from rmctl.placement import CONTAINER
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.kinds.job import Job
@@ -33,15 +34,37 @@ class Target(NamedTuple):
     """Why the jobs will still not start once the volume is on the node."""
 
 
+class Chosen(NamedTuple):
+    """A job that will follow another volume of the same operation to this node."""
+
+    job: Job
+    node: str
+
+
 def choose_target(
-    volume: Volume, operation: Operation, shares: Sequence[Operation | None], reader: FleetReader
+    volume: Volume, operation: Operation, shares: Mapping[str, Operation | None], reader: FleetReader
 ) -> Target | None:
-    """Return None if the choice is left to the first volume of a move's group, which has not made it yet."""
-    if operation.phase == "pending" and operation.group[:1] not in ((), (volume.name,)):
-        return Target(shares[0].node) if shares[0] is not None and shares[0].phase != "pending" else None
+    """The volumes of an operation choose in turn, and one that must share a node with an earlier one follows it.
+
+    Returns None until it is this volume's turn.
+    """
+    earlier: dict[str, str] = {}
+    for name in takewhile(lambda name: name != volume.name, operation.group if operation.phase == "pending" else ()):
+        share = shares[name]
+        if share is None or share.phase == "pending" or share.node is None:
+            return None
+        if operation.action == "move":
+            return Target(share.node)
+        earlier[name] = share.node
     group = Group.of(volume, reader)
-    target = Target(operation.node) if operation.action == "adopt" else _choose(volume, operation, group, reader)
-    others = (other for other in group.volumes if other.name != volume.name and operation.action in REPLACING)
+    if node := next((earlier[other.name] for other in group.volumes if other.name in earlier), None):
+        return Target(node)
+    if operation.action == "adopt":
+        target = Target(operation.node)
+    else:
+        target = _choose(volume, operation, group, _list_chosen(earlier, volume.project, reader), reader)
+    switching = (volume.name, *operation.group)
+    others = (other for other in group.volumes if other.name not in switching and operation.action in REPLACING)
     for other in (other for other in others if other.node not in (None, target.node)):
         site = Site.read(other.node or "", reader)
         if not site.is_lost:
@@ -57,7 +80,16 @@ def choose_target(
     return target
 
 
-def _choose(volume: Volume, operation: Operation, group: Group, reader: FleetReader) -> Target:
+def _list_chosen(nodes: Mapping[str, str], project: str, reader: FleetReader) -> list[Chosen]:
+    """Return each job that follows one of these volumes, with the volume's new node."""
+    volumes = filter(None, (reader.by_name(Volume, name, project) for name in nodes))
+    chosen = (Chosen(job, nodes[volume.name]) for volume in volumes for job in Group.of(volume, reader).jobs)
+    return list({each.job.uid: each for each in chosen}.values())
+
+
+def _choose(
+    volume: Volume, operation: Operation, group: Group, chosen: Sequence[Chosen], reader: FleetReader
+) -> Target:
     node = operation.node
     homes = [other for other in (volume, *group.volumes) if other.node and Site.read(other.node, reader).connected]
     staying = [other for other in homes if other.name not in (volume.name, *operation.group)]
@@ -75,7 +107,7 @@ def _choose(volume: Volume, operation: Operation, group: Group, reader: FleetRea
     candidates = [other.name for other in reader.nodes(None) if not (other.status.no_schedule or other.is_spare)]
     excluded = {name: problem for name in candidates if (problem := _unsuitable(name, volume, operation, reader))}
     if jobs and operation.action != "verify":
-        return _place(jobs[0], group, node, excluded, reader)
+        return _place(jobs[0], group, node, excluded, chosen, reader)
     reason = next((f"{name} {problem}" for name, problem in excluded.items()), "none is schedulable")
     return next((Target(name) for name in candidates if name not in excluded), Target(None, f"no node fits: {reason}"))
 
@@ -93,22 +125,35 @@ def _unsuitable(node: str, volume: Volume, operation: Operation, reader: FleetRe
     return "" if program in site.drivers else f"does not have {program} installed"
 
 
-def _place(job: Job, group: Group, node: str | None, excluded: dict[str, str], reader: FleetReader) -> Target:
-    """Place the group as if none of its jobs had a node or data. No instance is launched for it."""
-    pool = reader.by_name(Pool, job.spec.pool)
-    if pool is None:
-        return Target(None, f"pool {job.spec.pool} does not exist")
-    others = (other for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.uid != job.uid)
+def _place(
+    job: Job, group: Group, node: str | None, excluded: dict[str, str], chosen: Sequence[Chosen], reader: FleetReader
+) -> Target:
+    """Place the group as if none of its jobs had a node or data, and the `chosen` jobs were on their new nodes."""
+    for name in (job.spec.pool, *(each.job.spec.pool for each in chosen)):
+        if reader.by_name(Pool, name) is None:
+            return Target(None, f"pool {name} does not exist")
+    members = (*group.jobs, *(each.job for each in chosen))
+    allocations = [allocation.id for member in members for allocation in reader.allocations(uid=member.uid)]
     names = tuple(other.spec.job_name for other in group.jobs if other.owner == job.owner and other is not job)
-    spec = updated(job.spec, data_node=None, co_locate_with=names)
-    allocations = [allocation.id for member in group.jobs for allocation in reader.allocations(uid=member.uid)]
-    with reader.fleet().without(allocations) as fleet:
-        siblings = list(map(SiblingSpec.of, others))
-        request = request_for(
-            job.ref, spec, siblings, fleet, ever_ran=True, excluded=excluded, now=reader.now, pin=node
-        )
-        closed = {tier.name: "a volume only moves to an existing node" for tier in pool.spec.tiers}
-        result = schedule([Ask(request, job.uid)], fleet, Provisioner(pool, reader.scheduling(), Supply(), closed))
+    with reader.fleet().without(allocations) as fleet, Trial(fleet) as trial:
+        for each in chosen:
+            _try(trial, each.job, (), each.node, {}, reader)
+        result = _try(trial, job, names, node, excluded, reader)
     if isinstance(result, Granted):
         return Target(result.placed.node)
     return Target(None, f"no existing node fits {job.ref}: {result.reason}")
+
+
+def _try(
+    trial: Trial, job: Job, together: tuple[str, ...], node: str | None, excluded: dict[str, str], reader: FleetReader
+) -> Granted | NoFit:
+    """Schedule a job with those named in `together`, without launching an instance. Its pool must exist."""
+    pool = reader.by_name(Pool, job.spec.pool)
+    assert pool is not None
+    others = (other for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.uid != job.uid)
+    spec, siblings = updated(job.spec, data_node=None, co_locate_with=together), list(map(SiblingSpec.of, others))
+    request = request_for(
+        job.ref, spec, siblings, trial.fleet, ever_ran=True, excluded=excluded, now=reader.now, pin=node
+    )
+    closed = {tier.name: "a volume only moves to an existing node" for tier in pool.spec.tiers}
+    return trial.schedule([Ask(request, job.uid)], Provisioner(pool, reader.scheduling(), Supply(), closed))

@@ -40,8 +40,8 @@ class VolumeView:
     """The users' start commands that may have created the current copy. Read only until it is known to exist."""
     effects: Mapping[str, EffectRecord]
     retired_seconds: float
-    shares: Sequence[Operation | None]
-    """The operation as each of the other volumes that move with this one has it."""
+    shares: Mapping[str, Operation | None]
+    """The operation as each of the other volumes in its group has it, by name. None if that volume was deleted."""
     target: Target | None
     """Set while the operation needs a node, and before a move stops its users or switches."""
     clearance: Clearance
@@ -56,7 +56,7 @@ class VolumeView:
 def observe(volume: Volume, reader: FleetReader) -> VolumeView:
     status, users = volume.status, list_users(volume.ref, reader)
     operation, reports = status.operation, reader.copy_reports(volume.ref)
-    shares = [] if operation is None else _read_shares(volume, operation, reader)
+    shares = {} if operation is None else _read_shares(volume, operation, reader)
     target = None
     phases = ("pending", "filled", "copied") if operation is not None and operation.action == "move" else ("pending",)
     if operation is not None and operation.phase in phases and not operation.error:
@@ -87,9 +87,11 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
     )
 
 
-def _read_shares(volume: Volume, operation: Operation, reader: FleetReader) -> list[Operation | None]:
-    others = (reader.by_name(Volume, name, volume.project) for name in operation.group if name != volume.name)
-    return [None if other is None else other.status.find_operation(operation.id) for other in others]
+def _read_shares(volume: Volume, operation: Operation, reader: FleetReader) -> dict[str, Operation | None]:
+    others = {name: reader.by_name(Volume, name, volume.project) for name in operation.group if name != volume.name}
+    return {
+        name: None if other is None else other.status.find_operation(operation.id) for name, other in others.items()
+    }
 
 
 def _read_claim(volume: Volume, bundle: Bundle | None, reader: FleetReader) -> tuple[str, bool]:
