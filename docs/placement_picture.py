@@ -1,4 +1,4 @@
-"""Generates the placement trace diagram and output in docs/scheduling.md. Run `python docs/placement_picture.py`."""
+"""Generates the placement trace diagram and output in docs/nodes.md. Run `python docs/placement_picture.py`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from rmctl.placement.explain.trace import format_trace, trace_of
 from rmctl.placement.filters import FILTERS
 
 HERE = Path(__file__).resolve().parent
-PICTURE, PAGE = HERE / "traced-decision.svg", HERE / "scheduling.md"
+PICTURE, PAGE = HERE / "traced-decision.svg", HERE / "nodes.md"
 BEGIN, END = "<!-- traced decision -->\n", "<!-- end of the traced decision -->\n"
 FONT = 'font-family="sans-serif" font-size="13"'
 POLICY = PoolPolicy(tiers=(TierPolicy(name="local"),))

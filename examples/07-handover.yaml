@@ -1,5 +1,5 @@
 # A job that counts 1, 2, 3, ... with no gap or duplicate, even across a migration: the new instance resumes from the
-# position at which the old one paused. docs/handover.md describes the messages that it exchanges with its agent.
+# position at which the old one paused. docs/plugins.md describes the messages that it exchanges with its agent.
 #
 #     rmctl migrate counter/count
 #     rmctl logs counter/count --previous --tail 1

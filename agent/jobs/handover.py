@@ -4,7 +4,7 @@ Each instance talks to its agent over a Unix socket.
 
 The job connects to its instance's socket, and the agent sends one line of JSON for each state that the job must enter.
 The job must respond to each line before it receives the next. The first line on a connection is always the current
-state, so a job can reconnect at any time, for example after an agent restart. See docs/handover.md for the protocol.
+state, so a job can reconnect at any time, for example after an agent restart. See docs/plugins.md for the protocol.
 """
 
 from __future__ import annotations

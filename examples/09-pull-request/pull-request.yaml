@@ -1,5 +1,5 @@
 # Takes a pull request from failing checks to merged. The demo runs a fake GitHub on which one check fails and then
-# passes when rmctl reruns it. Requires the `github` extra; docs/pull-requests.md shows how to use the real GitHub.
+# passes when rmctl reruns it. Requires the `github` extra; docs/workflows.md shows how to use the real GitHub.
 #
 #     rmctl describe pull-request acme/site#12
 apiVersion: rmctl/v1

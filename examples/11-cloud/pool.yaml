@@ -1,5 +1,5 @@
 # A pool with no nodes of its own. It launches spot instances when jobs are pending, and terminates them when they are
-# idle. `rmctl demo --cloud` applies it against a local EC2 emulator; docs/cloud-instances.md shows how to use a real account.
+# idle. `rmctl demo --cloud` applies it against a local EC2 emulator; docs/cloud.md shows how to use a real account.
 apiVersion: rmctl/v1
 kind: pool
 metadata:

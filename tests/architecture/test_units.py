@@ -20,6 +20,7 @@ UNITS = ROOT / "cli" / "units"
 AGENT_USER = "rmctl-agent.service.d/user.conf"
 PROGRAM = "/usr/local/bin/rmctl"
 PAGE = (ROOT / "docs" / "systemd.md").read_text(encoding="utf-8")
+RULES_PAGE = (ROOT / "docs" / "reference" / "fleet-rules.md").read_text(encoding="utf-8")
 
 
 def service(name: str) -> dict[str, str]:
@@ -102,7 +103,7 @@ def test_exec_start_uses_an_existing_command_and_flags(name: str, verb: object) 
 
 
 def test_documented_settings_match_the_agent_unit() -> None:
-    explained = re.findall(r"^\| `(\w+)=(\w+)` \|", PAGE, re.MULTILINE)
+    explained = re.findall(r"^\| `(\w+)=(\w+)` \|", RULES_PAGE, re.MULTILINE)
     unit = service("agent")
     assert explained
     assert {key: unit.get(key) for key, _ in explained} == dict(explained)

@@ -18,7 +18,7 @@ from tests.support.catalog_sites import REGION, CatalogEc2
 from tests.support.cloud_sites import Reservation
 from tests.support.cloud_stage import cloud_stage, clouds_in
 
-PAGE = Path(__file__).parents[2] / "docs" / "cloud-permissions.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "cloud-rules.md"
 
 
 def test_the_policy_allows_exactly_the_calls_that_the_server_makes(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""A real server launches from the first tier in instance-types.md, which specifies no image ID, size or price."""
+"""A real server launches from the first tier in cloud.md, which specifies no image ID, size or price."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.cloud_servers import server_of
 from tests.support.fleet import Fleet
 from tests.support.waiting import until
 
-PAGE = Path(__file__).parents[2] / "docs" / "instance-types.md"
+PAGE = Path(__file__).parents[2] / "docs" / "cloud.md"
 POOL = PAGE.read_text(encoding="utf-8").partition("```yaml\n")[2].partition("```")[0]
 BUNDLE = """\
 apiVersion: rmctl/v1

@@ -17,7 +17,7 @@ from tests.architecture.tree import ROOT
 from tests.support.fleet import Fleet, Process, a_fleet
 from tests.support.waiting import until
 
-PAGE = (ROOT / "docs" / "handover.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "plugins.md").read_text(encoding="utf-8")
 BLOCKS = runpy.run_path(str(ROOT / "docs" / "page_commands.py"))["blocks"](PAGE)
 PROGRAMS = {block.argument: block.text for block in BLOCKS}
 

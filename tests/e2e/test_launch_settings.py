@@ -322,8 +322,9 @@ def test_the_docs_list_the_permission_for_every_api_call(aws: CloudStage, ec2: A
     cloud.console_output(aws.region, aws.world.live_instances[0].id)
     reservation.expired = True
     outcome(aws, image="", **fields)
-    page = (Path(__file__).parents[2] / "docs" / "launch-settings.md").read_text()
-    documented = set(re.findall(r"`(?:ec2|ssm):(\w+)`", page))
+    page = (Path(__file__).parents[2] / "docs" / "reference" / "cloud-rules.md").read_text()
+    section = page.partition("### Permissions for launch settings")[2].partition("\n#")[0]
+    documented = set(re.findall(r"`(?:ec2|ssm):(\w+)`", section))
     assert documented == {call for call, _ in aws.site.requests} | {"GetParameters"}  # called by EC2 itself
 
 
