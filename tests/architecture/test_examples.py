@@ -59,18 +59,6 @@ def test_the_index_lists_every_example() -> None:
     assert sorted(listed) == sorted(path.name for path in DIRECTORY.iterdir() if path.name != "README.md")
 
 
-def test_the_readme_matches_the_custom_kind_example() -> None:
-    (shown_code,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
-    source = (DIRECTORY / "10-custom-kind" / "text-file.resource_manager.py").read_text(encoding="utf-8")
-    _docstring, _, code = source.partition("\n\n")
-    assert shown_code == code
-
-
-def test_the_readme_matches_the_proxy_example() -> None:
-    (shown,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
-    assert YAML(typ="safe", pure=True).load(shown)["spec"] == documents(DIRECTORY / "13-proxy" / "site.yaml")[0]["spec"]
-
-
 def test_inline_example_programs_compile() -> None:
     commands = [job.command for spec in bundles().values() for job in spec.jobs if job.command]
     programs = [command[-1] for command in commands if command[0] == "python3" and "-c" in command]

@@ -1,9 +1,11 @@
-"""The README's console blocks show what the commands print against the demo; `./dev golden` updates them."""
+"""The README's commands work against the demo, and print what it shows; `./dev golden` updates their output."""
 
 from __future__ import annotations
 
 import re
 import time
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -11,7 +13,7 @@ from tests.architecture.tree import ROOT
 from tests.support.demo import Demo, a_demo, normalized
 
 README = ROOT / "README.md"
-CONSOLE_BLOCK = re.compile(r"(?<=```console\n).*?(?=```)", re.DOTALL)
+BLOCK = re.compile(r"```(?P<language>console|sh|yaml)\n(?P<text>.*?)```", re.DOTALL)
 COMMAND = re.compile(r"^\$ (?P<command>.+)\n(?P<output>(?:(?!\$ ).*\n)*)", re.MULTILINE)
 READ_ONLY = ("rmctl get ", "rmctl why ", "rmctl describe ")
 TIMEOUT_SECONDS = 90
@@ -24,13 +26,19 @@ VARYING = (
 )
 
 
-@pytest.mark.needs("nginx", "curl")
-def test_every_command_prints_what_the_readme_shows(request: pytest.FixtureRequest) -> None:
+@pytest.fixture(scope="module")
+def demo() -> Iterator[Demo]:
+    with a_demo() as started:
+        yield started
+
+
+@pytest.mark.needs("curl")
+def test_every_command_does_what_the_readme_shows(demo: Demo, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     update = request.config.getoption("--update-golden")
-    text = README.read_text(encoding="utf-8")
+    introduction, heading, text = README.read_text(encoding="utf-8").partition("## Deploy a service")
     checked = []
 
-    def check(shown: re.Match[str]) -> str:
+    def check_output(shown: re.Match[str]) -> str:
         command, expected = shown["command"], comparable(shown["output"])
         code, output = run(demo, command, expected, UPDATE_TIMEOUT_SECONDS if update else TIMEOUT_SECONDS)
         assert code == 0, f"{command}\n{output}"
@@ -38,12 +46,30 @@ def test_every_command_prints_what_the_readme_shows(request: pytest.FixtureReque
         checked.append(command)
         return shown[0] if comparable(output) == expected else f"$ {command}\n{output}"
 
-    with a_demo() as demo:
-        current = CONSOLE_BLOCK.sub(lambda block: COMMAND.sub(check, block[0]), text)
+    def follow(block: re.Match[str]) -> str:
+        if block["language"] == "console":
+            return f"```console\n{COMMAND.sub(check_output, block['text'])}```"
+        if block["language"] == "yaml":
+            (tmp_path / "shop.yaml").write_text(block["text"], encoding="utf-8")
+            return block[0]
+        for command in block["text"].splitlines():
+            result = demo.shell(f"cd {tmp_path} && {command}")
+            assert result.returncode == int(command.partition("# exits ")[2] or 0), f"{command}\n{result.stdout}"
+        return block[0]
+
+    current = BLOCK.sub(follow, text)
     if update:
-        README.write_text(current, encoding="utf-8")
+        README.write_text(introduction + heading + current, encoding="utf-8")
     assert checked == re.findall(r"^\$ (.+)", text, re.MULTILINE)
     assert checked
+
+
+@pytest.mark.needs("nginx", "curl")
+def test_the_proxy_example_serves_its_page(demo: Demo) -> None:
+    applied = demo.shell("rmctl apply -f examples/13-proxy --wait")
+    page = demo.shell("curl -s http://site.localhost:8380")
+    demo.shell("rmctl delete bundle/site")
+    assert (applied.returncode, page.stdout) == (0, "Hello from rmctl\n"), applied.stdout
 
 
 def run(demo: Demo, command: str, expected: list[str], timeout_seconds: float) -> tuple[int, str]:
