@@ -61,7 +61,8 @@ UNDOS = {
     "keepInRollout": "; kept by undo during a rollout",
     "merge": "; additions kept by undo during a rollout",
 }
-TRIVIAL_NOTES = ("default []", 'default ""', "at least 1 character", "at least 1 item")
+BOUND = re.compile(r"at least|at most|more than|less than|must match")
+EMPTY_DEFAULTS = ("default []", 'default ""')
 
 
 def page(text: str) -> str:
@@ -132,9 +133,9 @@ def _table(path: str, rows: list[Row]) -> str:
 
 
 def _describe_value(row: Row) -> str:
-    """Combine the type, the default and the bounds."""
-    notes = re.sub(r"at least (-?[\d.]+), at most (-?[\d.]+)(?=,|$)", r"\1 to \2", row.notes)
-    kept = [note for note in re.split("[,;] ", notes) if note and note not in TRIVIAL_NOTES]
+    """Combine the type and the default. Bounds are left to `rmctl explain`."""
+    notes = re.split("[,;] ", BOUND.split(row.notes)[0])
+    kept = [note for note in notes if note and note not in EMPTY_DEFAULTS]
     value = row.type.replace(" | ", " or ") if row.type.count(" | ") == 1 else row.type
     return f"{value}; {', '.join(kept)}" if kept else value
 
