@@ -12,6 +12,8 @@ HEALTHY = "service_healthy"
 DEFAULT_STOP_GRACE_SECONDS = 10
 UNLIMITED_RESTARTS_PER_HOUR = 1000
 """More than the restart backoff allows."""
+FINAL_LIMIT = "avoidSpare"
+"""The default policy. Stating it keeps a service from being tried again after the pool's restart limit."""
 
 
 def find_replicas(service: Setting) -> Setting | None:
@@ -20,7 +22,7 @@ def find_replicas(service: Setting) -> Setting | None:
 
 def translate_replicas(_bundle: BundleDraft, job: JobDraft) -> None:
     replicas = find_replicas(job.service)
-    if replicas is not None and replicas.number != 1:
+    if replicas is not None:
         job.set("count", replicas.number, replicas)
 
 
@@ -50,6 +52,8 @@ def translate_dependencies(bundle: BundleDraft, job: JobDraft) -> None:
 def translate_restart(bundle: BundleDraft, job: JobDraft) -> None:
     condition = job.service["deploy"]["restart_policy"]["condition"]
     policy = condition if condition.text else job.service["restart"]
+    max_attempts = job.service["deploy"]["restart_policy"]["max_attempts"]
+    attempts = max_attempts.number if max_attempts.is_set else 0
     is_awaited = any(
         other.service["depends_on"][job.service.key]["condition"].text == COMPLETED for other in bundle.jobs.values()
     )
@@ -57,6 +61,7 @@ def translate_restart(bundle: BundleDraft, job: JobDraft) -> None:
     match policy.text.split(":"):
         case ["always" | "unless-stopped" | "any"] if is_awaited:
             bundle.warn(policy, "restarts only after a failure, because another service waits for its completion")
+            job.set("requirements.maxRestartsPerHour", UNLIMITED_RESTARTS_PER_HOUR, policy)
         case ["always" | "unless-stopped" | "any"]:
             job.set("restartOn", "always", policy)
             job.set("requirements.maxRestartsPerHour", UNLIMITED_RESTARTS_PER_HOUR, policy)
@@ -64,9 +69,14 @@ def translate_restart(bundle: BundleDraft, job: JobDraft) -> None:
             job.set("requirements.onRuntimeFailure", "drop", policy)
         case [""] if is_awaited:
             job.set("requirements.onRuntimeFailure", "drop", policy)
-        case [""] | ["on-failure"]:
+        case ["on-failure"] | ["on-failure", "0"] if not attempts:
+            job.set("requirements.maxRestartsPerHour", UNLIMITED_RESTARTS_PER_HOUR, policy)
+        case [""]:
             pass
+        case ["on-failure"]:
+            job.set("requirements.onRuntimeFailure", FINAL_LIMIT, policy)
         case ["on-failure", retries] if retries.isdigit():
+            job.set("requirements.onRuntimeFailure", FINAL_LIMIT, policy)
             bundle.warn(policy, f"the number of retries is ignored: {BACKOFF.reason}")
         case _:
             raise Rejected(policy, f"expected always, unless-stopped, on-failure or no, got {policy.quoted}")

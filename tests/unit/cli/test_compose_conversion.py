@@ -72,7 +72,10 @@ def test_a_project_becomes_one_private_bundle(shop: Shop) -> None:
         ("healthcheck: {test: [NONE]}", {}),
         ("restart: unless-stopped", {"restartOn": "always", "maxRestartsPerHour": 1000}),
         ("restart: 'no'", {"onRuntimeFailure": "drop"}),
-        ("restart: always\ndeploy: {restart_policy: {condition: on-failure}}", {}),
+        ("restart: always\ndeploy: {restart_policy: {condition: on-failure}}", {"maxRestartsPerHour": 1000}),
+        ("restart: on-failure", {"maxRestartsPerHour": 1000}),
+        ("restart: on-failure:0", {"maxRestartsPerHour": 1000}),
+        ("scale: 1", {"count": 1}),
         ("stop_grace_period: 0s", {"stopGraceSeconds": 0}),
         (
             "deploy: {replicas: 2, resources: {limits: {memory: 1.5G}, reservations: {cpus: '0.25'}}}",
@@ -231,3 +234,10 @@ def test_a_placement_constraint_draws_a_warning_that_names_the_equivalent(shop: 
     (warning,) = findings(shop.service("deploy: {placement: {constraints: [node.hostname==b]}}"))
     assert warning.startswith("warning 4 services.web.deploy.placement: ignored: ")
     assert "set `node: NAME` on a job" in warning
+
+
+@pytest.mark.parametrize(
+    "keys", ["restart: on-failure:3", "deploy: {restart_policy: {condition: on-failure, max_attempts: 3}}"]
+)
+def test_a_number_of_retries_makes_the_restart_limit_final(shop: Shop, keys: str) -> None:
+    assert fields(shop.service(keys)) == {"onRuntimeFailure": "avoidSpare"}
