@@ -67,7 +67,7 @@ class ScaleRoutes(RouteGroup):
 
 
 def scale(tx: Tx, ref: Ref, wanted: ScaleRequest, options: WriteOptions, lookups: References) -> writes.WriteResult:
-    """Write the new count. Field ownership is left alone, so that the next apply still sets the count in its file."""
+    """Write the new count. Field ownership is left alone, so that a manifest with a count still sets it."""
     bundle = resources.get(tx, ref)
     if not isinstance(bundle, Bundle):
         raise bad_request(f"{ref} cannot be scaled: only the entries of a bundle have a count")

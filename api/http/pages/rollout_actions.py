@@ -88,7 +88,7 @@ async def _confirm_scale(request: Request, target: Target) -> Confirmation:
     plan = await _request_scale(request, target, {}, DRY_RUN)
     entry = request.query_params.get("job") or next(iter(counts))
     message = f"The count of {entry} will change from {counts[entry]} to {_number(request, 'count')}"
-    preview = _preview(f"{message}, until the next apply sets the count in its manifest.", plan)
+    preview = _preview(f"{message}, until a manifest that sets a count is applied.", plan)
     loses_data = plan.body["items"][0].get("deletesVolumes")
     return preview._replace(fields=(Field("volumes", "Delete these volumes", "tick", True),)) if loses_data else preview
 

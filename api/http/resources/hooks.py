@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
-from rmctl.api.http.resources import affected_jobs, deletion_checks, job_writes, migrations, traffic, volumes
+from rmctl.api.http.resources import (
+    affected_jobs,
+    deletion_checks,
+    job_writes,
+    migrations,
+    scaled_counts,
+    traffic,
+    volumes,
+)
 from rmctl.api.http.resources.outdated_instances import warn_of_replacements
 from rmctl.api.http.services import Caller, CrowdedFinder
 from rmctl.controllers.admission.alert import validate_alert
@@ -68,6 +76,8 @@ class Hooks(NamedTuple):
     """Whether a new spec or an undo cancels a pending deletion."""
     unowned_fields: Document = {}  # noqa: RUF012 - never modified
     """The fields that the server sets when it creates the resource, and that the first apply removes."""
+    kept_counts: Callable[[Document, Document, Mapping[str, str], str], Mapping[str, int]] = lambda *_: {}
+    """Finds the entries whose stored count an apply keeps."""
     advice: Callable[[Tx, Any, Lookups], Iterable[str]] = lambda *_: ()
     """Describes the effect of an applied spec on resources that already exist."""
     has_user: bool = False
@@ -118,6 +128,7 @@ HOOKS = {
         is_restart=lambda live, written: written.spec.restarted_at != live.spec.restarted_at,
         retry_hint=lambda bundle: "" if bundle.status.broken is None else retry_command(bundle),
         deletion_warnings=affected_jobs.warn_of_protected_jobs,
+        kept_counts=scaled_counts.find_kept,
         advice=volumes.describe_existing_data,
         revivable=True,
         has_user=True,

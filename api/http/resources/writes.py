@@ -28,6 +28,7 @@ from rmctl.api.http.resources import (
     deletion_checks,
     field_ownership,
     generated_names,
+    scaled_counts,
     validation,
 )
 from rmctl.api.http.resources.affected_jobs import UNINTERRUPTED, Interrupted
@@ -120,6 +121,7 @@ class _MergeResult(NamedTuple):
     retained: tuple[field_ownership.RetainedField, ...] = ()
     moved: bool = True
     """Whether the spec changes."""
+    warnings: tuple[str, ...] = ()
 
 
 Write = Callable[[Tx], WriteResult]
@@ -182,7 +184,7 @@ def apply(
         tx, ref, live, merged.fields, options, lookups, moved=merged.moved, given=submission.system_labels
     )
     managed_fields.put_texts(tx, written.uid, merged.owners)
-    warnings += [*store_warnings, *_warn_of_pause(tx, written)]
+    warnings += [*merged.warnings, *store_warnings, *_warn_of_pause(tx, written)]
     if live is None or written.generation != live.generation:
         warnings += hooks_of(ref.kind).advice(tx, written, lookups)
     if live is None:
@@ -220,8 +222,9 @@ def _merge(
         return _MergeResult(desired, changed_rows(field_ownership.after_apply({}, manager, desired)))
     owners = field_ownership.migrate_client_side_apply(live, managed_fields.parse_managers(rows), manager)
     others = {name: fields for name, fields in owners.items() if name != manager}
-    current = field_ownership.owned_fields(live)
-    conflicts = merge.conflicts(current, desired, others)
+    current, hooks = field_ownership.owned_fields(live), hooks_of(live.ref.kind)
+    counts = hooks.kept_counts(current, desired, rows, manager)
+    conflicts = merge.conflicts(current, scaled_counts.with_counts(desired, counts), others)
     skipped, taken, rejected = field_ownership.partition_conflicts(
         conflicts, managed_fields.parse_last_applied(rows, manager), desired
     )
@@ -230,12 +233,14 @@ def _merge(
     if rejected:
         raise _ownership_conflict(submission.ref, rejected)
     applied = merge.without_paths(desired, [conflict.path for conflict in skipped])
-    merged = merge.three_way(current, owners.get(manager, hooks_of(live.ref.kind).unowned_fields), applied, others)
+    owned = owners.get(manager, hooks.unowned_fields)
+    merged = merge.three_way(current, owned, scaled_counts.with_counts(applied, counts), others)
     return _MergeResult(
         field_ownership.update_last_applied(live, manager, desired, merged),
         changed_rows(field_ownership.after_apply(owners, manager, applied, [conflict.path for conflict in taken])),
-        field_ownership.retained_fields(skipped, desired, current),
+        field_ownership.retained_fields(skipped, scaled_counts.with_counts(desired, counts), current),
         not merge.same(live.document, merged.get("spec") or {}),
+        tuple(scaled_counts.describe(counts)),
     )
 
 

@@ -33,7 +33,7 @@ def scale(
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="wait until the bundle is ready")] = False,
     timeout: Annotated[str, typer.Option(metavar="DURATION", help="timeout for --wait")] = DEFAULT_TIMEOUT,
 ) -> int:
-    """Set an entry's count, until the next apply sets the count in its manifest.
+    """Set an entry's count, until a manifest that sets a count is applied.
 
     Exits 2 if volumes would be deleted, 6 if a dry run finds an unschedulable job, 7 on timeout, and 8 as soon as the
     bundle is stalled.
@@ -64,7 +64,7 @@ def scale(
     else:
         entry = entry or item["object"]["spec"]["jobs"][0]["jobName"]
         out_lines([f"{bundle} scaled: {entry} has count {count}", *interrupted_lines(item)])
-        print_info("To keep this count, also set it in the manifest: the next apply uses the count in the file.")
+        print_info("The next apply keeps this count, unless the manifest sets `count` or has just dropped it.")
     if dry_run:
         refuse_incomplete(response.get("admission", {}))
         return 0 if fits(item) else UNSCHEDULABLE

@@ -41,6 +41,43 @@ def test_the_count_holds_until_the_next_apply(served):
     assert counts(served) == [2, None]
 
 
+def test_a_count_survives_a_manifest_that_never_had_one(served):
+    scale(served, {"job": "db", "count": 3}).raise_for_status()
+    kept = "keeping count 3 for db, because the manifest sets none"
+    same = served.apply(a_shop())
+    assert (same.json()["items"][0]["outcome"], kept in same.headers["warning"]) == ("unchanged", True)
+    changed = a_shop(env={"V": "2"})
+    assert (
+        kept
+        in served.client.post(f"{API}/plan", json={"documents": [changed], "fieldManager": "rmctl"}).headers["warning"]
+    )
+    served.apply(changed).raise_for_status()
+    assert counts(served) == [2, 3]
+
+
+def test_a_count_that_is_removed_from_the_manifest_returns_to_one(served):
+    without = a_document(name="shop", spec=a_bundle(a_job_entry("db"), a_job_entry("web")))
+    scale(served, {"job": "web", "count": 5}).raise_for_status()
+    scale(served, {"job": "db", "count": 3}).raise_for_status()
+    served.apply(without).raise_for_status()
+    assert counts(served) == [3, None]
+    scale(served, {"job": "web", "count": 4}).raise_for_status()
+    served.apply(without).raise_for_status()
+    assert counts(served) == [3, 4]
+
+
+def test_an_entry_that_becomes_an_array_does_not_keep_its_count(served):
+    scale(served, {"job": "db", "count": 3}).raise_for_status()
+    array = a_document(name="shop", spec=a_bundle(a_job_entry("web", count=2), a_job_entry("db", tasks=9)))
+    assert "keeping count" not in served.apply(array).headers.get("warning", "")
+
+
+@pytest.mark.parametrize("jobs", ["db", [7], [{"jobName": ["db"]}, {"jobName": "db"}]])
+def test_a_malformed_manifest_for_a_scaled_bundle_is_invalid(served, jobs):
+    scale(served, {"job": "db", "count": 3}).raise_for_status()
+    assert (served.apply(a_document(name="shop", spec={"jobs": jobs})).status_code, counts(served)) == (422, [2, 3])
+
+
 def test_bad_requests_name_the_problem_and_change_nothing(served):
     cases = {
         'has no entry "web-2"; its entries are web, db': {"job": "web-2", "count": 3},
