@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, command, quoted, set_secret
+from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Job, Retry
 from rmctl.resources.names import Ref
 
 
@@ -31,8 +32,15 @@ def retry_command(target: Bundle | Job) -> str:
     return command("restart", Name(target.ref), "" if target.spec.tasks is None else "--failed")
 
 
-def fix_and_restart(problem: str, owner: Ref) -> str:
-    """Append recovery instructions to an error that is not retried."""
+def next_try(retry: Retry, phase: str) -> str:
+    return f"will be tried again at {utc_time(retry.at)}" if phase == "dropped" else "is being tried again"
+
+
+def fix_and_restart(problem: str, owner: Ref, *, is_retried: bool = False) -> str:
+    """Append recovery instructions to the reason why a job has failed."""
+    if is_retried:
+        every = f"It is tried again every {RETRY_INTERVAL_SECONDS / 60:g} minutes"
+        return f"{problem}. {every}; to try now, run {quoted('restart', owner, '--failed')}"
     if owner.kind == "bundle":
         return f"{problem}. Fix the cause, then run {quoted('restart', owner, '--failed')}"
     return f"{problem}. Fix the cause, then re-apply the {owner.kind} or run {quoted('restart', owner)}"

@@ -17,7 +17,7 @@ class Ending(NamedTuple):
     how: How
     """`expired`: it has reached its `endDateTime`. `exited`: it should keep serving, but has exited with code 0."""
     is_final: bool
-    """False while a changed spec or a requeue, which the job has yet to act on, may run it again."""
+    """False while a retry, or a changed spec or requeue that the job has yet to act on, may run it again."""
 
     @property
     def is_completed(self) -> bool:
@@ -64,17 +64,18 @@ def _read_model(job: Job) -> _Facts:
         "" if status.blocker is None else status.blocker.reason,
         is_cancelled=status.cancellation is not None,
         is_expired=status.ended,
-        is_final=status.observed_generation >= job.generation and not status.requests,
+        is_final=status.observed_generation >= job.generation and not (status.requests or job.is_retried),
     )
 
 
 def _read_document(job: Mapping[str, Any]) -> _Facts:
     """Tolerates the fields that an older server omits."""
     status, generation = job.get("status") or {}, (job.get("metadata") or {}).get("generation", 0)
+    is_retried = status.get("retry") and (job.get("spec") or {}).get("active", True)
     return _Facts(
         status.get("phase", ""),
         (status.get("blocker") or {}).get("reason", ""),
         is_cancelled=bool(status.get("cancellation")),
         is_expired=bool(status.get("ended")),
-        is_final=status.get("observedGeneration", 0) >= generation and not status.get("requests"),
+        is_final=status.get("observedGeneration", 0) >= generation and not (status.get("requests") or is_retried),
     )

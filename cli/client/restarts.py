@@ -51,7 +51,8 @@ def _failed_fields(session: Session, target: Target, document: Document) -> tupl
 def _has_failures(job: Document) -> bool:
     if status(job).get("cancellation"):
         return False
-    return status(job).get("phase") == "dropped" or bool((status(job).get("tasks") or {}).get("failed"))
+    is_failed = status(job).get("phase") == "dropped" or bool(status(job).get("retry"))
+    return is_failed or bool((status(job).get("tasks") or {}).get("failed"))
 
 
 def _fields(target: Target, document: Document, *, everything: bool) -> tuple[str, ...]:

@@ -10,7 +10,18 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from rmctl.resources.conditions import Condition
-from rmctl.resources.kinds.job import Blocker, Clock, Deferral, Job, JobStatus, LastExit, Permit, Restarts, Verdict
+from rmctl.resources.kinds.job import (
+    Blocker,
+    Clock,
+    Deferral,
+    Job,
+    JobStatus,
+    LastExit,
+    Permit,
+    Restarts,
+    Retry,
+    Verdict,
+)
 from rmctl.resources.kinds.job_control import Cancellation, Control
 from rmctl.resources.values import changed
 
@@ -37,6 +48,7 @@ class JobSummary(NamedTuple):
     owes_restart: bool
     consecutive_failures: int
     verdict: Verdict | None
+    retry: Retry | None
     terminal: str | None
     cancellation: Cancellation | None
     requests: tuple[Control, ...]

@@ -143,7 +143,7 @@ def progress_of(job: Job) -> Progress:
         return "unobserved"
     if status.run_fingerprint != run_fingerprint(spec):
         return "outdated"
-    if ending_of(job) is not None:
+    if ending_of(job) is not None or status.retry is not None:  # a try changes nothing until it has succeeded
         return "completed" if status.phase == "completed" else "dropped"
     if is_serving(job) and not status.kept:
         return "ready"

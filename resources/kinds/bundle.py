@@ -245,7 +245,7 @@ class JobCounts(Frozen):
     dormant: int = 0
     """Jobs that are stopped, or waiting for `rmctl start`."""
     dropped: int = 0
-    """Jobs that have failed and will not be restarted."""
+    """Jobs that have failed."""
     completed: int = 0
     """Jobs that have exited successfully."""
     moving: int = 0
@@ -283,7 +283,7 @@ class Broken(Frozen):
     since: Instant
     """When the bundle was marked as broken."""
     reason: str
-    """Why the job will not be restarted."""
+    """Why the job has failed."""
     job: str
     """The essential job that failed, as BUNDLE/ROLE/JOB."""
 

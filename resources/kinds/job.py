@@ -38,6 +38,7 @@ from rmctl.resources.records.exits import ExitCause, legacy_cause
 from rmctl.resources.resource import Resource, Spec, Status
 
 REFUSAL_SECONDS = 3600.0
+RETRY_INTERVAL_SECONDS = 300.0
 Phase = Literal["dormant", "scheduled", "pending", "starting", "running", "stopping", "backoff", "dropped", "completed"]
 
 
@@ -340,7 +341,7 @@ DERIVED_VERDICTS: tuple[VerdictReason, ...] = ("DependencyFailed", "GangFailed")
 
 
 class Verdict(Frozen):
-    """Why a job will not be restarted."""
+    """Why a job has failed."""
 
     reason: VerdictReason
     """`Dropped`: its `onRuntimeFailure` is `drop`. `RestartCeiling`: it has reached its restart limit. `InvalidSpec`:
@@ -349,6 +350,17 @@ class Verdict(Frozen):
     has failed. `Cancelled`: a user has cancelled it."""
     message: str
     """A human-readable description of the failure."""
+
+
+class Retry(Frozen):
+    """The next try of a service that has reached the default restart limit."""
+
+    at: Instant
+    """When the try is due, or was."""
+    min_ready_seconds: Number = 0
+    """How long the try must stay ready to succeed. It has to outlive an earlier instance that was ready and failed."""
+    ready_since: Instant | None = None
+    """When the try became ready."""
 
 
 class Blocker(Frozen):
@@ -677,7 +689,7 @@ class JobStatus(Status):
     phase: Phase = "pending"
     """`dormant`: stopped, or waiting for `rmctl start`. `scheduled`: waiting for its start time. `pending`: waiting for
     a node. `starting`, `running`, `stopping`: the state of its instance. `backoff`: waiting to restart after a failure.
-    `dropped`: failed permanently. `completed`: exited successfully, or reached its `endDateTime`."""
+    `dropped`: failed; see `verdict`. `completed`: exited successfully, or reached its `endDateTime`."""
     node: str | None = None
     """The node that the job is assigned to."""
     tier: str | None = None
@@ -807,7 +819,11 @@ class JobStatus(Status):
     history_generation: int = 0
     """The `spec.historyGeneration` that the restart history belongs to."""
     verdict: Verdict | None = None
-    """Why the job will not be restarted."""
+    """Why the job has failed. It is not restarted unless `retry` is set."""
+    retry: Retry | None = None
+    """Set while a failed service is tried again every five minutes."""
+    proven_version: str | None = None
+    """A digest of the latest version that was ready for a minute, recorded when it stopped being ready."""
     terminal: str | None = None
     """The verdict as a single string, `REASON: MESSAGE`."""
     cancellation: Cancellation | None = None
@@ -884,6 +900,11 @@ class Job(Resource[JobSpec, JobStatus]):
         return (status.phase == "pending" and not status.node and not self.is_held_back) or (
             status.tasks is not None and status.tasks.needs_slots
         )
+
+    @property
+    def is_retried(self) -> bool:
+        """Whether the job has failed, but is being tried again or will be."""
+        return self.status.retry is not None and self.spec.active
 
     @property
     def is_held_back(self) -> bool:

@@ -471,7 +471,8 @@ class PartialRequirements(Declared):
     for an entry whose `count` is greater than 1."""
     max_restarts_per_hour: Annotated[Annotated[Int, Field(ge=0, le=1_000_000)] | None, Use("live", "revert")] = None
     """The number of restarts allowed per hour. After one more failure, the job is not restarted again. Node losses
-    count, but migrations, drains and reclaimed instances do not. Defaults to the pool's limit."""
+    count, but migrations, drains and reclaimed instances do not. Defaults to the pool's limit. A service for which no
+    manifest sets a limit or `onRuntimeFailure` is tried again every five minutes instead."""
 
     @classmethod
     def defaults(cls) -> dict[str, Any]:

@@ -414,7 +414,7 @@ class PoolSpec(Spec):
     """How the nodes that fit a job are compared. `lexicographic` applies one criterion after another; `weighted` sums
     packing, topology and spread, and picks among the best five nodes. An object defines a custom ranking."""
     max_restarts_per_hour: Count = 6
-    """The restart limit for jobs that do not set their own."""
+    """The restart limit for jobs that do not set their own. Setting it makes the limit final for services too."""
     failure_policies: FailurePolicies = FailurePolicies()
     """Overrides of `maxRestartsPerHour` per `onRuntimeFailure` policy."""
     migration: MigrationDeadlines = MigrationDeadlines()

@@ -89,6 +89,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     """A spec that cannot be expanded only holds the jobs. Failover, addresses and routes follow them all the same."""
     jobs = {job.name: job for job in view.jobs}
     broken = bundle_status.find_broken(bundle, view.jobs, now)
+    stops_placing = broken is not None and broken.stops_placing
     expected: tuple[ExpectedJob, ...]
     try:
         expected, problem = jobs_in_force(bundle, cache.expanded(bundle, view.templates), view.jobs), ""
@@ -100,10 +101,10 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     if problem:
         update = _hold_jobs(bundle, view, expected)
     else:
-        update = _roll_out(bundle, view, expected, failover, now, broken=broken is not None)
+        update = _roll_out(bundle, view, expected, failover, now, broken=stops_placing)
     plan = update.plan
     expected = tuple(plan.added.get(job.key.wire, job) for job in expected)
-    current_document = partial(held_document, bundle, broken=broken is not None)
+    current_document = partial(held_document, bundle, broken=stops_placing)
     retained = (*expected, *map(KeptJob.of, plan.surplus.jobs))
     unchanged = plan.held.difference(plan.added) | {job.name for job in plan.surplus.jobs}
     documents = {**update.documents, **{name: current_document(jobs[name]) for name in unchanged}}

@@ -39,6 +39,7 @@ def desired_document(bundle: Bundle, document: Document, job: Job | None, *, bro
     """
     own = None if job is None else job.spec.restarted_at
     restarted = own if "schedule" in document else latest((own, bundle.spec.restarted_at))
+    broken = broken and (job is None or job.status.retry is None)
     return _with_bundle_fields(bundle, document, restarted, broken=broken) | _rerun_requests(bundle, document, job)
 
 
@@ -62,7 +63,7 @@ def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
     if any(entry.job_name == job.spec.entry for entry in bundle.spec.jobs):
         end = bundle.spec.end_of(job.spec.entry)
         document = without(document, "endDateTime") | ({} if end is None else {"endDateTime": end})
-    return _with_bundle_fields(bundle, document, job.spec.restarted_at, broken=broken)
+    return _with_bundle_fields(bundle, document, job.spec.restarted_at, broken=broken and job.status.retry is None)
 
 
 def added_document(bundle: Bundle, job: ExpectedJob, *, broken: bool) -> Document:

@@ -8,10 +8,11 @@ from typing import NamedTuple
 from rmctl.controllers.kinds.bundle.members import describe_unready_entries, on_one_node, redundant_entries
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan
 from rmctl.controllers.kinds.bundle.view import EXITED, Domain, is_ready, ready_of
-from rmctl.controllers.messages import counted, dormant, fix_and_restart, migrate_command
+from rmctl.controllers.messages import counted, dormant, fix_and_restart, migrate_command, next_try
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.job_troubles import Trouble, find_stall, is_held_by_protection, list_troubles
 from rmctl.controllers.workloads.one_offs import keeps_result
+from rmctl.controllers.workloads.retry_rules import find_final_failure
 from rmctl.controllers.workloads.rollout_cause import helpful_undo
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
@@ -34,6 +35,8 @@ DOWN_PHASES = ("backoff", "dropped")
 class Breakage(NamedTuple):
     status: Broken
     verdict: Verdict
+    job: Job
+    stops_placing: bool
 
 
 def counts(jobs: Sequence[Job], missing: int = 0) -> JobCounts:
@@ -62,6 +65,9 @@ def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Breakage | N
     failed = [job for job in jobs if job.spec.requirements.essential and has_failed(bundle, job)]
     if not failed:
         return None
+    final = find_final_failure(failed, jobs)
+    if final is not None:  # it outlasts the others, and needs an operator
+        failed = [job for job in failed if not job.is_retried]
     before = bundle.status.broken
     names = [job_display_name(job) for job in failed]
     if before is not None and before.job in names:
@@ -70,7 +76,7 @@ def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Breakage | N
     verdict, text = job.status.verdict, job.status.terminal or ""
     assert verdict is not None
     since = before.since if before is not None and (before.job, before.reason) == (job_display_name(job), text) else now
-    return Breakage(Broken(since=since, reason=text, job=job_display_name(job)), verdict)
+    return Breakage(Broken(since=since, reason=text, job=job_display_name(job)), verdict, job, final is not None)
 
 
 def has_failed(bundle: Bundle, job: Job) -> bool:
@@ -120,8 +126,7 @@ def ready_condition(
     exited = sum(_reason(job) == EXITED for job in services)
     summary = _describe_counts(job_counts, exited) + describe_unready_entries(bundle, jobs)
     if broken_by is not None:
-        cause = broken_by.verdict.message
-        return condition("Ready", False, "Broken", f"is broken because {broken_by.status.job} failed: {cause}")
+        return condition("Ready", False, "Broken", _describe_breakage(broken_by))
     if problem:
         reason: BundleReason = "RollingOut" if jobs else "Starting"
         return condition("Ready", False, reason, f"cannot be expanded into jobs: {problem}")
@@ -129,9 +134,8 @@ def ready_condition(
     if plan.failed:
         message = f"has halted: {plan.failed}; {summary}{_warnings(worst, services, plan)}"
         return condition("Ready", False, "RolloutFailed", message)
-    dropped = [job_display_name(job) for job in jobs if has_failed(bundle, job)]
-    if dropped:
-        return condition("Ready", False, "JobDropped", f"{summary}; {', '.join(dropped)} will not be restarted")
+    if dropped := [job for job in jobs if has_failed(bundle, job)]:
+        return condition("Ready", False, "JobDropped", f"{summary}; {_describe_dropped(dropped)}")
     if cancelled := _describe_cancelled(jobs):
         return condition("Ready", False, "Cancelled", cancelled)
     if worst is not None and not worst.is_problem and any(map(_is_displaced, services)):
@@ -160,6 +164,23 @@ def ready_condition(
         return condition("Ready", True, "Completed", _describe_completion(jobs))
     details = _restarts(services) + _zones(services) + _failed_runs(jobs)
     return condition("Ready", True, "AllRunning", summary + details)
+
+
+def _describe_breakage(breakage: Breakage) -> str:
+    message = f"is broken because {breakage.status.job} failed: {breakage.verdict.message}"
+    return f"{message}; it {_outlook(breakage.job)}" if breakage.job.is_retried else message
+
+
+def _describe_dropped(jobs: Sequence[Job]) -> str:
+    names: dict[str, list[str]] = {}
+    for job in jobs:
+        names.setdefault(_outlook(job), []).append(job_display_name(job))
+    return "; ".join(f"{', '.join(group)} {outlook}" for outlook, group in names.items())
+
+
+def _outlook(job: Job) -> str:
+    retry = job.status.retry
+    return next_try(retry, job.status.phase) if retry is not None and job.is_retried else "will not be restarted"
 
 
 def _find_worst(jobs: Sequence[Job]) -> Trouble | None:
@@ -281,7 +302,8 @@ def stalled_condition(
     bundle: Bundle, jobs: Sequence[Job], broken_by: Breakage | None, plan: RolloutPlan, problem: str
 ) -> Condition | None:
     if broken_by is not None:
-        message = fix_and_restart(f"{broken_by.status.job}: {broken_by.verdict.message}", bundle.ref)
+        failure = f"{broken_by.status.job}: {broken_by.verdict.message}"
+        message = fix_and_restart(failure, bundle.ref, is_retried=broken_by.job.is_retried)
         reason: Reason = "JobDropped" if broken_by.verdict.reason == "Dropped" else broken_by.verdict.reason
         message += _undo_advice(bundle, plan)
         return condition("Stalled", True, reason, message)
@@ -289,7 +311,9 @@ def stalled_condition(
         return condition("Stalled", True, "InvalidSpec", problem)
     for job in () if plan.failed else jobs:  # restarting a job would not help a halted rollout
         if has_failed(bundle, job) and (verdict := job.status.verdict) is not None:
-            message = fix_and_restart(f"{job_display_name(job)}: {verdict.message}", bundle.ref)
+            message = fix_and_restart(
+                f"{job_display_name(job)}: {verdict.message}", bundle.ref, is_retried=job.is_retried
+            )
             return condition("Stalled", True, "JobDropped", message)
     for job in _services(jobs):
         if job.status.verdict is None and _is_current(bundle, job) and (stalled := find_stall(job)) is not None:
@@ -386,7 +410,7 @@ def resilience_condition(
     violations = [] if policy is None else list(_violations(policy, services, domains))
     shared = any(reason in ("SameNode", "SameAz", "SameCloud") for reason, _ in violations)
     misplaced = [job for job in jobs if job.spec.role == "backup"] if shared else []
-    for text, job in on_one_node(bundle, services):
+    for text, job in on_one_node(bundle, [job for job in services if job.status.retry is None]):
         violations.append(("SameNode", text))
         if not job.spec.node:
             misplaced.append(job)
@@ -437,7 +461,8 @@ def _without_zone(primary: Sequence[Domain], backup: Sequence[Domain]) -> list[s
 
 
 def _domains_of(jobs: Sequence[Job], role: str, domains: Mapping[str, Domain]) -> list[Domain]:
-    nodes = {job.status.node for job in jobs if job.spec.role == role and job.status.phase in ("starting", "running")}
+    placed = (job for job in jobs if job.status.phase in ("starting", "running") and job.status.retry is None)
+    nodes = {job.status.node for job in placed if job.spec.role == role}
     return [domains[name] for name in sorted(n for n in nodes if n) if name in domains]
 
 
@@ -445,7 +470,8 @@ def _is_down(job: Job) -> bool:
     """Return True if the job should be running but is not. A job awaiting its first placement is not down."""
     is_waiting = job.status.phase == "pending" and (job.status.plans > 0 or job.status.ever_ran)
     is_waiting = is_waiting and _reason(job) != "WaitingForJob"
-    return job.spec.active and not job.deleting and (job.status.phase in DOWN_PHASES or is_waiting)
+    has_failed_run = job.status.phase in DOWN_PHASES or job.status.retry is not None
+    return job.spec.active and not job.deleting and (has_failed_run or is_waiting)
 
 
 def deletion_time(bundle: Bundle, jobs: Sequence[Job], now: float) -> float | None:

@@ -25,6 +25,7 @@ from rmctl.controllers.kinds.job import (
     queueing,
     ready_lists,
     reloading,
+    retries,
     running,
     shared_node,
     stopping,
@@ -176,6 +177,8 @@ CHOOSE_INSTANCE: tuple[Step, ...] = (
     gang.follow,
     # After the update, because dependencies are checked once per version.
     after.follow,
+    # After the update, which clears a failure, and with it the retry.
+    retries.follow,
     # After the update, so that a run that is due uses the new spec.
     cron.follow_schedule,
     addresses.restart_on_address_change,
@@ -221,6 +224,7 @@ CONVERGE: tuple[Step, ...] = (
     causes.report,
     # After the reports, because it compares the job's final readiness with the stored one.
     permits.settle,
+    retries.record_proof,
     # After `run_wanted`, which decides whether the job holds capacity, or still needs what is held for it.
     preemption.record_terms,
     queueing.keep_nomination,

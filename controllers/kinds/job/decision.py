@@ -15,6 +15,7 @@ from rmctl.controllers.kinds.job.restart_policy import (
     without_instance,
 )
 from rmctl.controllers.kinds.job.view import JobView, Sibling
+from rmctl.controllers.messages import fix_and_restart
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.workloads.disruption import protection_in_force
@@ -31,12 +32,13 @@ from rmctl.resources.kinds.job import (
     Job,
     JobStatus,
     Move,
+    Verdict,
     Wait,
     WaitReason,
 )
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
-from rmctl.resources.reasons import JobReason, Reason
+from rmctl.resources.reasons import JobReason, Reason, meaning_of
 from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import exit_status
@@ -215,6 +217,9 @@ class DecisionBuilder(Builder[JobStatus]):
 
         `unschedulable` and `stalled` are (reason, message) pairs. `next_reconcile` is a Unix time.
         """
+        if (verdict := self._retried_verdict) is not None:
+            ready = _as_try(ready)
+            stalled = (verdict.reason, fix_and_restart(verdict.message, self.job.belongs_to, is_retried=True))
         restarted_at = recent_restarts(self.status, self.now)
         limit = restart_limit(self.job.spec, self.view.pool)
         restarts = self.status.restarts.model_copy(
@@ -235,6 +240,12 @@ class DecisionBuilder(Builder[JobStatus]):
         reported = changed(self, status=status, finalizers=finalizers, needs_capacity=needs_capacity, cite=cite)
         return reported.requeue_at(next_reconcile, count_drops_at, recovers_at)
 
+    @property
+    def _retried_verdict(self) -> Verdict | None:
+        """The verdict that still stands while a try is in progress."""
+        is_trying = self.status.retry is not None and self.status.phase != "dropped" and not self.job.deleting
+        return self.status.verdict if is_trying else None
+
     def decision(self) -> Decision:
         """Build the decision.
 
@@ -249,6 +260,13 @@ def is_draining_node(builder: DecisionBuilder, node: str) -> bool:
     """Return True if the node is draining, in which case no capacity is held there for this job."""
     fleet_node = builder.view.fleet.node(node)
     return fleet_node is not None and DRAINING in fleet_node.no_schedule and not builder.status.resuming
+
+
+def _as_try(ready: Condition) -> Condition:
+    """Keep the reason of a failed job during a try, unless the backlog or the disruption rules need the real one."""
+    if ready.status == "Unknown" or meaning_of("job", ready.reason).holds_back:
+        return ready
+    return condition("Ready", False, "Dropped", f"has failed and is being tried again: it {ready.message}")
 
 
 def _unschedulable(placed_on: str | None, refusal: tuple[Reason, str] | None) -> Condition | None:

@@ -53,6 +53,7 @@ def _end(builder: DecisionBuilder) -> DecisionBuilder:
         run_fingerprint=run_fingerprint(job.spec),
         history_generation=job.spec.history_generation,
         consecutive_failures=0,
+        retry=None,
         next_start_at=None,
         owes_restart=False,
         requeuing=False,

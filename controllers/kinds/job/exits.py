@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import restart_policy
+from rmctl.controllers.kinds.job import restart_policy, retries
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, Exited, InstanceState, NodeLost, StartRefused
 from rmctl.controllers.kinds.job.restart_policy import InstanceEnd, Recovery
@@ -38,12 +38,13 @@ def after_end(builder: DecisionBuilder, allocation: Allocation, state: InstanceS
 def find_breaking_job(builder: DecisionBuilder) -> Job | None:
     """Return an essential sibling that has failed permanently or is about to.
 
-    Cron jobs, and jobs that wait for another job to end, run even in a broken bundle.
+    Cron jobs, retries, and jobs that wait for another job to end run even in a broken bundle.
 
     The bundle sets `placingStopped` only after the sibling has failed, so relying on that field would make the result
     depend on the order of reconciles.
     """
-    if builder.job.spec.schedule is not None or "ended" in builder.job.spec.after.values():
+    spec = builder.job.spec
+    if spec.schedule is not None or "ended" in spec.after.values() or builder.status.retry is not None:
         return None
     siblings = (DecisionBuilder.of(job, view, builder.facts) for job, view in builder.view.essential_peers)
     return builder.view.failed_essential or next(
@@ -57,11 +58,14 @@ def _is_about_to_fail(builder: DecisionBuilder) -> bool:
         return False
     state = builder.states[allocation.instance]
     if isinstance(state, ENDED):
-        return after_end(builder, allocation, state).status.verdict is not None
-    return (
-        allocation.node in view.evicting
-        and recover(builder, eviction(builder, allocation.node)).status.verdict is not None
+        return _has_failed_for_good(after_end(builder, allocation, state))
+    return allocation.node in view.evicting and _has_failed_for_good(
+        recover(builder, eviction(builder, allocation.node))
     )
+
+
+def _has_failed_for_good(builder: DecisionBuilder) -> bool:
+    return builder.status.verdict is not None and builder.status.retry is None
 
 
 def has_succeeded(builder: DecisionBuilder) -> bool:
@@ -116,9 +120,12 @@ def unreported(builder: DecisionBuilder, node: str, cause: ExitCause, reason: st
 
 
 def recover(builder: DecisionBuilder, end: InstanceEnd) -> DecisionBuilder:
-    return _apply_recovery(
-        builder, restart_policy.after_end(builder.job, builder.status, end, builder.view.pool, builder.now)
-    )
+    if builder.status.retry is not None:
+        if not restart_policy.completes(builder.job.spec, end.exit):
+            return _apply_recovery(builder, retries.after_failed_try(builder, end))
+        builder = retries.recovered(builder)
+    recovery = restart_policy.after_end(builder.job, builder.status, end, builder.view.pool, builder.now)
+    return _apply_recovery(builder, retries.with_first_try(builder, end, recovery))
 
 
 def _apply_recovery(builder: DecisionBuilder, result: Recovery) -> DecisionBuilder:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.controllers.kinds.job import after, cron, messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.messages import dormant, fix_and_restart
+from rmctl.controllers.messages import dormant, fix_and_restart, next_try
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import COMPLETED, condition
 from rmctl.resources.instants import rfc3339
@@ -16,7 +16,9 @@ def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
     """Return the decision for a job that should not be scheduled now, or None if it needs a node."""
     idle = builder.releasing_allocations().without_instance().with_status(waiting_since=None)
     spec, status = builder.job.spec, builder.status
-    if (verdict := status.verdict) is not None:
+    is_due = status.retry is not None and status.retry.at <= builder.now
+    is_trying = is_due and spec.active and status.phase != "dropped"
+    if (verdict := status.verdict) is not None and not is_trying:
         return _failed(idle, verdict)
     if status.ended:
         return ended(idle, "" if status.ever_ran else " without having run")
@@ -46,11 +48,14 @@ def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
         ready = condition("Ready", False, "Cancelled", f"was {verdict.message}")
         cancelled = builder.blocked_by("Cancelled", verdict.message).with_status(phase="dropped")
         return cancelled.report(ready, stalled=("Cancelled", f"it {ready.message}"))
-    ready = condition("Ready", False, "Dropped", f"has failed and will not be restarted: {verdict.message}")
-    stalled = (verdict.reason, fix_and_restart(verdict.message, builder.job.belongs_to))
+    retry = builder.status.retry if builder.job.spec.active else None
+    outlook = "will not be restarted" if retry is None else next_try(retry, "dropped")
+    ready = condition("Ready", False, "Dropped", f"has failed and {outlook}: {verdict.message}")
+    stalled = (verdict.reason, fix_and_restart(verdict.message, builder.job.belongs_to, is_retried=retry is not None))
     if builder.status.ended:
         stalled = (verdict.reason, f"{verdict.message}. To run it again, set a later endDateTime")
-    return builder.blocked_by("Dropped", verdict.message).with_status(phase="dropped").report(ready, stalled=stalled)
+    dropped = builder.blocked_by("Dropped", verdict.message).with_status(phase="dropped")
+    return dropped.report(ready, stalled=stalled, next_reconcile=None if retry is None else retry.at)
 
 
 def ended(builder: DecisionBuilder, detail: str) -> DecisionBuilder:

@@ -11,7 +11,7 @@ from rmctl.controllers.messages import refused_start
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal, Verdict
+from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal, Retry, Verdict
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.model import updated
 from rmctl.resources.records.agent_report import Instance
@@ -101,7 +101,7 @@ def after_end(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, 
     being asked to stop.
     """
     last, rule = end.exit, RULES[end.exit.cause]
-    if (last.cause, last.code) == ("exited", 0) and (job.spec.restart_on == "failure" or job.spec.schedule is not None):
+    if completes(job.spec, last):
         completed = updated(_without_streaks(status), last_exit=last, phase="completed", next_start_at=None)
         return Recovery(completed, (Event("JobUpdated", f"completed: {end.summary}"),))
     status = updated(
@@ -115,6 +115,15 @@ def after_end(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, 
         status = updated(status, **(exclusion if avoid else NO_EXCLUSION))
     event = Event("JobUpdated", end.summary, rule.severity, {"node": last.node, "attempt": last.attempt})
     return Recovery(status, (event, *recovery.events))
+
+
+def completes(spec: JobSpec, last: LastExit) -> bool:
+    return (last.cause, last.code) == ("exited", 0) and (spec.restart_on == "failure" or spec.schedule is not None)
+
+
+def after_failed_try(status: JobStatus, end: InstanceEnd, retry: Retry) -> JobStatus:
+    """Return the status of a failed service whose try has ended too. Its verdict and its counts stay as they are."""
+    return updated(status, last_exit=end.exit, attempt=status.next_attempt, phase="dropped", retry=retry)
 
 
 def reported_end(row: Instance) -> InstanceEnd:
@@ -241,6 +250,7 @@ def mark_failed(job: Job, status: JobStatus, verdict: Verdict) -> Recovery:
         status,
         phase="dropped",
         verdict=verdict,
+        retry=None,
         terminal=f"{verdict.reason}: {verdict.message}",
         next_start_at=None,
         owes_restart=False,
@@ -324,7 +334,7 @@ def without_verdict(status: JobStatus) -> JobStatus:
     """Let a failed job try again, once its dependencies are met again."""
     if status.verdict is None:
         return status
-    return updated(status, verdict=None, terminal=None, phase="pending", dependencies_met=False)
+    return updated(status, verdict=None, retry=None, terminal=None, phase="pending", dependencies_met=False)
 
 
 def without_instance(status: JobStatus) -> JobStatus:

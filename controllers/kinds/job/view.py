@@ -22,6 +22,7 @@ from rmctl.controllers.workloads.dependencies import (
     replica_dependencies,
 )
 from rmctl.controllers.workloads.disruption import Budget, co_located, is_serving
+from rmctl.controllers.workloads.retry_rules import find_final_failure, keeps_trying
 from rmctl.controllers.workloads.rollout_inputs import latest_restart
 from rmctl.controllers.workloads.start_needs import find_missing_secret
 from rmctl.placement import FleetView
@@ -194,6 +195,8 @@ class JobView:
     """The co-located jobs whose instances ended with a node that this job has lost too."""
     volume_rival: Ref | None = None
     """A job that is being deleted, and may still be writing to one of this job's volumes."""
+    keeps_trying: bool = False
+    """The restart limit is not final for this job. Read only once it has been restarted."""
     failed_essential: Job | None = None
     """An essential job in its bundle that has failed permanently. The bundle may not have observed that yet."""
     essential_peers: Sequence[tuple[Job, JobView]] = ()
@@ -269,7 +272,7 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         dependencies=read_dependencies(job, reader) if job.spec.after else (),
         replica_dependencies=[(other, _ready_on(other, reader)) for other in replica_dependencies(job, siblings)],
         is_placed_early=bool(job.spec.after) and _is_placed_early(job, siblings, reader),
-        failed_essential=next((other for other in essentials if other.status.verdict), None),
+        failed_essential=find_final_failure([other for other in essentials if other.status.verdict], siblings),
         essential_peers=tuple(
             (other, _observe_instances(other, reader)) for other in essentials if other.status.node in vacated
         ),
@@ -385,6 +388,7 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
         drains=drains,
         evicting=terminating | ending,
         fleet=reader.fleet(),
+        keeps_trying=bool(job.status.restarts.at or job.status.retry) and keeps_trying(job, reader),
     )
 
 
