@@ -21,8 +21,8 @@ from tests.architecture.tree import PACKAGES, ROOT, modules, parsed, relative_pa
 
 PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")])
 ALL_PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "examples" / "README.md"])
-NOT_TASKS = ("index", "settings", "install", "concepts", "coming-from")
-"""The pages beside the guides that need no example."""
+NOT_RUN = ("index", "settings", "install", "concepts", "coming-from", "cloud")
+"""These pages teach no task, except for `cloud`, whose example needs a cloud account."""
 LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
 CONTENTS = re.compile(r"^- \[.+?\]\((.+?\.md)\)", re.MULTILINE)
 MANIFEST = re.compile(r"(?:^ {4,}\S.*\n|^\n)+", re.MULTILINE)
@@ -62,7 +62,7 @@ def test_the_index_lists_every_page_once(index: str, patterns: tuple[str, ...]) 
 
 def test_every_guide_begins_with_an_example_that_is_run() -> None:
     """The example is in the introduction or in the first section."""
-    guides = (page for page in ROOT.glob("docs/*.md") if page.stem not in NOT_TASKS)
+    guides = (page for page in ROOT.glob("docs/*.md") if page.stem not in NOT_RUN)
     openings = {page.name: "".join(page.read_text(encoding="utf-8").split("\n## ")[:2]) for page in guides}
     assert sorted(name for name, opening in openings.items() if "<!-- run" not in opening) == []
 
