@@ -38,8 +38,10 @@ def page(text: str) -> str:
     """Return the page with its generated part replaced."""
     causes = table("cause", "bypasses", CAUSES.values())
     circumstances = table("circumstance", "also bypasses", CIRCUMSTANCES.values())
+    draining = "; ".join(terms.description for terms in CAUSES.values() if terms.drains)
+    requests = f"Only these causes wait for open requests: {draining}."
     before, _, rest = text.partition(BEGIN)
-    return before + "\n".join((BEGIN, "", *causes, "", *circumstances, "", END)) + rest.partition(END)[2]
+    return before + "\n".join((BEGIN, "", *causes, "", *circumstances, "", requests, "", END)) + rest.partition(END)[2]
 
 
 if __name__ == "__main__":

@@ -162,7 +162,7 @@ AddressReason = (
 )
 RouteReason = (
     Annotated[Literal["Serving"], HEALTHY]
-    | Annotated[Literal["Reloading"], CHANGING]
+    | Annotated[Literal["Reloading", "Holding"], CHANGING]
     | Annotated[Literal["NoEdge", "Unreachable", "NoCertificate", "NotRenewed", "NoBackend"], BLOCKED]
     | Annotated[Literal["NotAllowed"], NEEDS_OPERATOR]
     | Annotated[Literal["Ended"], ENDED]

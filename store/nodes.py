@@ -214,7 +214,7 @@ def list_early_exits(tx: Tx, node: str, since: float, within: float) -> tuple[In
 def put_instance(tx: Tx, instance: Instance, *, trim: bool = True) -> None:
     """Store an instance. If `trim` is False, the caller must ensure that `trim_instances` follows an exit."""
     values = {**instance.__dict__, "ports": canonical(list(instance.ports)), "ready": int(instance.ready)}
-    del values["cpu_seconds"], values["peak_memory_bytes"]
+    del values["cpu_seconds"], values["peak_memory_bytes"], values["cut_connections"]
     INSTANCES.put(tx, _upsert_instance, values, instance)
     if trim and not instance.alive:
         trim_instances(tx, instance.uid)

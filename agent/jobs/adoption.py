@@ -58,8 +58,8 @@ def initial_facts(request: StartRequest, node: str) -> Instance:
     )
 
 
-def exited(facts: Instance, exit_record: ExitFile, consumption: Consumption) -> Instance:
-    return replace(facts, state="exited", **vars(exit_record), **vars(consumption))
+def exited(facts: Instance, exit_record: ExitFile, consumption: Consumption, cut_connections: int) -> Instance:
+    return replace(facts, state="exited", cut_connections=cut_connections, **vars(exit_record), **vars(consumption))
 
 
 def read_instance(directory: InstanceDirectory, node: str) -> StoredInstance | None:
@@ -86,7 +86,7 @@ def read_instance(directory: InstanceDirectory, node: str) -> StoredInstance | N
         return StoredInstance(request, replace(facts, state="stopping", at=time.time()))
     if not alive:
         exit_record = with_command_exit(determine_exit(directory), request, directory)
-        return StoredInstance(request, exited(facts, exit_record, directory.consumption()))
+        return StoredInstance(request, exited(facts, exit_record, directory.consumption(), directory.cut_connections()))
     if directory.stop_requested or not exists(job.pid):  # the shim is still cleaning up
         facts = replace(facts, state="stopping", at=time.time())
     return StoredInstance(request, facts)

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import structlog
 
 from rmctl.agent.errors import InvalidSpec, JobRejected
+from rmctl.agent.shim.connections import CUT_FILE, Drain
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, read_json, replace_json, touch
 from rmctl.agent.shim.processes import SELF_CONTAINED
 from rmctl.resources.canonical_json import Document
@@ -116,8 +117,12 @@ class InstanceDirectory:
         replace_json(self._file("cause.json"), {"cause": record.pop("cause"), "reason": exit_record.reason})
         replace_json(self._file("exit.json"), record)
 
-    def request_stop(self, cause: ExitCause, reason: str, grace: float) -> None:
-        replace_json(self._file("stop.json"), {"cause": cause, "reason": reason, "grace": grace}, sync="none")
+    def request_stop(self, cause: ExitCause, reason: str, grace: float, drain: Drain | None = None) -> None:
+        request = {"cause": cause, "reason": reason, "grace": grace} | ({} if drain is None else {"drain": drain})
+        replace_json(self._file("stop.json"), request, sync="none")
+
+    def cut_connections(self) -> int:
+        return int((read_json(self._file(CUT_FILE)) or {}).get("connections", 0))
 
     def recorded_cause(self) -> ExitCause | None:
         """Return why the instance was stopping. Used if the shim died before recording the exit."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -34,6 +34,7 @@ from rmctl.agent.jobs.probes import (
     ProbeTarget,
     run_probe,
 )
+from rmctl.agent.shim.connections import Drain
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import (
     boot_id,
@@ -46,6 +47,7 @@ from rmctl.agent.shim.processes import (
     start_time,
 )
 from rmctl.agent.start_request import Probe, StartRequest
+from rmctl.resources.ports import port_numbers
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.resource_usage import Consumption
@@ -173,7 +175,8 @@ class JobInstance:
                 request = read_json(self.directory.path / "stop.json")
                 if request is not None:
                     self.signal_shim()
-                    tasks.start_soon(self._kill_after, request["grace"] + KILL_DELAY_SECONDS)
+                    wait_seconds = Drain(*request["drain"]).seconds if "drain" in request else 0.0
+                    tasks.start_soon(self._kill_after, wait_seconds + request["grace"] + KILL_DELAY_SECONDS)
                 await self._wait_for_shim()
                 tasks.cancel_scope.cancel()
         finally:
@@ -189,7 +192,8 @@ class JobInstance:
             self._shim_pidfd = None
         async with self._report_lock:
             reported = with_command_exit(exit_record, self.request, self.directory)
-            self.facts = exited(self.facts, reported, self.sampled.at_least(self.directory.consumption()))
+            consumption = self.sampled.at_least(self.directory.consumption())
+            self.facts = exited(self.facts, reported, consumption, self.directory.cut_connections())
             self.ended.set()
             await self._report(self.facts)
         if written is None:
@@ -237,16 +241,33 @@ class JobInstance:
                 return
             await anyio.sleep(WRITE_RETRY_SECONDS)
 
-    async def stop(self, cause: ExitCause, reason: str, grace: float) -> None:
-        """Request a stop that survives an agent restart. Repeated calls can only shorten the grace period."""
+    async def stop(self, cause: ExitCause, reason: str, grace: float, drain: Drain | None = None) -> None:
+        """Request a stop that survives an agent restart. Repeated calls can only make it happen sooner."""
         if self.ended.is_set():
             return
-        await to_thread.run_sync(self.directory.request_stop, cause, reason, grace)
+        await to_thread.run_sync(self.directory.request_stop, cause, reason, grace, drain)
         self.signal_shim()
         if self.facts.state not in ("stopping", "exited"):
             await self.change(state="stopping")
         if self._tasks is not None and not self.ended.is_set():
-            self._tasks.start_soon(self._kill_after, grace + KILL_DELAY_SECONDS)
+            wait_seconds = 0.0 if drain is None else drain.seconds
+            self._tasks.start_soon(self._kill_after, wait_seconds + grace + KILL_DELAY_SECONDS)
+
+    async def locate_drain(self, seconds: float, host_ports: Sequence[int]) -> Drain:
+        """Say where the shim finds the connections to these host ports. A container's are in its own namespace."""
+        if self._engine is None:
+            job = self.directory.job()
+            return Drain(seconds, 0 if job is None else job.pid, list(host_ports))
+        state = None
+        with anyio.move_on_after(ENGINE_CHECK_SECONDS), suppress(EngineError):
+            state = await self._engine.call(lambda engine: engine.find_container(self.request.instance))
+        inner = {
+            number: inner_number
+            for port, first in self.request.container.inner_ports.items()
+            if port.endswith("tcp")
+            for inner_number, number in enumerate(port_numbers(port), first)
+        }
+        return Drain(seconds, (state or {}).get("Pid") or 0, [inner.get(port, port) for port in host_ports])
 
     async def await_container(self) -> None:
         """Wait until the container, if there is one, has started. It may lag behind the instance's `running` state."""

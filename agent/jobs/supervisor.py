@@ -64,6 +64,7 @@ from rmctl.agent.jobs.slot import Send, SlotInstance
 from rmctl.agent.jobs.usage import UsageSampler
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.accounts import acting_as
+from rmctl.agent.shim.connections import Drain
 from rmctl.agent.shim.processes import STOPPED, boottime
 from rmctl.agent.start_request import (
     Applied,
@@ -402,14 +403,15 @@ class Supervisor:
         await instance.change(state="running")
         self._watch(instance)
 
-    async def stop(self, instance_id: str, reason: str, grace: float | None) -> Outcome:
+    async def stop(self, instance_id: str, reason: str, grace: float | None, drain: Drain | None = None) -> Outcome:
         """Request a stop. Applied means that the request is persisted; the exit is reported later."""
         instance = self._table.find(instance_id)
         if instance is not None and self._prepared.pop(instance_id, None) is not None:
             await self._discard(instance, "stopped", reason)
         elif instance is not None and instance.facts.alive:
+            grace = instance.request.stop_grace_seconds if grace is None else grace
             try:
-                await instance.stop("stopped", reason, instance.request.stop_grace_seconds if grace is None else grace)
+                await instance.stop("stopped", reason, grace, drain)
             except OSError as error:
                 if self._instances.is_dir():
                     return Deferred(f"{error.strerror or error}", RETRY_SECONDS)

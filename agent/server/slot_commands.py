@@ -119,7 +119,10 @@ async def stop_instance(supervisor: Supervisor, stop: wire.Stop | wire.SlotComma
     grace, instance = stop.grace_seconds if stop.HasField("grace_seconds") else None, supervisor.find(stop.instance_id)
     if stop.warn and instance is not None:
         grace = instance.request.stop_grace_seconds + min(instance.request.warning_seconds, MAX_WARNED_STOP_SECONDS)
-    return await supervisor.stop(stop.instance_id, STOPPED, grace)
+    drain = None
+    if isinstance(stop, wire.Stop) and stop.drain_seconds > 0 and instance is not None:
+        drain = await instance.locate_drain(stop.drain_seconds, stop.drain_ports)
+    return await supervisor.stop(stop.instance_id, STOPPED, grace, drain)
 
 
 def image_request(request: StartRequest, container: wire.Container, caller: str) -> ImageRequest | None:

@@ -7,7 +7,8 @@ the flock `request["lock"]` for as long as it runs; `request["cwd"]` is the open
 
     shim.json   the shim's PID, start time and boot ID; written before the job is forked, but not synced
     job.json    the job's PID and start times; synced before the job executes its first instruction
-    stop.json   a stop request with its grace period, cause and reason; read after SIGTERM
+    stop.json   a stop request with its grace period, cause and reason, and any wait for connections; read after SIGTERM
+    cut.json    the number of connections that were still open when that wait ended; not synced
     limit.json  a new time limit; read after SIGURG, and removed to confirm it. signal.json does the same for a task
     reason.json the cause and reason of a container's exit, if the exit code does not convey them
     cause.json  why the job is ending, unless it exits on its own; written before the signal and before exit.json

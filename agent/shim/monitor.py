@@ -11,7 +11,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from rmctl.agent.shim.child import Child
-from rmctl.agent.shim.files import read_fence, read_json
+from rmctl.agent.shim.connections import CUT_FILE, ConnectionWait, Drain
+from rmctl.agent.shim.files import read_fence, read_json, replace_json
 from rmctl.agent.shim.native import signal
 from rmctl.agent.shim.output import Writer
 from rmctl.agent.shim.processes import FENCED, boottime, stopped_in_background
@@ -33,6 +34,7 @@ class Stop(NamedTuple):
     cause: str
     reason: str
     grace: float
+    drain: Drain | None = None
 
 
 class StopConditions:
@@ -52,7 +54,8 @@ class StopConditions:
     def read_request(self, *, terminated: bool) -> Stop | None:
         """Return the requested stop, if any. `terminated` is True if the shim has received SIGTERM."""
         if (request := read_json(self._stop_file)) is not None:
-            return self._record(Stop(request.get("cause", ""), request["reason"], request["grace"]))
+            drain = Drain(*request["drain"]) if "drain" in request else None
+            return self._record(Stop(request.get("cause", ""), request["reason"], request["grace"], drain))
         return self._record(Stop("nodeShutdown", NODE_SHUTDOWN, self._grace)) if terminated else None
 
     def read_limit(self) -> None:
@@ -88,6 +91,8 @@ class JobMonitor:
         """The time limit that the job has been warned of."""
         self._term_at: float | None = None
         """When a stop that began with the warning continues with SIGTERM."""
+        self._connections: ConnectionWait | None = None
+        """Set while a stop is waiting for open connections."""
         self._strays_at: float | None = None
         self._child = child
         self._log = log
@@ -108,9 +113,9 @@ class JobMonitor:
                 if handle == self._wakeup_fd:
                     self._handle_signals()
                 else:
-                    self._drain(16)
+                    self._read_output(16)
             self._apply_deadlines()
-        self._drain(4096)
+        self._read_output(4096)
         self._log.finish()
         return True
 
@@ -132,7 +137,8 @@ class JobMonitor:
     def _list_deadlines(self) -> tuple[float | None, ...]:
         if self._child.status is not None:
             return (boottime() + SCAN_SECONDS,)
-        return self._child.kill_at, self._stops.fence_at, self._term_at, self._limit_at, self._warning_at
+        check_at = None if self._connections is None else self._connections.check_at
+        return self._child.kill_at, self._stops.fence_at, self._term_at, self._limit_at, self._warning_at, check_at
 
     @property
     def _limit_at(self) -> float | None:
@@ -153,6 +159,9 @@ class JobMonitor:
             self._child.send_signal(self._warning_signal)
         if running and self._limit_at is not None and now >= self._limit_at:
             self._stop(Stop("timeLimit", time_limit_exceeded(self._stops.limit_seconds), self._grace), running=True)
+        if running and self._connections is not None and self._connections.is_over(now):
+            self._end_connection_wait()
+            self._child.stop(self._grace)
         if self._term_at is not None and now >= self._term_at:
             self._term_at = None
             self._child.stop(self._grace)
@@ -185,11 +194,17 @@ class JobMonitor:
         """Stop the job. The first cause wins, and none is recorded if the job had already exited on its own.
 
         If the stop allows more time than the job's grace period, the job gets its warning, and that time to act on it.
+        A stop with a drain waits for open connections first, until a stop without one arrives.
         """
         if stop is None:
             return
         if running and self._child.cause is None:
             self._child.record_cause(stop.cause, stop.reason)
+        if stop.drain is not None and running and self._child.kill_at is None and self._term_at is None:
+            self._connections = self._connections or ConnectionWait(stop.drain, boottime())
+            self._connections.shorten(boottime() + stop.drain.seconds)
+            return
+        self._end_connection_wait()
         if not (running and self._warning_signal and stop.grace > self._grace and self._child.kill_at is None):
             self._term_at = None
             self._child.stop(stop.grace)
@@ -197,7 +212,13 @@ class JobMonitor:
             self._term_at = boottime() + stop.grace - self._grace
             self._child.send_signal(self._warning_signal)
 
-    def _drain(self, chunks: int) -> None:
+    def _end_connection_wait(self) -> None:
+        wait, self._connections = self._connections, None
+        if wait is not None and (count := wait.count_open()):
+            with suppress(OSError):  # the job must stop regardless
+                replace_json(os.path.join(self._stops.directory, CUT_FILE), {"connections": count}, sync="none")
+
+    def _read_output(self, chunks: int) -> None:
         for _ in range(chunks):
             try:
                 data = os.read(self._child.output, CHUNK)

@@ -318,8 +318,11 @@ def command_to_wire(command: Command) -> wire.Command:  # noqa: C901 - one case 
             message.run_tasks.slots.extend(map(_slot_command, slots))
         case StartPrepared(instance=instance):
             message.start_prepared.instance_id = instance
-        case StopJob(instance=instance, grace_seconds=grace, warn=warn):
+        case StopJob(instance=instance, grace_seconds=grace, warn=warn, drain=drain):
             message.stop.CopyFrom(wire.Stop(instance_id=instance, grace_seconds=grace, warn=warn))
+            if drain is not None:
+                message.stop.drain_seconds = drain.seconds
+                message.stop.drain_ports.extend(drain.ports)
         case SignalJob(instance=instance, signal=signal, task=task):
             message.signal.CopyFrom(wire.Signal(instance_id=instance, signal=signal, task=task))
         case SetTimeLimit(instance=instance, seconds=seconds):

@@ -611,22 +611,26 @@ class Exit(_message.Message):
     CODE_FIELD_NUMBER: _builtins.int
     SIGNAL_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    CUT_CONNECTIONS_FIELD_NUMBER: _builtins.int
     code: _builtins.int
     """Set if the process exited normally."""
     signal: _builtins.int
     """Set if the process was terminated by a signal."""
     cause: _builtins.str
     """The exit cause, as in a job's `lastExit.cause`. If it is empty or unknown, the server derives it from `reason`."""
+    cut_connections: _builtins.int
+    """The connections that were still open when a Stop's `drain_seconds` ended."""
     def __init__(
         self,
         *,
         code: _builtins.int | None = ...,
         signal: _builtins.int | None = ...,
         cause: _builtins.str = ...,
+        cut_connections: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_code", b"_code", "_signal", b"_signal", "code", b"code", "signal", b"signal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_code", b"_code", "_signal", b"_signal", "cause", b"cause", "code", b"code", "signal", b"signal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_code", b"_code", "_signal", b"_signal", "cause", b"cause", "code", b"code", "cut_connections", b"cut_connections", "signal", b"signal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__code: _TypeAlias = _typing.Literal["code"]  # noqa: Y015
     _WhichOneofArgType__code: _TypeAlias = _typing.Literal["_code", b"_code"]  # noqa: Y015
@@ -2120,21 +2124,31 @@ class Stop(_message.Message):
     INSTANCE_ID_FIELD_NUMBER: _builtins.int
     GRACE_SECONDS_FIELD_NUMBER: _builtins.int
     WARN_FIELD_NUMBER: _builtins.int
+    DRAIN_SECONDS_FIELD_NUMBER: _builtins.int
+    DRAIN_PORTS_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     grace_seconds: _builtins.float
     """If absent, the instance's own grace period applies."""
     warn: _builtins.bool
     """Send the instance's warning now, if it has one, and SIGTERM after `warning_seconds`, but within 120 seconds."""
+    drain_seconds: _builtins.float
+    """Delay SIGTERM until the TCP host ports in `drain_ports` have no open connection, for at most this long. A later
+    Stop can only shorten the wait. An older agent or shim does not wait.
+    """
+    @_builtins.property
+    def drain_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
         instance_id: _builtins.str = ...,
         grace_seconds: _builtins.float | None = ...,
         warn: _builtins.bool = ...,
+        drain_seconds: _builtins.float = ...,
+        drain_ports: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "grace_seconds", b"grace_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "grace_seconds", b"grace_seconds", "instance_id", b"instance_id", "warn", b"warn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "drain_ports", b"drain_ports", "drain_seconds", b"drain_seconds", "grace_seconds", b"grace_seconds", "instance_id", b"instance_id", "warn", b"warn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_seconds: _TypeAlias = _typing.Literal["grace_seconds"]  # noqa: Y015
     _WhichOneofArgType__grace_seconds: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds"]  # noqa: Y015

@@ -78,6 +78,7 @@ def instance_to_wire(facts: Instance) -> wire.Instance:
     if not facts.alive:
         message.exit.SetInParent()
         message.exit.cause = facts.cause or ""
+        message.exit.cut_connections = facts.cut_connections
         if facts.code is not None:
             message.exit.code = facts.code
         if facts.signal is not None:
@@ -118,6 +119,7 @@ def instance_from_wire(message: wire.Instance, node: str, *, now: float) -> Inst
         handover=_handover(message.handover) if message.HasField("handover") else None,
         image_digest=_digest(message.image_digest),
         cause=CAUSES.get(message.exit.cause),
+        cut_connections=message.exit.cut_connections,
         cpus=_cpu_list(message.cpus),
         unpinned_reason=message.unpinned_reason[:MAX_PROBLEM_LENGTH] or None,
         **(vars(consumption_from_wire(message.consumption)) if message.HasField("consumption") else {}),

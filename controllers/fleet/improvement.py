@@ -13,6 +13,7 @@ from rmctl.controllers.runtime.decision import Apply, Change, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.workloads.disruption import Request, find_own_wait, is_available
+from rmctl.controllers.workloads.stop_time import longest_stop
 from rmctl.placement import NodeView, Provision
 from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.drain import DRAIN_TIMEOUT_MS, Drain
@@ -175,12 +176,12 @@ def _move(pool: Pool, action: Action, view: ImprovementView) -> Step:
             for move, job in view.jobs.items()
         )
         return Step(moving, children=tuple(migrations))
-    graces_ms = sum(round(job.spec.stop_grace_seconds * 1000) for job in view.jobs.values())
+    stops_ms = sum(round(longest_stop(job).seconds * 1000) for job in view.jobs.values())
     spec = {
         "reason": reason,
         "targets": [{"job": move.job, "project": move.project, "node": move.node} for move in action.moves],
         "whenEmpty": "terminate" if action.terminates else "keep",
-        "timeoutMs": DRAIN_TIMEOUT_MS + graces_ms + len(action.moves) * pool.spec.migration.starting_target_ms,
+        "timeoutMs": DRAIN_TIMEOUT_MS + stops_ms + len(action.moves) * pool.spec.migration.starting_target_ms,
     }
     return Step(moving, (RequestDrain(action.node, spec),))
 

@@ -42,6 +42,7 @@ class JobSummary(NamedTuple):
     peers: dict[str, str]
     ready_at: float | None
     kept: bool
+    hold_until: float | None
     data_node: str | None
     shares_replica: bool
     ever_ran: bool

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from rmctl.controllers.runtime.reader import Reader
@@ -21,6 +21,7 @@ from rmctl.store import listing, queue, resources
 from rmctl.store.db.transaction import Tx
 
 MAX_NAMED_NODES = 5
+MAX_HELD_REQUESTS = 1000
 CHALLENGES = "acme"
 """The key under which a proxy confirms the thumbprint that it answers challenges with."""
 
@@ -106,6 +107,8 @@ def table_entry(route: RouteSpec, certificate: StoredCertificate | None) -> Docu
     entry: Document = {"backends": list(map(str, route.backends))}
     if certificate is not None:
         entry["certificate"] = {"id": certificate.id, "digest": certificate.digest}
+    if route.hold_until is not None:
+        entry["holdSeconds"] = route.max_hold_seconds
     return entry | ({"cuts": True} if route.has_standby and route.listen else {})
 
 
@@ -116,14 +119,23 @@ def revision_of(document: Document) -> str:
 def read_table(job: JobSpec, reader: Reader) -> Document:
     """Return everything that a proxy's configuration is rendered from."""
     edge = find_edge(reader)
-    routes = (route for route in (served_routes(reader, edge) if edge else ()) if route.spec.proxy == job.proxy)
-    table = {
+    routes = [route for route in (served_routes(reader, edge) if edge else ()) if route.spec.proxy == job.proxy]
+    table: Document = {
         "proxy": job.proxy,
         "ports": [first_port([port]) for port in job.requirements.host_ports],
         "routes": {route.name: table_entry(route.spec, route.status.certificate) for route in routes},
         "thumbprint": edge.status.thumbprint if edge and job.proxy == HTTP else "",
     }
+    if limits := _hold_limits(routes):
+        table["holdLimits"] = limits
     return table | {"revision": revision_of(table)}
+
+
+def _hold_limits(routes: Sequence[Route]) -> dict[str, int]:
+    """Share an edge node's held requests equally between the projects that hold any, and then between their routes."""
+    holding = [route for route in routes if route.spec.hold_until is not None]
+    per_project = Counter(route.project for route in holding)
+    return {route.name: MAX_HELD_REQUESTS // len(per_project) // per_project[route.project] for route in holding}
 
 
 def revisions_in(table: Document) -> dict[str, str]:

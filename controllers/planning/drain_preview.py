@@ -21,6 +21,7 @@ from rmctl.controllers.planning.traffic_preview import EdgeDrainPreview
 from rmctl.controllers.scheduling.placement_requests import owner_of
 from rmctl.controllers.scheduling.queue_messages import name_victims, victims_of
 from rmctl.controllers.workloads import disruption
+from rmctl.controllers.workloads.stop_time import longest_stop
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
@@ -247,7 +248,7 @@ def _preview(
             target=place.node,
             reason=place.reason,
             fits=place.node is not None,
-            warning=_grace_warning(seen, terms),
+            warning=_slow_stop_warning(seen, terms),
             obstacle="NoFit" if place.node is None else None,
         )
     move = seen.active_migration
@@ -281,13 +282,14 @@ def _obstacle_warning(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle
     return ""
 
 
-def _grace_warning(seen: ObservedJob, terms: DrainContext) -> str:
-    """Return a warning if the job's stop grace period is longer than the drain's timeout."""
-    grace = 0.0 if seen.job is None else float(seen.job.spec.stop_grace_seconds)
-    if grace <= terms.timeout_seconds:
+def _slow_stop_warning(seen: ObservedJob, terms: DrainContext) -> str:
+    """Return a warning if the job's stop can take longer than the drain's timeout."""
+    stop = None if seen.job is None else longest_stop(seen.job)
+    if stop is None or stop.seconds <= terms.timeout_seconds:
         return ""
+    fields = "drainSeconds and stopGraceSeconds" if stop.wait_seconds else "stopGraceSeconds"
     lasts = f"longer than the drain timeout of {format_duration(terms.timeout_seconds)}"
-    return f"may take {format_duration(grace)} to stop (stopGraceSeconds), {lasts}"
+    return f"may take {format_duration(stop.seconds)} to stop ({fields}), {lasts}"
 
 
 def _outage_warnings(planned: Sequence[_Planned], sandbox: Sandbox, booted: Collection[str]) -> Iterator[str]:

@@ -1,7 +1,8 @@
 """The commands sent to agents, and their construction from effect requests.
 
 StartJob, PrepareJob and CheckProgram requests are a `StartRequest`. A StartPreparedJob request contains `instance`. A
-StopJob request contains `instance`, plus `graceSeconds` if it overrides the job's grace period, or `warn`.
+StopJob request contains `instance`, plus `graceSeconds` if it overrides the job's grace period, or `warn`, or
+`drainSeconds` and `drainPorts`.
 A SignalJob request contains `instance`, the `signal` name and `task`. A SetTimeLimit request has `seconds` instead.
 
 PauseOutput, ApplyPosition and ResumeOutput requests contain `instance` and `move`, the migration's sequence number. In
@@ -159,6 +160,14 @@ class StartPrepared:
 
 
 @dataclass(frozen=True)
+class ConnectionDrain:
+    """Delays SIGTERM until these TCP host ports have no open connection, for at most `seconds`."""
+
+    seconds: float
+    ports: tuple[int, ...]
+
+
+@dataclass(frozen=True)
 class StopJob:
     """Stop an instance. If `grace_seconds` is None, the instance's own grace period applies."""
 
@@ -167,6 +176,7 @@ class StopJob:
     instance: str
     grace_seconds: float | None = None
     warn: bool = False
+    drain: ConnectionDrain | None = None
 
 
 @dataclass(frozen=True)
@@ -379,7 +389,13 @@ def start_prepared_command(effect: EffectRecord) -> StartPrepared:
 
 def stop_command(effect: EffectRecord) -> StopJob:
     request = effect.request
-    return StopJob(effect.id, effect.fingerprint, request["instance"], request.get("graceSeconds"), "warn" in request)
+    grace = request.get("graceSeconds")
+    return StopJob(effect.id, effect.fingerprint, request["instance"], grace, "warn" in request, drain_of(effect))
+
+
+def drain_of(stop: EffectRecord) -> ConnectionDrain | None:
+    request = stop.request
+    return ConnectionDrain(request["drainSeconds"], tuple(request["drainPorts"])) if "drainSeconds" in request else None
 
 
 def control_command(effect: EffectRecord) -> SignalJob | SetTimeLimit:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from rmctl.controllers.messages import counted
 from rmctl.controllers.providers import slot_reports
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.event import Event
 from rmctl.resources.records.resource_usage import Consumption
 from rmctl.resources.records.task_report import SlotProgress
-from rmctl.store import effects, job_usage, nodes, queue, resources
+from rmctl.store import effects, events, job_usage, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
@@ -59,6 +61,15 @@ def put_newer(tx: Tx, instance: Instance, known: Instance | None, progress: Slot
         put_instance(tx, instance, progress)
         if not instance.alive and (instance.cpu_seconds or instance.peak_memory_bytes):
             _add_consumption(tx, instance)
+        if instance.cut_connections:
+            _record_cut_connections(tx, instance)
+
+
+def _record_cut_connections(tx: Tx, instance: Instance) -> None:
+    if (job := resources.by_uid(tx, instance.uid)) is not None:
+        connections = counted(instance.cut_connections, "connection")
+        message = f"got SIGTERM on {instance.node} with {connections} still open, after waiting as long as it could"
+        events.add(tx, job.ref, job.uid, Event("ConnectionsCut", message, "Warning"))
 
 
 def _add_consumption(tx: Tx, instance: Instance) -> None:

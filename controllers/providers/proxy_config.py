@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
+from rmctl.controllers.providers import proxy_hold
 from rmctl.controllers.providers.agent_commands import File
 from rmctl.controllers.providers.volume_commands import Secrets
 from rmctl.resources.canonical_json import Document
@@ -25,7 +26,7 @@ global
     hard-stop-after 24h
     tune.bufsize 65536
     ssl-default-bind-options ssl-min-ver TLSv1.2
-
+{hold}
 defaults
     mode http
     option idle-close-on-response
@@ -73,6 +74,7 @@ CHALLENGE = """\
     acl challenge path_reg ^/\\.well-known/acme-challenge/[-_A-Za-z0-9]+$
     acl secure ssl_fc
     http-request return content-type text/plain lf-string "%[path,field(-1,/)].{thumbprint}" if challenge !secure"""
+# A stop waits for the job's open connections, so the short purge delay closes the idle ones promptly.
 BACKEND = """
 backend host_{host}
     acl plain req.hdr(X-Forwarded-Proto) -m str http
@@ -80,7 +82,7 @@ backend host_{host}
     balance roundrobin
     option redispatch 1
     retries 3
-    default-server check inter 1s fall 2 rise 1 init-addr libc,none
+    default-server check inter 1s fall 2 rise 1 init-addr libc,none pool-purge-delay 250ms
 {servers}
 """
 NGINX = """\
@@ -119,22 +121,22 @@ def proxy_files(table: Document, secrets: Secrets) -> tuple[File, ...]:
         https=table["ports"][1],
         certificates=listing.path,
         routing=ROUTING,
+        hold=proxy_hold.global_lines(table),
         challenge=CHALLENGE.format(thumbprint=table["thumbprint"]) if table["thumbprint"] else "",
         backends="".join(_backend(table, check_host(host), has_certificate=host in pems) for host in table["routes"]),
     )
     keys = (File(paths[host], pem, secret=True, mask=False) for host, pem in pems.items())
-    return (File(CONFIG, config), listing, *keys)
+    return (File(CONFIG, config), listing, *keys, *proxy_hold.files(table))
 
 
 def _backend(table: Document, host: str, *, has_certificate: bool) -> str:
     port = "" if table["ports"][1] == 443 else f":{table['ports'][1]}"
     unavailable = 'return status 503 content-type text/plain string "this host has no certificate yet\\n"'
+    servers = (f"    server s{n} {endpoint}" for n, endpoint in enumerate(_endpoints(table["routes"][host])))
     return BACKEND.format(
         host=host,
         plain=f"redirect prefix https://{host}{port} code 308" if has_certificate else unavailable,
-        servers="\n".join(
-            f"    server s{n} {endpoint}" for n, endpoint in enumerate(_endpoints(table["routes"][host]))
-        ),
+        servers=proxy_hold.backend_lines(table, host) or "\n".join(servers),
     )
 
 

@@ -61,6 +61,10 @@ class Request:
         return CAUSES[self.cause].stored_as
 
     @property
+    def drains(self) -> bool:
+        return CAUSES[self.cause].drains
+
+    @property
     def is_unconditional(self) -> bool:
         return self.committed or CAUSES[self.cause].waives == ALL_RULES
 

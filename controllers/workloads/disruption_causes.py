@@ -1,4 +1,4 @@
-"""Every cause for which an instance is disrupted, and the rules that it waives.
+"""Every cause for which an instance is disrupted, the rules that it waives, and whether it waits for open requests.
 
 `docs/disruption_table.py` generates the manual's table from these declarations.
 """
@@ -28,6 +28,7 @@ Cause = Literal[
     "colocation",
     "preemption",
     "stop",
+    "scaleDown",
     "deletion",
     "eviction",
     "nextRun",
@@ -48,6 +49,8 @@ class CauseTerms(NamedTuple):
     """The value in `status.disruption.cause` and `status.deferred.cause`."""
     waives: frozenset[Rule]
     description: str
+    drains: bool = False
+    """Whether SIGTERM waits for open requests. Any other cause also ends a wait that is in progress."""
 
 
 class CircumstanceTerms(NamedTuple):
@@ -57,26 +60,30 @@ class CircumstanceTerms(NamedTuple):
 
 
 CAUSES: Mapping[Cause, CauseTerms] = {
-    "update": CauseTerms("update", NO_RULES, "an update"),
-    "ownerRestart": CauseTerms("restart", NO_RULES, "`rmctl restart BUNDLE`"),
-    "move": CauseTerms("move", NO_RULES, "a drain, a migration, an action of the planner"),
-    "scheduledBackup": CauseTerms("restart", NO_RULES, "a scheduled backup that stops the job"),
+    "update": CauseTerms("update", NO_RULES, "an update", drains=True),
+    "ownerRestart": CauseTerms("restart", NO_RULES, "`rmctl restart BUNDLE`", drains=True),
+    "move": CauseTerms("move", NO_RULES, "a drain, a migration, an action of the planner", drains=True),
+    "scheduledBackup": CauseTerms("restart", NO_RULES, "a scheduled backup that stops the job", drains=True),
     "reload": CauseTerms("reload", frozenset({"Active"}), "a reload"),
-    "backup": CauseTerms("restart", frozenset({"LastReady"}), "`rmctl volume backup`, if it stops the job"),
-    "volumeMove": CauseTerms("restart", frozenset({"LastReady"}), "a volume move"),
+    "backup": CauseTerms(
+        "restart", frozenset({"LastReady"}), "`rmctl volume backup`, if it stops the job", drains=True
+    ),
+    "volumeMove": CauseTerms("restart", frozenset({"LastReady"}), "a volume move", drains=True),
     "plannedSwitch": CauseTerms(
         "restart", PEER_RULES | {"UpdateBlocked"}, "a planned switch, for the other jobs of the active replica"
     ),
-    "stoppedJob": CauseTerms("move", PEER_RULES | {"UpdateBlocked"}, "a drain, after `rmctl stop`"),
+    "stoppedJob": CauseTerms("move", PEER_RULES | {"UpdateBlocked"}, "a drain, after `rmctl stop`", drains=True),
     "newSchedule": CauseTerms(
-        "update", PEER_RULES | {"UpdateBlocked"}, "an update of a cron job, or one that adds a `schedule`"
+        "update", PEER_RULES | {"UpdateBlocked"}, "an update of a cron job, or one that adds a `schedule`", drains=True
     ),
     # The peers may be down because they have the old address too. A switch would change addresses again, so two
     # bundles that refer to each other would never stop switching.
-    "addresses": CauseTerms("addresses", frozenset({"Protected", "LastReady", "Active"}), "a change of addresses"),
-    "jobRestart": CauseTerms("restart", PEER_RULES | {"Protected"}, "`rmctl restart JOB`"),
+    "addresses": CauseTerms(
+        "addresses", frozenset({"Protected", "LastReady", "Active"}), "a change of addresses", drains=True
+    ),
+    "jobRestart": CauseTerms("restart", PEER_RULES | {"Protected"}, "`rmctl restart JOB`", drains=True),
     "colocation": CauseTerms(
-        "restart", PEER_RULES | {"Protected"}, "joining a co-located job that had to leave the node"
+        "restart", PEER_RULES | {"Protected"}, "joining a co-located job that had to leave the node", drains=True
     ),
     "preemption": CauseTerms(
         "eviction", PEER_RULES | {"RunningToCompletion", "UpdateBlocked"}, "preemption of a preemptible job"
@@ -84,7 +91,8 @@ CAUSES: Mapping[Cause, CauseTerms] = {
     "stop": CauseTerms(
         "stop", ALL_RULES, "`rmctl stop --now`, a cancellation, a requeue, `endDateTime`, `rmctl restart --all`"
     ),
-    "deletion": CauseTerms("deletion", ALL_RULES, "a deletion, a lower `count`"),
+    "scaleDown": CauseTerms("deletion", ALL_RULES, "a lower `count`, the removal of an entry", drains=True),
+    "deletion": CauseTerms("deletion", ALL_RULES, "a deletion"),
     "eviction": CauseTerms(
         "eviction",
         ALL_RULES,
@@ -96,7 +104,9 @@ CAUSES: Mapping[Cause, CauseTerms] = {
     "demotion": CauseTerms(
         "restart", ALL_RULES - {"UpdateBlocked"}, "`onDemotion: restart`, once the bundle has switched"
     ),
-    "volumeData": CauseTerms("restart", ALL_RULES, "a volume's restore, import, reset or adoption, an unclaimed copy"),
+    "volumeData": CauseTerms(
+        "restart", ALL_RULES, "a volume's restore, import, reset or adoption, an unclaimed copy", drains=True
+    ),
     "notRunning": CauseTerms(
         "restart", ALL_RULES, "giving up an instance that has not started, has exited, or has rejected its tasks"
     ),

@@ -430,6 +430,7 @@ def _from_bundle(spec: BundleSpec, entry: JobEntry, job: str, rules: _Rules, *, 
     """Return the job's bundle-level fields and combined placement rules, omitting defaults."""
     restarted_at = spec.restarted_at if entry.schedule is None else None  # a bundle restart skips cron jobs
     start = entry.start_date_time or (None if spec.start_date_time is None else rfc3339(spec.start_date_time))
+    has_only_port_routes = bool(entry.routes) and all(route.listen for route in entry.routes)
     fields: Document = {
         "startDateTime": start,
         "endDateTime": spec.end_of(entry.job_name),
@@ -443,6 +444,7 @@ def _from_bundle(spec: BundleSpec, entry: JobEntry, job: str, rules: _Rules, *, 
         "separateFrom": sorted(rules.separate[job]) or None,
         "count": entry.count if entry.tasks is not None and "count" in entry.model_fields_set else None,
         "routed": bool(entry.routes) or None,
+        "drainSeconds": 0 if entry.drain_seconds is None and has_only_port_routes else None,
         "exclusive": entry.exclusive or None,
         "singleUse": entry.single_use or None,
         "runToCompletion": entry.run_to_completion or _is_legacy_run(spec, entry) or None,

@@ -66,6 +66,8 @@ class Member:
     """True if the job's gang has gained or lost a member, so it cannot run again until all members have the version."""
     blocked: str = ""
     """The reason why an outdated job keeps its old spec even after it has been released."""
+    stop_wait_seconds: float = 0.0
+    """How long its old instance may wait before it gets SIGTERM. This extends the job's timeout."""
 
 
 @dataclass(frozen=True)
@@ -309,9 +311,12 @@ class _Rollout:
 
     def deadlines(self, awaited: Iterable[AwaitedJob]) -> dict[str, float]:
         timeout = self.policy.timeout_seconds
+        if timeout is None:
+            return {}
         busy = {member.name for member in self.members if member.state == "busy"}
+        waits = {member.name: member.stop_wait_seconds for member in self.members}
         timed = (job for job in awaited if job.name not in busy)
-        return {job.name: job.since + timeout for job in timed if timeout is not None and job.since is not None}
+        return {job.name: job.since + waits.get(job.name, 0.0) + timeout for job in timed if job.since is not None}
 
     def outdated(self) -> list[Member]:
         return [member for member in self.members if member.state == "outdated"]

@@ -9,6 +9,7 @@ from rmctl.controllers.workloads.disruption import is_serving, is_unheard
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.rollout import Batch, Failure, Member, Policy, State
 from rmctl.controllers.workloads.rollout_cause import Trail, undo_targets
+from rmctl.controllers.workloads.stop_time import longest_stop
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.commands import quoted
@@ -87,6 +88,7 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
         group=group,
         state="busy" if gated else state,
         gated=gated,
+        stop_wait_seconds=longest_stop(job).wait_seconds,
         backup=job.spec.role == "backup",
         serving=is_serving(job) or is_unheard(job) or _is_handing_over(job),
         unheard=is_unheard(job),

@@ -46,6 +46,15 @@ def port_index(route: RouteEntry, ports: Sequence[str]) -> int | None:
     )
 
 
+def backend_port(job: JobSpec, ports: Sequence[str], index: int, protocol: str) -> int | None:
+    """Return the port at a `port_index` among an instance's host ports, or else its first one that a route can use.
+
+    The instance's ports can differ from the spec while an update is deferred.
+    """
+    usable = job.requirements.reachable_ports([*ports[index : index + 1], *ports])
+    return first_port([port for port in usable if port.endswith(protocol)])
+
+
 def traffic_problems(entry: JobEntry, job: JobSpec, texts: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
     """Yield (field, error) for the first job of an entry. `texts` are its strings that may hold references."""
     for field in filter({"routes": entry.routes, "address": entry.address}.get, ("routes", "address")):

@@ -39,6 +39,7 @@ from rmctl.resources.resource import Resource, Spec, Status
 
 REFUSAL_SECONDS = 3600.0
 RETRY_INTERVAL_SECONDS = 300.0
+DEFAULT_DRAIN_SECONDS = 30.0
 Phase = Literal["dormant", "scheduled", "pending", "starting", "running", "stopping", "backoff", "dropped", "completed"]
 
 
@@ -273,6 +274,13 @@ class JobSpec(EntryFields, Work, Spec):
                 self.secret_env and self.referenced_secrets,
             ),
         )
+
+    @property
+    def max_drain_seconds(self) -> float:
+        """The `drainSeconds` in force. The expansion sets the field to 0 for an entry that has only port routes."""
+        if not self.routed:
+            return 0.0
+        return DEFAULT_DRAIN_SECONDS if self.drain_seconds is None else self.drain_seconds
 
     @property
     def max_run_seconds(self) -> float | None:
@@ -681,6 +689,8 @@ class PendingStop(Frozen):
     """The jobs that have not been signalled yet, as BUNDLE/ROLE/JOB, and the routes or address that still use it."""
     signalled_at: Instant | None = None
     """When all of those jobs were confirmed as signalled. The instance is stopped one second later."""
+    drains: bool = False
+    """Whether the stop will then wait for the instance's open connections."""
 
 
 class JobStatus(Status):
@@ -729,6 +739,8 @@ class JobStatus(Status):
     """With `onDemotion: restart`, the latest instance that has run while its replica was active."""
     pending_stops: tuple[PendingStop, ...] = ()
     """The instances that will be stopped once other jobs have reloaded their ready lists."""
+    hold_until: Instant | None = None
+    """Set while the job's routes hold requests for its next instance: when the hold times out."""
     gpu_index: int | None = None
     """The index of the job's first GPU on its node."""
     devices: tuple[str, ...] = ()

@@ -696,6 +696,9 @@ class EntryFields(Declared):
     on_demotion: Annotated[Literal["keep", "restart"], Use("live", "revert")] = "keep"
     """What happens to a running job when its replica becomes the standby. `restart` closes its connections, so that
     clients reconnect without waiting for their own timeout. Requires `failover`."""
+    drain_seconds: Annotated[Annotated[Number, Field(ge=0, le=600)] | None, Use("live", "revert")] = None
+    """How long an update, restart, move or scale-down waits for the connections to the job's routed ports to close,
+    before SIGTERM. Requires a TCP route. Defaults to 30 if a route has a `host`, and otherwise to 0."""
 
 
 class JobEntry(EntryFields, GivenWork):
@@ -752,6 +755,8 @@ class JobEntry(EntryFields, GivenWork):
             raise InvalidField("interactive", "cannot be combined with tasks, gang or schedule")
         if self.after and self.schedule is not None:
             raise InvalidField("after", "cannot be combined with schedule")
+        if self.drain_seconds and all(route.protocol != "tcp" for route in self.routes):
+            raise InvalidField("drainSeconds", f"must be 0 or unset without a TCP route, got {self.drain_seconds:g}")
         if self.job_name in self.co_locate_with:
             raise InvalidField("coLocateWith", f'"{self.job_name}" cannot be co-located with itself')
         if self.job_name in self.separate_from and "count" not in self.model_fields_set:

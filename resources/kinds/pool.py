@@ -355,7 +355,8 @@ class MigrationDeadlines(Frozen):
     cutover_ms: Annotated[Int, Field(gt=0)] = 30_000
     """With `handover`, the time allowed for the new instance to take over."""
     stopping_source_ms: Annotated[Int, Field(gt=0)] | None = None
-    """The time allowed for the old instance to exit. Defaults to the job's `stopGraceSeconds` plus 15 seconds."""
+    """The time allowed for the old instance to exit, in addition to the job's `drainSeconds`. Defaults to its
+    `stopGraceSeconds` plus 15 seconds."""
     starting_target_ms: Annotated[Int, Field(gt=0)] = 120_000
     """The time allowed for the new instance to become ready, or with `handover` to start."""
 

@@ -16,6 +16,7 @@ from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.resource import Resource, Spec, Status
 
 MAX_HOSTS = 200
+DEFAULT_HOLD_SECONDS = 30
 LISTEN = re.compile(r"([1-9][0-9]{0,4})/(tcp|udp)", re.ASCII)
 CHAIN_KEY, PRIVATE_KEY = "tls.crt", "tls.key"
 HTTP = "http"
@@ -72,6 +73,9 @@ class RouteEntry(Frozen):
     the first one with the route's protocol."""
     certificate: OwnCertificate | None = None
     """The host's certificate. If unset, the edge orders one from its `acme` account."""
+    hold_seconds: Annotated[Int, Field(ge=0, le=60)] | None = None
+    """How long the edge holds a request while the entry's last ready job is being updated, restarted or moved. 0 turns
+    holds off. Requires `host`, and defaults to 30."""
 
     @model_validator(mode="after")
     def _one_claim(self) -> RouteEntry:
@@ -79,7 +83,15 @@ class RouteEntry(Frozen):
             raise ValueError("expected exactly one of host and listen")
         if self.certificate is not None and self.host is None:
             raise InvalidField("certificate", "requires host; a port is forwarded unchanged")
+        if self.hold_seconds and self.host is None:
+            raise InvalidField("holdSeconds", "requires host; a port's connections cannot be held")
         return self
+
+    @property
+    def max_hold_seconds(self) -> int:
+        if self.host is None:
+            return 0
+        return DEFAULT_HOLD_SECONDS if self.hold_seconds is None else self.hold_seconds
 
     @property
     def claim(self) -> str:
@@ -116,6 +128,8 @@ class RouteSpec(RouteEntry, Spec):
     """Whether the bundle has a backup replica. If so, a port route closes its connections to former backends."""
     held_switch: str = ""
     """Why the backends cannot serve, while a recent switch is holding back the bundle's failover."""
+    hold_until: Instant | None = None
+    """Set while the edge holds requests because the entry's last ready job is restarting: when the hold times out."""
 
 
 class Issuance(Frozen):

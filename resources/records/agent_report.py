@@ -156,6 +156,8 @@ class Instance:
     cpu_seconds: float = field(default=0.0, compare=False)
     peak_memory_bytes: int = field(default=0, compare=False)
     """Both are set in the report of an exit. They are added to the job's totals, and not stored with the instance."""
+    cut_connections: int = field(default=0, compare=False)
+    """The connections that were still open when a stop's wait ended. Recorded as an event, and not stored either."""
 
     @property
     def alive(self) -> bool:

@@ -9,11 +9,11 @@ from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.runtime.decision import Apply, Delete
 from rmctl.controllers.workloads.expansion import ExpectedJob
 from rmctl.controllers.workloads.peers import is_listed_as_ready
-from rmctl.controllers.workloads.traffic_fields import port_index
+from rmctl.controllers.workloads.traffic_fields import backend_port, port_index
 from rmctl.resources.canonical_json import Document, digest_of, without
+from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_references import first_port
 from rmctl.resources.kinds.route import Route, RouteEntry, route_name
 from rmctl.resources.labels import BUNDLE_LABEL, ROUTE_LABEL
 from rmctl.resources.names import Ref, job_display_name
@@ -69,22 +69,22 @@ def route_changes(
 
 
 def _backends(route: RouteEntry, entry: str, index: int, role: str, before: Route | None, view: BundleView) -> Document:
-    """List the entry's ready jobs. Until there is one, keep a former entry's, or list the jobs that hold the port."""
+    """List the entry's ready jobs. Without one, keep a former entry's, hold requests, or list the placed jobs."""
     jobs = [job for job in view.jobs if job.spec.role == role and not job.deleting]
     own = sorted((job for job in jobs if job.spec.entry == entry), key=lambda job: job.spec.member)
     ready = [place for job in own if is_listed_as_ready(job) and (place := _place(job, route, index, view))]
     if not ready and before is not None:
         serving = {(job_display_name(job.name), job.status.node) for job in jobs if is_listed_as_ready(job)}
         ready = [place for place in before.document["backends"] if (place["job"], place["node"]) in serving]
+    hold_until = latest(job.status.hold_until for job in own)
+    if not ready and hold_until is not None and route.max_hold_seconds:
+        return {"backends": [], "isReady": False, "holdUntil": rfc3339(hold_until)}
     placed = (_place(job, route, index, view) for job in own if job.status.phase in ("starting", "running"))
     return {"backends": ready or list(filter(None, placed)), "isReady": bool(ready)}
 
 
 def _place(job: Job, route: RouteEntry, index: int, view: BundleView) -> Document | None:
-    """The instance's ports can differ from the spec while an update is deferred."""
-    ports = job.status.ports or job.spec.requirements.host_ports
-    usable = job.spec.requirements.reachable_ports([*ports[index : index + 1], *ports])
-    port = first_port([each for each in usable if each.endswith(route.protocol)])
+    port = backend_port(job.spec, job.status.ports or job.spec.requirements.host_ports, index, route.protocol)
     address = view.peers.addresses.get(job.status.node or "")
     place = {"job": job_display_name(job.name), "node": job.status.node, "address": address, "port": port}
     return place if address and port else None

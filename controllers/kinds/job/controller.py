@@ -19,12 +19,14 @@ from rmctl.controllers.kinds.job import (
     exits,
     gate,
     launches,
+    open_requests,
     permits,
     placement,
     preemption,
     queueing,
     ready_lists,
     reloading,
+    request_hold,
     retries,
     running,
     shared_node,
@@ -131,7 +133,9 @@ def _may_replace_instance(builder: DecisionBuilder) -> bool:
 
 
 def end_if_deleted(builder: DecisionBuilder) -> DecisionBuilder:
-    return gate.end_instance(builder, Request("deletion")) if builder.job.deleting else builder
+    if not builder.job.deleting:
+        return builder
+    return gate.end_instance(builder, Request("scaleDown" if builder.view.is_owner_staying else "deletion"))
 
 
 def stop_unwanted(builder: DecisionBuilder) -> DecisionBuilder:
@@ -207,6 +211,8 @@ CONVERGE: tuple[Step, ...] = (
     ready_lists.follow,
     # Before any stop is sent, because only an instance without a stop command takes a permit.
     end_if_deleted,
+    # After the last step that ends an instance, and before the stop, which waits for the edge to confirm a hold.
+    request_hold.follow,
     # Before `stop_unwanted`, which skips the stops that this step holds.
     delisting.hold_stops,
     # Before `run_wanted`, which may replace an instance on a lost node, or decide to keep it after all.
@@ -221,7 +227,10 @@ CONVERGE: tuple[Step, ...] = (
     moves.report,
     updates.report,
     delisting.report,
+    open_requests.report,
     causes.report,
+    # After the reports, because it needs the job's final readiness.
+    request_hold.settle,
     # After the reports, because it compares the job's final readiness with the stored one.
     permits.settle,
     retries.record_proof,

@@ -75,6 +75,10 @@ class DecisionBuilder(Builder[JobStatus]):
     ended_allocations: tuple[Allocation, ...] = ()
     """Allocations of ended instances, which are either reused for the next start or released."""
     needs_capacity: bool = False
+    draining: frozenset[str] = frozenset()
+    """The instances that this reconcile has ended for a cause that waits for open requests."""
+    is_urgent: bool = False
+    """True if this reconcile has ended an instance for any other cause."""
 
     @classmethod
     def of(cls, job: Job, view: JobView, facts: Facts) -> DecisionBuilder:
@@ -179,6 +183,14 @@ class DecisionBuilder(Builder[JobStatus]):
 
     def blocked_by(self, reason: str, message: str) -> DecisionBuilder:
         return self.with_status(blocker=Blocker(reason=reason, message=message))
+
+    def adding_clause(self, clause: str) -> DecisionBuilder:
+        """Append a clause to the message of the Ready condition, unless the job's state is unknown."""
+        ready = find(self.status.conditions, "Ready")
+        if ready is None or ready.status == "Unknown":
+            return self
+        amended = updated(ready, message=f"{ready.message}; {clause}")
+        return self.with_status(conditions=tuple(amended if each is ready else each for each in self.status.conditions))
 
     def without_instance(self) -> DecisionBuilder:
         """Clear the status fields that describe a placed instance."""

@@ -10,14 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from rmctl.controllers.kinds.job import instances, permits
+from rmctl.controllers.kinds.job import instances, open_requests, permits, request_hold
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources.commands import quoted
-from rmctl.resources.conditions import Condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job, PendingStop
 from rmctl.resources.kinds.job_references import first_port, reference_of
@@ -44,7 +43,8 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
         state = builder.states[allocation.instance]
         if allocation.instance not in keep and isinstance(state, Running) and _may_wait(builder, allocation, state.row):
             builder, stop = _wait(builder, state.row, before.get(allocation.instance))
-            pending += [] if stop is None else [stop]
+            if stop is not None:
+                pending.append(updated(stop, drains=open_requests.may_drain(builder, stop.instance)))
     return _pause_move(builder.with_status(pending_stops=tuple(pending)), before)
 
 
@@ -98,7 +98,8 @@ def _wait(
 def _users_with_alternative(builder: DecisionBuilder, row: Instance) -> Iterator[tuple[str, bool]]:
     """Yield each ready list, route and address of this job's entry, with whether it may still be using the instance.
 
-    One that has no other ready instance to fall back on is left out, since delaying the stop would not help it.
+    One that has no other ready instance to fall back on is left out, since delaying the stop would not help it,
+    unless it is a route that can hold requests in the meantime.
     """
     job, spec = builder.job, builder.job.spec
     ready_roles = {
@@ -121,7 +122,8 @@ def _users_with_alternative(builder: DecisionBuilder, row: Instance) -> Iterator
     for route in builder.view.routes:
         is_using = any((place.job, place.node) == (name, row.node) for place in route.status.in_use)
         has_left = route.spec.is_ready and all(place.job != name for place in route.spec.backends)
-        if (is_using or route.spec.job == spec.entry) and (has_successor or has_left):
+        is_held = request_hold.covers(builder, route)
+        if (is_using or route.spec.job == spec.entry) and (has_successor or has_left or is_held):
             yield str(route.ref), is_using
     if (address := builder.view.address) is not None and (has_successor or set(address.status.listed) - {row.node}):
         yield str(address.ref), row.node in address.status.holders
@@ -159,14 +161,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
         builder = builder.adding(enqueue=waiting)
     if not status.pending_stops:
         return builder
-    clause = _explain(status.pending_stops[0])
-    return builder.with_status(conditions=tuple(_with_clause(existing, clause) for existing in status.conditions))
-
-
-def _with_clause(ready: Condition, clause: str) -> Condition:
-    if ready.type != "Ready" or ready.status == "Unknown":
-        return ready
-    return updated(ready, message=f"{ready.message}; {clause}")
+    return builder.adding_clause(_explain(status.pending_stops[0]))
 
 
 def _explain(stop: PendingStop) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from rmctl.controllers.kinds.job import instances, ready_lists
-from rmctl.controllers.providers.agent_commands import StartRequest, pull_request
+from rmctl.controllers.providers.agent_commands import ConnectionDrain, StartRequest, pull_request
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
@@ -95,13 +95,21 @@ def stop(
     previous_stops: int = 0,
     kill: bool = False,
     warn: bool = False,
+    drain: ConnectionDrain | None = None,
 ) -> Effect:
     """Build a StopJob effect. `previous_stops` counts the instance's earlier stops. `kill` skips the grace period.
 
-    With `warn`, a job that has a `warning` gets it first, and SIGTERM only after the warning's time.
+    With `warn`, a job that has a `warning` gets it first, and SIGTERM only after the warning's time. With `drain`,
+    SIGTERM waits for open connections.
     """
     key = f"{instance.stop_key}/{previous_stops + 1}" if previous_stops else instance.stop_key
-    request = _instance_fields(job, str(instance)) | ({"graceSeconds": 0} if kill else {"warn": True} if warn else {})
+    request = _instance_fields(job, str(instance))
+    if kill:
+        request["graceSeconds"] = 0
+    elif warn:
+        request["warn"] = True
+    elif drain is not None:
+        request |= {"drainSeconds": drain.seconds, "drainPorts": list(drain.ports)}
     return Effect(STOP, key, PROVIDER, request, target=node)
 
 

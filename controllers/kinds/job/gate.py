@@ -15,6 +15,7 @@ from rmctl.controllers.kinds.job.instances import InstanceId
 from rmctl.controllers.kinds.job.restart_policy import InstanceEnd
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
 
 
 def end_instance(
@@ -31,7 +32,13 @@ def end_instance(
     next attempt, which counts no restart. `event` and the `status` fields apply only if the instance is ended.
     """
     builder, granted = permits.acquire(builder, request)
-    if not granted or request.cause == "deletion":  # a job that is being deleted desires no instance
+    if not granted:
+        return builder
+    if request.drains:
+        builder = changed(builder, draining=builder.draining | {builder.wanted})
+    else:
+        builder = changed(builder, is_urgent=True)
+    if request.stored_as == "deletion":  # a job that is being deleted desires no instance
         return builder
     match successor:
         case InstanceEnd():

@@ -139,6 +139,11 @@ def may_have_started(state: InstanceState | None) -> bool:
     return isinstance(state, Running | StartUnknown) or (isinstance(state, StartSent) and state.record.attempts > 0)
 
 
+def stops_of(view: JobView, instance: str) -> list[EffectRecord]:
+    key = parse_id(instance).stop_key
+    return [record for record in view.effects.values() if record.key == key or record.key.startswith(f"{key}/")]
+
+
 def start_of(view: JobView, instance: str) -> EffectRecord | None:
     """Return the start or prepare command that created an instance."""
     key = parse_id(instance)

@@ -9,6 +9,7 @@ from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads import disruption, move_phases
 from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
 from rmctl.controllers.workloads.peers import after_backup
+from rmctl.controllers.workloads.stop_time import longest_stop
 from rmctl.resources.conditions import condition
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
@@ -79,6 +80,7 @@ def take(builder: DecisionBuilder, request: Request, verdict: Proceed) -> Decisi
     if not verdict.needs_permit:
         return builder
     permit = disruption.permit_for(builder.wanted, request, verdict, builder.view.budget, builder.now)
+    permit = updated(permit, deadline=permit.deadline + longest_stop(builder.job).wait_seconds)
     builder = builder.with_status(disruption=permit)
     if not verdict.leaves_none_ready or builder.job.spec.node_service:
         return builder

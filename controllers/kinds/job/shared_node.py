@@ -14,6 +14,7 @@ from rmctl.controllers.kinds.job.instances import start_of
 from rmctl.controllers.scheduling.placement_requests import owner_of
 from rmctl.controllers.workloads.disruption import co_located
 from rmctl.controllers.workloads.move_phases import is_committed
+from rmctl.controllers.workloads.stop_time import longest_stop
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.allocation import DRAINING, UNUSABLE, Allocation
@@ -100,7 +101,7 @@ def stale_allocations(builder: DecisionBuilder) -> list[str]:
 
 def longest_stop_seconds(builder: DecisionBuilder) -> float:
     """Return how long the job may have to wait for the rest of its replica to stop."""
-    return max((job.spec.stop_grace_seconds for job in _replica_peers(builder)), default=0.0)
+    return max((longest_stop(job).seconds for job in _replica_peers(builder)), default=0.0)
 
 
 def find_straggler(builder: DecisionBuilder, node: str) -> Straggler | None:

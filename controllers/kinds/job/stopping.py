@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.node_loss import fenced
-from rmctl.controllers.kinds.job import effects, instances
+from rmctl.controllers.kinds.job import effects, instances, open_requests
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.eviction import KILL_GRACE_SECONDS
 from rmctl.controllers.kinds.job.instances import (
@@ -78,19 +78,23 @@ def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> 
     """Yield the instance's stop command, unless it has already been sent.
 
     A rejected stop is retried after a delay. If `kill` is true, the stop is sent again without a grace period.
+    A stop that must no longer wait for open requests is sent again too.
     """
     key = instances.parse_id(instance)
-    sent = [r for r in builder.view.effects.values() if r.key == key.stop_key or r.key.startswith(f"{key.stop_key}/")]
+    sent = instances.stops_of(builder.view, instance)
     refused = [record for record in sent if record.state == "rejected"]
     if len(sent) > len(refused):
         if kill and not any("graceSeconds" in record.request for record in sent):
             yield effects.stop(builder.job, key, node, previous_stops=len(sent), kill=True)
+        elif open_requests.must_interrupt(builder, instance, node):
+            yield effects.stop(builder.job, key, node, previous_stops=len(sent))
         return
     if refused and builder.now < max(r.completed_at or r.created_at for r in refused) + RESTART_BACKOFF_SECONDS[0]:
         return
     terms = builder.status.preemption
     warn = terms is not None and terms.preempted_for is not None
-    yield effects.stop(builder.job, key, node, previous_stops=len(refused), warn=warn)
+    drain = open_requests.drain_for(builder, instance, node)
+    yield effects.stop(builder.job, key, node, previous_stops=len(refused), warn=warn, drain=drain)
 
 
 def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:

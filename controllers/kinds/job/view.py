@@ -137,6 +137,8 @@ class JobView:
     server_started_at: float = 0.0
     budget: Budget = DEFAULT_BUDGET
     owner_restarted_at: float | None = None
+    is_owner_staying: bool = False
+    """The job's owner exists, and is not being deleted. Read only if an instance is alive."""
     missing_secret: str | None = None
     """An error message if the changed spec needs a secret key that does not exist."""
     absent_secret: str | None = None
@@ -353,6 +355,7 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
         view,
         budget=Budget.of(owner),
         owner_restarted_at=None if owner is None else latest_restart(owner),
+        is_owner_staying=owner is not None and not owner.deleting,
         missing_secret=missing or None,
         absent_secret=_find_absent_secret(job, reader) if missing else view.absent_secret,
     )

@@ -113,6 +113,9 @@ def _state(route: Route, status: RouteStatus, view: RouteView, now: float) -> tu
         return "NoCertificate", f"has no valid certificate: {status.issuance.message or 'it has expired'}"
     if spec.held_switch:
         return "NoBackend", f"has no usable job: {spec.held_switch}"
+    if spec.hold_until is not None:
+        until = rfc3339(spec.hold_until)
+        return "Holding", f"is holding requests while {spec.bundle}/{spec.job} restarts, until {until} at the latest"
     if not spec.is_ready:
         why = quoted("why", Ref("bundle", spec.bundle, route.project))
         return "NoBackend", f"has no ready job of {spec.bundle}/{spec.job}; see {why}"

@@ -30,7 +30,7 @@ class RecordingSupervisor(Supervisor):
 
     stopped: tuple[str, ...] = ()
 
-    async def stop(self, instance_id: str, reason: str, grace: float | None) -> Outcome:
+    async def stop(self, instance_id: str, reason: str, grace: float | None, drain: object = None) -> Outcome:
         self.stopped += (instance_id,)
         return Applied()
 

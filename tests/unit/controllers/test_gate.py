@@ -53,6 +53,7 @@ EXPECTED = {
     "colocation": (W, G, W, W, G, G, G),
     "preemption": (G, W, W, G, G, G, G),
     "stop": (G, G, G, G, G, G, G),
+    "scaleDown": (G, G, G, G, G, G, G),
     "deletion": (G, G, G, G, G, G, G),
     "eviction": (G, G, G, G, G, G, G),
     "nextRun": (G, G, G, G, G, G, G),
@@ -195,6 +196,8 @@ class Shop:
                 fleet.apply(DB, {"restartedAt": self._now()})
             case "stop":
                 fleet.apply(DB, {"active": False, "restartedAt": self._now()})
+            case "scaleDown":
+                self.fleet.apply(SHOP, {"jobs": [service("web")], **ALL_AT_ONCE})
             case "deletion":
                 fleet.delete(SHOP)
             case "eviction":

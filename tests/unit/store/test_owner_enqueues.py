@@ -73,6 +73,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "proxied": {"app.example.com": "7"},
     "active_instance": "i",
     "pending_stops": (PendingStop(instance="i", since=7.0),),
+    "hold_until": NOW + 7,
     "gpu_index": 7,
     "devices": ("gpu-7",),
     "reservation": TakenFrom(name="r", uid="r"),

@@ -7,6 +7,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.move_phases import has_had_turn
+from rmctl.controllers.workloads.stop_time import longest_stop
 from rmctl.resources.endings import ENDED_PHASES
 from rmctl.resources.kinds.job import Move, MovePhase, MoveStep
 from rmctl.resources.kinds.migration import Migration
@@ -15,7 +16,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 
 STOP_MARGIN_SECONDS = 15.0
-"""Time allowed beyond the job's stop grace period before its old instance is killed."""
+"""Time allowed beyond the job's longest stop before its old instance is killed."""
 
 
 def current_move(builder: DecisionBuilder) -> Move:
@@ -154,8 +155,8 @@ def _timeout_seconds(builder: DecisionBuilder, phase: MovePhase) -> float | None
         case "startingTarget":
             return limits.starting_target_ms / 1000 + shared_node.longest_stop_seconds(builder)
         case "stoppingSource":
-            grace = builder.job.spec.stop_grace_seconds + STOP_MARGIN_SECONDS
-            return grace if stopping is None else stopping / 1000
+            stop = longest_stop(builder.job)
+            return stop.seconds + STOP_MARGIN_SECONDS if stopping is None else stop.wait_seconds + stopping / 1000
         case _:
             return None
 

@@ -1,0 +1,223 @@
+"""Deploys that fail no request, behind the real HAProxy, by apps without a SIGTERM handler."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections import Counter
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPException
+from itertools import count
+from pathlib import Path
+
+import pytest
+from ruamel.yaml import YAML
+
+from tests.architecture.tree import ROOT
+from tests.support import database_site
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.container_nodes import NETWORK_PROGRAMS, a_container_node
+from tests.support.fleet import Fleet
+from tests.support.lan import a_lan
+from tests.support.traffic_clients import in_background
+from tests.support.traffic_scenarios import HOST, OWN
+from tests.support.waiting import TIMEOUT_SECONDS, until
+
+pytestmark = [pytest.mark.needs("root", "ip", "haproxy"), pytest.mark.timeout(900)]
+APP = (ROOT / "tests/support/plain_app.py").read_text()
+WEB, ROUTE = "job/shop/primary/web", f"route/{HOST}"
+CONTAINER = pytest.param("container", marks=[pytest.mark.night, pytest.mark.needs(*NETWORK_PROGRAMS, "postgres")])
+
+
+class Site:
+    """Two edge nodes, which also run the app."""
+
+    def __init__(self, lan, stack, engines):
+        self.lan, self.directory = lan, lan.directory / "app"
+        self.has_image = bool(engines)
+        self.directory.mkdir()
+        self.directory.chmod(0o777)
+        flags = dict.fromkeys("ab", ())
+        for name in engines:
+            machine = lan.add_machine(name)
+            engine = stack.enter_context(a_container_node(machine.ip, enter=machine.enter))
+            engine.podman("load", stdin=database_site.image_archive())
+            flags[name] = ("--engine", f"unix:{engine.socket}", "--share=/usr", f"--share={self.directory}")
+        if engines:
+            stack.callback(Fleet.end, lan)  # while the engines are still there to stop the jobs
+        self.edges = [lan.join(name, "edge=yes", flags=flags[name]).ip for name in "ab"]
+        lan.apply("edge", "edge", {"nodes": "edge=yes"})
+        lan.set_certificate("lan", HOST)
+
+    def deploy(self, version, *flags, **entry):
+        fields = {"command": ["/usr/bin/python3", "-Sc", APP, "8101", str(self.directory)], "routes": [OWN]}
+        port = "8101/tcp"
+        if self.has_image:
+            port, fields["command"][3:] = "8101:8000/tcp", ("8000", "/app")
+            container = {"volumes": {"/usr": "/usr:ro", "/app": str(self.directory)}, "init": True}
+            fields |= {"image": database_site.IMAGE, "container": container | {"stopSignal": "SIGTERM"}}
+        job = a_job_entry(
+            env={"VERSION": str(version)},
+            readiness={"tcp": 8000 if self.has_image else 8101, "periodSeconds": 0.2},
+            requirements={"requiredCapacity": 0.1, "requiredHostPorts": [port]},
+            **fields | entry,
+        )
+        self.lan.apply("bundle", "shop", a_bundle(job, pool="default"), *flags)
+        if flags:
+            self.lan.wait(ROUTE, "Serving")
+
+    def send(self, number, path="/"):
+        """Send a POST through one of the edge nodes, and return its connection."""
+        connection = self.lan.connect(self.edges[number % 2], HOST, TIMEOUT_SECONDS)
+        connection.request("POST", path, b"%d" % number)
+        return connection
+
+    def posts(self):
+        path = self.directory / "posts"
+        return sorted(map(int, path.read_text().split())) if path.exists() else []
+
+    def restart_behind_a_hold(self, version, **entry):
+        """Return once the new instance is running, but is being kept from becoming ready."""
+        before = self.lan.get(WEB)["status"]["instanceId"]
+        (self.directory / "pause").touch()
+        self.deploy(version, **entry)
+        until(lambda: self.lan.get(WEB)["status"], lambda job: job.get("pid") and job.get("instanceId") != before)
+        assert self.lan.ready(ROUTE)["reason"] == "Holding"
+
+
+@contextmanager
+def a_site(engines):
+    with a_lan() as lan, ExitStack() as stack:
+        yield Site(lan, stack, engines)
+
+
+@pytest.fixture(params=["process", CONTAINER])
+def site(request):
+    with a_site("ab" if request.param == "container" else "") as site:
+        yield site
+
+
+def status_of(connection):
+    with closing(connection):
+        return connection.getresponse().status
+
+
+@contextmanager
+def steady_clients(site, *paths, method="POST", pause_seconds=0.02):
+    """Yield each request's status or error, by its number. A client keeps its connection, and never retries."""
+    numbers, results = count(), {}
+
+    def run(stop, ip, path):
+        connection = None
+        while not stop.wait(pause_seconds):
+            number = next(numbers)
+            try:
+                if connection is None or connection.sock is None:
+                    connection = site.lan.connect(ip, HOST, TIMEOUT_SECONDS)
+                connection.request(method, path, b"%d" % number if method == "POST" else None)
+                response = connection.getresponse()
+                response.read()
+                results[number] = response.status
+            except (OSError, HTTPException) as error:
+                results[number] = repr(error)
+                if connection is not None:
+                    connection.close()
+        if connection is not None:
+            connection.close()
+
+    with ExitStack() as clients:
+        for ip in site.edges:
+            for path in paths:
+                clients.enter_context(in_background(lambda stop, ip=ip, path=path: run(stop, ip, path)))
+        yield results
+
+
+def test_a_lone_job_finishes_its_open_request_and_its_successor_serves_the_held_ones(site):
+    site.deploy(1, "--wait")
+    slow = site.send(0, "/6")
+    until(site.posts)
+    site.restart_behind_a_hold(2, routes=[OWN | {"holdSeconds": 60}])
+    assert status_of(slow) == 200
+    held = [site.send(2 * number) for number in range(1, 501)]
+    site.send(1).close()  # a client that gives up
+    assert site.posts() == [0]
+    (site.directory / "pause").unlink()
+    assert Counter(map(status_of, held)) == {200: 500}
+    assert (site.posts(), (site.directory / "twice").exists()) == (list(range(0, 1001, 2)), False)
+
+
+@pytest.mark.night
+def test_updates_a_restart_and_a_drain_fail_no_request(site):
+    site.deploy(0, "--wait")
+    with steady_clients(site, "/", "/3") as results:
+        for version in (1, 2, 3):
+            site.deploy(version, "--wait")
+        site.lan.ok("restart", "shop", "--wait")
+        site.lan.ok("drain", site.lan.get(WEB)["status"]["node"], "--wait")
+        site.lan.wait(ROUTE, "Serving")
+        until(lambda: len(results) >= 500)
+    assert Counter(results.values()) == {200: len(results)}
+    assert (site.posts(), (site.directory / "twice").exists()) == (sorted(results), False)
+    assert "ConnectionsCut" not in site.lan.ok("events")
+
+
+@pytest.mark.night
+def test_held_requests_fail_when_the_replacement_exits_and_a_stop_waits_only_as_long_as_needed(site):
+    site.deploy(1, "--wait", drainSeconds=1)
+    endless = site.send(0, "/600")
+    until(site.posts)
+    site.restart_behind_a_hold(2, drainSeconds=1, routes=[OWN | {"holdSeconds": 60}])
+    assert (status_of(endless), "with 1 connection still open" in site.lan.ok("events")) == (502, True)
+    held = [site.send(number) for number in range(1, 21)]
+    for connection in held:
+        connection.sock.settimeout(20)  # well before the hold would time out
+    (site.directory / "fail").touch()
+    (site.directory / "pause").unlink()
+    assert (Counter(map(status_of, held)), site.posts()) == ({503: 20}, [0])
+
+    (site.directory / "fail").unlink()
+    patient = {"drainSeconds": 600, "routes": [OWN | {"holdSeconds": 0}]}
+    site.deploy(3, "--wait", **patient)
+    with closing(site.send(21)) as idle:
+        idle.getresponse().read()
+        site.deploy(4, "--wait", "--timeout=60s", **patient)
+
+
+@pytest.mark.night
+@pytest.mark.needs(*NETWORK_PROGRAMS, "postgres")
+def test_the_web_app_example_fails_no_request_without_its_sigterm_handler():
+    with a_site("a") as site:
+        lan = site.lan
+        lan.join("c")
+        example = Path(shutil.copytree(ROOT / "examples/14-web-app", lan.directory / "example"))
+        lines = (example / "app.py").read_text().splitlines(keepends=True)
+        (example / "app.py").write_text("".join(line for line in lines if "SIGTERM" not in line))
+        bundle = YAML(typ="safe").load(example / "app.yaml")
+        database, web = bundle["spec"]["jobs"]
+        start = "initdb -NU postgres; echo host all all all trust > /data/pg_hba.conf; exec postgres -h '*' -k /tmp"
+        volumes = {"/data": "pg", "/usr": "/usr:ro"}  # the machine's PostgreSQL stands in for the public image
+        database |= {"image": database_site.IMAGE, "command": ["sh", "-c", start], "container": {"volumes": volumes}}
+
+        def apply(**fields):
+            web.update(fields)
+            (example / "app.yaml").write_text(json.dumps(bundle))
+            lan.ok("apply", "-f", str(example / "app.yaml"), "--wait")
+
+        def web_jobs():
+            jobs = json.loads(lan.ok("get", "jobs", "-o", "json"))["items"]
+            return [job for job in jobs if job["spec"]["jobName"].startswith("web")]
+
+        lan.ok("secret", "set", "visits", "password", stdin="not-checked")
+        apply(routes=[OWN])
+        lan.wait(ROUTE, "Serving")
+        visits = steady_clients(site, "/", method="GET", pause_seconds=0.2)
+        with visits as counted, steady_clients(site, "/healthz", method="GET") as checks:
+            apply(env=web["env"] | {"VERSION": "2"})
+            lan.ok("undo", "bundle/visits", "--wait")
+            del web["env"]["VERSION"]
+            lan.ok("drain", max(job["status"]["node"] for job in web_jobs()), "--wait")
+            apply(count=1)
+            until(lambda: len(web_jobs()) == 1)
+            until(lambda: len(counted) + len(checks) >= 5000, timeout=300)
+        results = [*counted.values(), *checks.values()]
+        assert Counter(results) == {200: len(results)}

@@ -1,0 +1,45 @@
+"""A web app without a SIGTERM handler: `plain_app.py PORT DIRECTORY`.
+
+It appends each POST's body to `DIRECTORY/posts`, and takes as many seconds as the path says. It does not start while
+`DIRECTORY/pause` exists, exits if it finds `DIRECTORY/fail`, and creates `DIRECTORY/twice` beside another instance.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import sys
+import time
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from socketserver import ThreadingTCPServer
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def do_POST(self) -> None:
+        with (directory / "posts").open("ab") as posts:
+            posts.write(self.rfile.read(int(self.headers["Content-Length"])) + b"\n")
+        time.sleep(float(self.path[1:] or 0))
+        body = os.environ["RM_INSTANCE"].encode()
+        self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+
+
+class Server(ThreadingTCPServer):
+    request_queue_size = 1024
+    allow_reuse_address = True
+
+
+if __name__ == "__main__":
+    directory = Path(sys.argv[2])
+    try:
+        fcntl.flock(os.open(directory / "lock", os.O_CREAT), fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        (directory / "twice").touch()
+    while (directory / "pause").exists():
+        time.sleep(0.05)
+    if (directory / "fail").exists():
+        sys.exit(1)
+    Server(("0.0.0.0", int(sys.argv[1])), Handler).serve_forever()
