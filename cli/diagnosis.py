@@ -27,6 +27,7 @@ MAX_QUEUE_DELAY_SECONDS = 30.0
 MAX_CLOCK_SKEW_SECONDS = 2.0
 MAX_PINNED_FRAMES = 2000
 MAX_NAMED_AGENTS = 10
+MAX_NAMED_VOLUMES = 20
 MIN_PYTHON = (3, 11)
 MISMATCHES = {
     "StaleDatabase": "this database was superseded by a restore, and these agents have switched to the restored one",
@@ -168,6 +169,14 @@ def connections(facts: dict[str, Any]) -> Iterator[Finding]:
         count = f"{len(others)} of {len(facts['agents'])}"
         names = abridged(others, MAX_NAMED_AGENTS)
         yield Finding("warn", "nodes", f"{count} not connected: {names}; check their agent logs")
+
+
+def volumes(facts: dict[str, Any]) -> Iterator[Finding]:
+    """Report the data that a dead disk would take with it. Servers before 0.4.0 report nothing."""
+    yield from (Finding("warn", "volumes", problem) for problem in facts.get("backupProblems", ()))
+    if unprotected := facts.get("volumesWithoutBackup"):
+        remedy = "set spec.backup, or run `rmctl volume backup NAME` if it is set"
+        yield Finding("warn", "volumes", f"no backup of {abridged(unprotected, MAX_NAMED_VOLUMES)}; {remedy}")
 
 
 def stored_specs(facts: dict[str, Any]) -> Iterator[Finding]:

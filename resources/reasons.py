@@ -33,6 +33,8 @@ class Meaning(NamedTuple):
     """It can be what a deletion is waiting for. Any other reason predates the deletion."""
     lacks_data: bool = False
     """The data of a volume cannot be read, so it can be neither mounted, moved nor backed up."""
+    concerns_backups: bool = False
+    """The volume and its jobs are working, but it may be impossible to restore."""
 
     # The rest applies to jobs.
     for_owner: str = ""
@@ -147,7 +149,8 @@ TemplateReason = (
 )
 VolumeReason = (
     Annotated[Literal["New", "InUse", "Unused", "Filling"], HEALTHY]
-    | Annotated[Literal["Filling", "BackupFailed"], BLOCKED]
+    | Annotated[Literal["Filling"], BLOCKED]
+    | Annotated[Literal["BackupFailed"], Meaning("blocked", concerns_backups=True)]
     | Annotated[Literal["Lost"], Meaning("blocked", lacks_data=True)]
     | Annotated[Literal["Unclaimed"], Meaning("needsOperator", lacks_data=True)]
 )

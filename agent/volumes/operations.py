@@ -155,7 +155,8 @@ class CopyOperations:
     async def _back_up(self, request: BackUp) -> Snapshot:
         name, instance = request.copy.name, self._supervisor.find(request.dump_instance)
         async with self._using(name), self._open_repository(request.repository, name) as helper:
-            self._copies.note(name, size_bytes=await helper.measure())
+            if not request.survey:
+                self._copies.note(name, size_bytes=await helper.measure())
             return await restic.back_up(helper, request, instance, partial(self._copies.note, name))
 
     async def _fill(self, effect: str, request: FillCopy) -> Snapshot | None:

@@ -90,6 +90,8 @@ async def back_up(helper: Helper, request: BackUp, instance: JobInstance | None,
         await helper.run("lock the repository", "restic tag --host=none --add=none", stall_seconds=OPEN_SECONDS)
     snapshot = Snapshot("", 0, 0, "files", "") if request.prepare_only else await _save(helper, request, instance, note)
     snapshot = replace(snapshot, is_first=bool(created))
+    if request.survey:
+        snapshot = replace(snapshot, others=sum(each.host != request.host for each in await list_snapshots(helper)))
     return await tidy(helper, request, snapshot, datetime.now(UTC))
 
 

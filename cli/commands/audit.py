@@ -20,6 +20,7 @@ from rmctl.cli.diagnosis import (
     server_clock,
     stopped_server,
     stored_specs,
+    volumes,
 )
 from rmctl.cli.errors import ENVIRONMENT, FAILED, ApiStatusError, Unreachable, UsageError
 from rmctl.cli.output.formats import emit, emit_json
@@ -123,7 +124,7 @@ def doctor(
     elif facts is None:
         store_findings = stopped_server(session, data, unreachable)
     else:
-        store_findings = [*database(facts), *agents(facts), *connections(facts), *stored_specs(facts)]
+        store_findings = [*database(facts), *agents(facts), *connections(facts), *volumes(facts), *stored_specs(facts)]
         store_findings.append(server_clock(facts, session.now()))
     sections: dict[str, list[Finding]] = {"database": store_findings, "machine": machine(session, facts, data)}
     if bundle is not None:

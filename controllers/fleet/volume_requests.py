@@ -174,6 +174,7 @@ def _get_idle(tx: Tx, ref: Ref) -> tuple[Volume, VolumeStatus]:
     volume, status = _get(tx, ref)
     if volume.deleting:
         raise VolumeRefused(ref, "is being deleted")
+    status = status.without_optional_backup()
     if status.operation is not None:
         raise VolumeRefused(ref, f"is busy: its {status.operation.action} has not finished", command("why", ref))
     return volume, status

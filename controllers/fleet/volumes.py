@@ -37,8 +37,8 @@ class Site:
     """Whether the node has yet to connect after a restore of the server's database."""
     has_reported: bool = False
     """Whether its stored reports list all of its copies."""
-    knows_triggers: bool = False
-    """Whether its agent accepts a backup's `trigger`."""
+    is_current: bool = False
+    """Whether its agent accepts the requests that are new in 0.4.0, such as a backup's `trigger`."""
 
     @classmethod
     def of(cls, name: str, node: Node | None, facts: NodeFacts | None, epoch: int) -> Site:
@@ -55,7 +55,7 @@ class Site:
             drivers=frozenset(versions),
             is_stale=is_stale,
             has_reported=facts is not None and facts.reports_copies and not is_stale,
-            knows_triggers=not is_older(versions.get(VOLUMES_DRIVER, ""), "0.4.0"),
+            is_current=not is_older(versions.get(VOLUMES_DRIVER, ""), "0.4.0"),
         )
 
     @classmethod

@@ -36,6 +36,7 @@ DEFAULT_DELAYS: dict[str, float] = {
     "Unschedulable": 600,
     "Underflow": 600,
     "ResilienceDegraded": 900,
+    "BackupFailed": 900,
 }
 """How long each condition or reason must persist before it is reported, in seconds.
 

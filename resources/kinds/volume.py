@@ -120,6 +120,35 @@ class Backup(Frozen):
     """`files`, `tar` or `dump`. A plain `dump` can be exported, but not restored."""
 
 
+class BackupFailure(Frozen):
+    """A failed attempt that no good backup has followed."""
+
+    at: Instant
+    """When the attempt failed."""
+    error: str
+    """Why it failed."""
+    is_check: bool = False
+    """Whether only the check of a new repository has failed."""
+    retry_at: Instant | None = None
+    """When the backup is retried. If unset, the next attempt is the scheduled one."""
+    scheduled_at: Instant | None = None
+    """When the backup was scheduled for. Unset once an attempt has stopped the users."""
+
+
+class RepositoryStatus(Frozen):
+    """What the first backup to a repository depends on."""
+
+    url: str
+    """The repository's location."""
+    state: Literal["unchecked", "empty", "occupied", "inUse"] = "unchecked"
+    """`empty`: it has no backups of other data, so the first backup is taken as soon as that stops no job. `occupied`:
+    the first backup is left to the schedule, because it would displace those backups as the latest."""
+    check_at: Instant | None = None
+    """When the repository is checked."""
+    others: int = 0
+    """The number of backups of other data that the check has found."""
+
+
 class Operation(Frozen):
     """A backup, or a change of the current copy."""
 
@@ -144,6 +173,10 @@ class Operation(Frozen):
     """The names of the volumes that switch together: those of a move, or of a bundle's restore."""
     automatic: bool = False
     """Whether a schedule, `restoreAfterSeconds` or a drain started the operation."""
+    optional: bool = False
+    """Whether it is a first backup or a retry, which gives way to any request until it has stopped the users."""
+    scheduled_at: Instant | None = None
+    """For a scheduled backup and its retries, the time that it was scheduled for."""
     stops_users: bool = False
     """For a backup, whether the users are stopped while it is taken."""
     force: bool = False
@@ -184,6 +217,10 @@ class VolumeStatus(Status):
     """The last five finished operations, newest first."""
     last_backup: Backup | None = None
     """The last good backup that this server has taken or restored."""
+    backup_failure: BackupFailure | None = None
+    """Set from a failed backup until one succeeds."""
+    repository: RepositoryStatus | None = None
+    """The state of the backup repository."""
     next_backup_at: Instant | None = None
     """When the next backup is due."""
     backups_since: Instant | None = None
@@ -217,6 +254,16 @@ class VolumeStatus(Status):
         copies = tuple(updated(copy, expires_at=None) for copy in self.copies)
         operation = self.operation and updated(self.operation, error="the server was restored from a backup")
         return updated(self, epoch=epoch, copies=copies, operation=operation)
+
+    def without_optional_backup(self) -> VolumeStatus:
+        """Drop a first backup or a retry, which begins again later if it is still needed."""
+        operation, current = self.operation, self.current
+        if operation is None or not operation.optional or operation.stopped_at is not None:
+            return self
+        status = updated(self, operation=None)
+        if current is None or operation.phase != "filling":
+            return status
+        return status.with_copy(updated(current, sealed=True))  # unsealing a copy cancels its backup
 
     def find_named(self, node: str, name: str) -> Copy | None:
         return next((copy for copy in self.copies if (copy.node, copy.name) == (node, name)), None)

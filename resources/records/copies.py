@@ -87,6 +87,8 @@ class Snapshot:
     """The short ID and time of each backup that retention then removed."""
     discarded: int = 0
     """The number of incomplete snapshots that maintenance removed."""
+    others: int = 0
+    """The number of good backups of other hosts, if the request asked for it."""
 
     @staticmethod
     def parse(text: str) -> Snapshot:
@@ -94,9 +96,9 @@ class Snapshot:
         return Snapshot(**values | {"expired": tuple(map(tuple, values.get("expired", ())))})
 
     def encode(self) -> str:
-        """Removals are omitted if there are none, because servers and clients of 0.3.0 reject unknown fields."""
-        values = asdict(self)
-        return json.dumps({name: v for name, v in values.items() if v or name not in ("expired", "discarded")})
+        """Newer fields are omitted if they are empty, because servers and clients of 0.3.0 reject unknown fields."""
+        newer = ("expired", "discarded", "others")
+        return json.dumps({name: v for name, v in asdict(self).items() if v or name not in newer})
 
 
 class LegacyName(NamedTuple):

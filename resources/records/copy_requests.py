@@ -60,6 +60,8 @@ class BackUp:
     """Only open or create the repository, and maintain it."""
     trigger: Literal["", "schedule", "manual"] = ""
     """Empty if the server or the agent is of 0.3.0. The result then lists no removals."""
+    survey: bool = False
+    """With `prepare_only`, also count the good backups of other hosts."""
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.records.agent_report import Driver
@@ -92,6 +92,8 @@ class FakeCopies:
             case BackUp():
                 snapshots = self.storage.snapshots.setdefault(request.repository.url, [])
                 snapshot = Snapshot(f"{len(snapshots):08x}", self.now(), len(copy.writes), "files", request.host)
+                if request.survey:
+                    snapshot = replace(snapshot, others=sum(each.host != request.host for each, _ in snapshots))
                 snapshots += [] if request.prepare_only else [(snapshot, copy.writes)]
                 return Applied(snapshot.encode())
 

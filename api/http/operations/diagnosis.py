@@ -20,8 +20,10 @@ from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.placement import CONTAINER, PROCESS
 from rmctl.resources import conditions
+from rmctl.resources.backups import OVERDUE
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.health import health_of
+from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.copies import RESTIC, RSYNC, VOLUMES_DRIVER
@@ -42,9 +44,7 @@ class DiagnosisRoutes(RouteGroup):
             return messages.json_response(await self._threads.read(lambda tx: describe_node(tx, node)))
         if problem := await find_write_problem(self._services.store, self._threads):
             raise Problem(503, "ServiceUnavailable", problem, retry_after=1)
-        content = await self._threads.read(
-            lambda tx: diagnosis.content(tx) | describe_agents(tx) | describe_traffic(tx) | check_specs(tx)
-        )
+        content = await self._threads.read(_describe_content)
         database = await asyncio.to_thread(diagnosis.file, self._services.store)
         server = self._services.server
         if self._services.store.server:
@@ -61,6 +61,10 @@ class DiagnosisRoutes(RouteGroup):
             if files is None or key not in files.keys(project, name)
         ]
         return {**content, "secrets": len(stored_keys), "secretsMissing": missing}
+
+
+def _describe_content(tx: Tx) -> Document:
+    return diagnosis.content(tx) | describe_agents(tx) | describe_traffic(tx) | describe_volumes(tx) | check_specs(tx)
 
 
 def describe_agents(tx: Tx) -> Document:
@@ -105,6 +109,24 @@ def describe_traffic(tx: Tx) -> Document:
             each.node for each in agents if any(driver.id == PROCESS for driver in each.inventory.drivers)
         ],
     }
+
+
+def describe_volumes(tx: Tx) -> Document:
+    """Return the persistent volumes that have no backup of their data, and the problems of the backups."""
+    unprotected, problems = [], []
+    for ref in listing.list_refs(tx, "volume"):
+        with suppress(Corrupt):  # reported separately
+            volume = resources.get(tx, ref)
+            assert isinstance(volume, Volume)
+            name = str(ref) if ref.project == "default" else f"{ref} in project {ref.project}"
+            if volume.is_persistent and volume.status.has_data and volume.status.last_backup is None:
+                unprotected.append(name)
+            health, overdue = health_of(volume), conditions.find(volume.status.conditions, OVERDUE)
+            if health.meaning.concerns_backups:
+                problems.append(f"{name} {health.message}")
+            elif overdue is not None and overdue.status == "True":
+                problems.append(f"{name} {overdue.message}")
+    return {"volumesWithoutBackup": unprotected, "backupProblems": problems}
 
 
 def _has_own_problem(route: Any) -> bool:

@@ -26,11 +26,17 @@ class VolumePresenter(Presenter[Volume]):
         retired = sum(copy.state == "retired" for copy in status.copies)
         users = status.users and f"used by {abridged(status.users, 2)}"
         state = joined(_size(status.current), users or "") if self.ready.reason in ("InUse", "Unused") else ""
-        backup = f"backed up {self._ago(status.last_backup.at)}" if status.last_backup else ""
-        attempt = next((past for past in status.finished if past.action == "backup"), None)
-        if attempt and attempt.error and self.ready.reason != "BackupFailed":
-            backup = joined(backup, "the last backup failed")
-        return joined(state or self.ready.message, backup, f"{retired} retired" if retired else "", separator="; ")
+        return joined(
+            state or self.ready.message, self._backup(), f"{retired} retired" if retired else "", separator="; "
+        )
+
+    def _backup(self) -> str:
+        volume, status = self.resource, self.resource.status
+        if status.last_backup is not None:
+            return f"backed up {self._ago(status.last_backup.at)}"
+        if not (volume.is_persistent and status.has_data):
+            return ""
+        return "no backup policy" if volume.spec.backup is None else "no backup yet"
 
     def since(self) -> float:
         operation = self.resource.status.operation

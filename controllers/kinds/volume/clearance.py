@@ -14,7 +14,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes import Group
 from rmctl.controllers.workloads import disruption
 from rmctl.controllers.workloads.disruption import Budget, Proceed, Request, Wait
-from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.instants import earliest, whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job, Permit
@@ -60,7 +60,10 @@ class Clearance(NamedTuple):
 
 def read_clearance(volume: Volume, users: Sequence[Job], reader: FleetReader) -> Clearance:
     """Return the rules' answer if the volume is about to stop jobs, and otherwise an empty clearance."""
-    operation, due = volume.status.operation, volume.status.next_backup_at
+    operation, failure = volume.status.operation, volume.status.backup_failure
+    due = earliest((volume.status.next_backup_at, None if failure is None else failure.retry_at))
+    if volume.status.repository is not None and volume.status.repository.state == "empty" and not is_in_use(users):
+        due = reader.now
     if operation is None:
         is_due = due is not None and due <= reader.now and backup_stops_users(volume, users)
         return _ask(users, Request("scheduledBackup"), reader) if is_due else Clearance()
@@ -79,6 +82,10 @@ def backup_stops_users(volume: Volume, users: Sequence[Job]) -> bool:
     """A dump needs a running job, so the files are backed up instead while there is none."""
     policy, is_idle = volume.spec.backup, all(job.status.phase != "running" for job in users)
     return policy is not None and (policy.stop or (policy.dump is not None and is_idle))
+
+
+def is_in_use(users: Sequence[Job]) -> bool:
+    return any(job.status.phase in ("starting", "running") for job in users)
 
 
 def _ask(jobs: Sequence[Job], request: Request, reader: FleetReader) -> Clearance:

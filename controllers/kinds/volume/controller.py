@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.volume import copies, operations, report
+from rmctl.controllers.kinds.volume import backups, copies, operations, report
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.kinds.volume.view import VolumeView, observe
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -117,9 +117,10 @@ STEPS: tuple[Callable[[DecisionBuilder], DecisionBuilder], ...] = (
     copies.follow_reports,
     copies.follow_claim,
     copies.follow_users,
+    backups.withdraw,
     operations.advance,
     operations.restore_after_loss,
-    operations.schedule_backup,
+    backups.schedule,
     report.hold_users,
     copies.command_nodes,
     report.report,

@@ -12,7 +12,7 @@ from rmctl.controllers.providers.agent_driver import PULL
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, ForgetEffects
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.volume import Copy, Volume, VolumeStatus
+from rmctl.resources.kinds.volume import Action, Copy, Operation, Volume, VolumeStatus
 from rmctl.resources.model import updated
 from rmctl.resources.records.copy_requests import CopyRequest, to_document
 from rmctl.resources.records.effect import CANCELLED, PULL_REFUSED, Effect, EffectRecord
@@ -39,6 +39,12 @@ class DecisionBuilder(Builder[VolumeStatus]):
 
     def without_copy(self, copy: Copy) -> DecisionBuilder:
         return self.with_status(copies=tuple(other for other in self.status.copies if other.id != copy.id))
+
+    def find_ended(self, action: Action) -> Operation | None:
+        """Return the operation of this kind that has ended in this reconcile."""
+        before = self.volume.status.operation
+        after = None if before is None or before.action != action else self.status.find_operation(before.id)
+        return after if after is not None and after.ended_at is not None else None
 
     def noting(self, message: str, *, warning: bool = False) -> DecisionBuilder:
         return self.adding(events=(Event("VolumeUpdated", message, "Warning" if warning else "Normal"),))

@@ -33,28 +33,8 @@ IMPORT_TIMEOUT_SECONDS = 300.0
 READY_TIMEOUT_SECONDS = 600.0
 """How long a move waits for its users to become ready, before it keeps its source as a retired copy."""
 RECHECK_SECONDS = 5.0
-BLOCKED_RECHECK_SECONDS = 30.0
-"""The users enqueue the volume when they change, but their peers do not."""
 RESTORE_RETRY_SECONDS = 60.0
 MAINTENANCE_SECONDS = 7 * 86_400.0
-
-
-def schedule_backup(builder: DecisionBuilder) -> DecisionBuilder:
-    """Start a backup when one is due. A time that was missed, or fell into another operation, is made up once.
-
-    A backup that may have to wait for long is not begun, because the volume would refuse every other operation.
-    """
-    backup, status = builder.volume.spec.backup, builder.status
-    if backup is None or not status.has_data:
-        return builder.with_status(next_backup_at=None, backups_since=None)
-    upcoming = backup.schedule.next_after(builder.now)
-    due = min(upcoming, status.next_backup_at or upcoming)
-    if due <= builder.now and status.operation is None and builder.view.clearance.is_blocked:
-        builder = builder.requeue_at(builder.now + BLOCKED_RECHECK_SECONDS)
-    elif due <= builder.now and status.operation is None:
-        builder, due = builder if status.unclaimed else _begin(builder, "backup"), upcoming
-    builder = builder.with_status(next_backup_at=due, backups_since=status.backups_since or builder.now)
-    return builder.requeue_at(due if due > builder.now else None)
 
 
 def restore_after_loss(builder: DecisionBuilder) -> DecisionBuilder:
@@ -70,7 +50,7 @@ def restore_after_loss(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     failures = (past.ended_at or 0 for past in status.finished if past.action == "restore" and past.error)
     due = max((site.lost_at or 0) + delay, next(failures, 0) + RESTORE_RETRY_SECONDS)
-    return _begin(builder, "restore", backup.id) if due <= builder.now else builder.requeue_at(due)
+    return begin(builder, "restore", snapshot=backup.id) if due <= builder.now else builder.requeue_at(due)
 
 
 def restores_itself(builder: DecisionBuilder) -> bool:
@@ -83,9 +63,10 @@ def _wants_to_run(job: Job) -> bool:
     return job.spec.active and not job.deleting and ending_of(job) is None
 
 
-def _begin(builder: DecisionBuilder, action: Action, snapshot: str = "") -> DecisionBuilder:
+def begin(builder: DecisionBuilder, action: Action, **fields: Any) -> DecisionBuilder:
+    """Begin an operation that nobody has requested."""
     operation_id = new_id(builder.now, builder.volume.uid, action)
-    operation = Operation(id=operation_id, action=action, started_at=builder.now, snapshot=snapshot, automatic=True)
+    operation = Operation(id=operation_id, action=action, started_at=builder.now, automatic=True, **fields)
     return builder.with_status(operation=operation).requeue_at(builder.now)
 
 
@@ -217,7 +198,8 @@ def _await_turn(builder: DecisionBuilder, operation: Operation) -> DecisionBuild
 
 def _await_clearance(builder: DecisionBuilder, operation: Operation, clearance: Clearance) -> DecisionBuilder:
     if clearance.is_blocked and operation.action == "backup" and operation.automatic:
-        return builder.with_status(operation=None, next_backup_at=operation.started_at)  # it is due again
+        due = builder.status.next_backup_at if operation.optional else operation.scheduled_at or operation.started_at
+        return builder.with_status(operation=None, next_backup_at=due)  # it is due again
     wait = clearance.wait
     bundle = wait.job.spec.bundle if wait is not None and wait.reason == "Active" else None
     return _poll(builder.with_status(operation=updated(operation, awaits_switch_of=bundle)), clearance.describe())
@@ -322,6 +304,8 @@ def _back_up(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     policy, repository, copy = builder.volume.spec.backup, _repository(builder), _copy_of(builder, operation)
     if policy is None or repository is None:
         return _fail(builder, operation, "spec.backup was removed")
+    if copy.sealed and operation.phase == "filling":  # an earlier backup is being cancelled
+        return builder
     step, maintained_at = f"backup/{operation.id}/{operation.phase}", builder.status.maintained_at
     is_due = operation.automatic and operation.started_at >= (maintained_at or builder.now) + MAINTENANCE_SECONDS
     request = BackUp(

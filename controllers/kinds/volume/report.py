@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.volumes import old_engine_name
+from rmctl.controllers.kinds.volume import backup_report
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.kinds.volume.operations import restores_itself
 from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.resources import deletion
-from rmctl.resources.backups import OVERDUE
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.volume import ABORTED, Copy, Operation
+from rmctl.resources.kinds.volume import Copy, Operation
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.reasons import VolumeReason, meaning_of
 
@@ -45,44 +44,27 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     if operation is not None:
         state = state if operation.action in ("backup", "verify") or operation.switched_at else "Filling"
         message = _activity(operation) + (builder.waiting and f": {builder.waiting}")
-        if operation.action == "backup" and (wait := _backup_wait(builder)):
+        if operation.action == "backup" and (wait := backup_report.describe_wait(builder)):
             message = f"is waiting to be backed up: {wait}"
-    elif is_ready and (wait := _backup_wait(builder)):
+    elif is_ready and (wait := backup_report.describe_wait(builder)):
         message += f"; its backup is waiting: {wait}"
+    elif is_ready and (first := backup_report.describe_first_backup(builder)):
+        message += f"; {first}"
     ready = condition("Ready", is_ready, state, message)
-    if is_ready and (error := _find_backup_failure(builder)):
-        failure = f"the last backup failed, and there is no recent one: {error}"
+    if is_ready and (failure := backup_report.describe_failure(builder)):
         ready = condition("Ready", False, "BackupFailed", f"{message}; {failure}")
     if builder.volume.deleting and status.copies:
         ready = condition("Ready", False, "Deleting", deletion.progress(_removal(builder, status.copies[0])))
     ready = ready.because_of(_find_lost_node(builder))
     stalled = condition("Stalled", True, state, message) if _needs_operator(builder, state) else _stalled(builder)
     builder = builder.with_status(state=state, users=users, conditions=(ready, *filter(None, [stalled])))
-    return _report_loss(_report_backups(builder))
+    return _report_loss(backup_report.report_age(builder))
 
 
 def _find_lost_node(builder: DecisionBuilder) -> Ref | None:
     copy = builder.status.current
     site = None if copy is None else builder.site(copy)
     return Ref("node", site.name) if site is not None and site.exists and site.is_lost else None
-
-
-def _find_backup_failure(builder: DecisionBuilder) -> str:
-    """Return the error of this data's last backup, unless an earlier one is recent enough."""
-    policy, status = builder.volume.spec.backup, builder.status
-    attempt = next((past for past in status.finished if past.action == "backup" and past.error != ABORTED), None)
-    if policy is None or attempt is None or status.backups_since is None or attempt.started_at < status.backups_since:
-        return ""
-    last = status.last_backup
-    return attempt.error if last is None or builder.now >= last.at + policy.max_age_hours * 3600 else ""
-
-
-def _backup_wait(builder: DecisionBuilder) -> str:
-    """Return the disruption rule that a backup is waiting for, or an empty string."""
-    operation, clearance = builder.status.operation, builder.view.clearance
-    if operation is None:
-        return clearance.describe() if clearance.is_blocked and builder.volume.spec.backup is not None else ""
-    return clearance.describe() if (operation.action, operation.phase) == ("backup", "filled") else ""
 
 
 def _state(builder: DecisionBuilder) -> tuple[VolumeReason, str]:
@@ -171,23 +153,6 @@ def _stalled(builder: DecisionBuilder) -> Condition | None:
         return None
     adopt = quoted("volume adopt", Name(builder.volume.ref))
     return condition("Stalled", True, "NotReady", f"its move failed: {last.error}. Run {adopt} to go back")
-
-
-def _report_backups(builder: DecisionBuilder) -> DecisionBuilder:
-    policy, status = builder.volume.spec.backup, builder.status
-    if policy is None or status.backups_since is None:
-        return builder
-    last, limit = status.last_backup, policy.max_age_hours * 3600
-    due = max(status.backups_since, 0 if last is None else last.at) + limit
-    message = "has no backup yet" if last is None else f"was last backed up at {rfc3339(int(last.at))}"
-    if is_overdue := builder.now >= due:
-        attempt = next((past for past in status.finished if past.action == "backup"), None)
-        cause = f"; the last attempt failed: {attempt.error}" if attempt is not None and attempt.error else ""
-        if wait := _backup_wait(builder):
-            cause = f"; it is waiting: {wait}"
-        message += f", and should have one every {format_duration(limit)}{cause}"
-    overdue = condition(OVERDUE, is_overdue, OVERDUE if is_overdue else "NotYet", message)
-    return builder.with_status(conditions=(*status.conditions, overdue)).requeue_at(None if is_overdue else due)
 
 
 def _report_loss(builder: DecisionBuilder) -> DecisionBuilder:

@@ -20,13 +20,13 @@ def flags(policy: VolumeBackup, operation: Operation) -> tuple[str, ...]:
 
 
 def trigger(operation: Operation, site: Site) -> Literal["", "schedule", "manual"]:
-    if not site.knows_triggers:
+    if not site.is_current:
         return ""
     return "schedule" if operation.automatic else "manual"
 
 
 def find_warning(policy: VolumeBackup, operation: Operation, site: Site) -> str:
-    if policy.keep is None or operation.automatic or site.knows_triggers:
+    if policy.keep is None or operation.automatic or site.is_current:
         return ""
     return (
         f"the agent on {site.name} is too old to mark a backup as manual, so after {RECENT_HOURS} hours backup.keep "

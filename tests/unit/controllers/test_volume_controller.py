@@ -257,7 +257,8 @@ def test_an_automatic_restore_needs_fenced_users(fleet: ElasticFleet, rule: str,
 def test_a_failed_restore_leaves_the_job_untouched(fleet: ElasticFleet) -> None:
     shop_with_data(fleet)
     fleet.apply(PG, {"backup": BACKUP})
-    assert (run(fleet, "restore").error, copies(fleet)) == ("the repository has no such backup", [("a", "current")])
+    failed = run(fleet, "restore", snapshot="deadbeef")
+    assert (failed.error, copies(fleet)) == ("the repository has no such backup", [("a", "current")])
     assert (len(fleet.agents["a"].starts), len(fleet.agents["a"].copies.by_name)) == (1, 1)
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from rmctl.api.http.operations.switching import request_switch
 from rmctl.api.http.pages.forms import CHANGED, FormSigner
-from rmctl.controllers.fleet import drains
+from rmctl.controllers.fleet import drains, volume_requests
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.failover import Role, SwitchRequest
 from rmctl.resources.model import updated
@@ -185,7 +185,7 @@ def test_removing_a_protection_previews_the_drain_that_it_releases(scene: Incide
 def test_a_lost_nodes_volume_is_restored_from_its_backup(scene: IncidentScene, ben: User) -> None:
     fleet = scene.fleet
     assert (ben.offered(PG), ben.offered("node/a")) == (
-        ["Back up", "Pause", "Reconcile"],
+        ["Back up", "Restore", "Pause", "Reconcile"],
         ["Cordon", "Drain", "Reconcile"],
     )
     assert ben.do(f"{PG}/back-up")[:2] == ([], {"shop/primary/db": "keeps running on a"})
@@ -218,6 +218,8 @@ def test_a_lost_nodes_volume_is_restored_from_its_backup(scene: IncidentScene, b
 
 def test_without_a_usable_backup_there_is_no_restore(scene: IncidentScene, ben: User) -> None:
     fleet = scene.fleet
+    fleet.write(lambda tx: volume_requests.begin(tx, ref_of(PG), "reset"))  # the first backup is of other data now
+    fleet.advance(3, step=1)
     fleet.copy_result = lambda *_: Rejected("disk full")
     scene.back_up()
     scene.silence("a")

@@ -101,9 +101,9 @@ def deploy(fleet: TrafficFleet, name: str, *entries: Any, project: str = "defaul
     fleet.advance(3)
 
 
-def deploy_shop(fleet: TrafficFleet) -> None:
+def deploy_shop(fleet: TrafficFleet, **policy: Any) -> None:
     deploy(fleet, "shop", DATABASE, volumes=["pg"], persistentVolumes=True)
-    fleet.apply(PG, {"backup": BACKUP})
+    fleet.apply(PG, {"backup": {**BACKUP, **policy}})
 
 
 def deploy_site(fleet: TrafficFleet, project: str, *hosts: str) -> None:
@@ -142,7 +142,7 @@ def messages(fleet: TrafficFleet, alert: Ref) -> list[dict[str, Any]]:
 def test_dead_nodes_lead_every_view(fleet, reading):
     fleet.write(lambda tx: resources.replace(tx, resources.get(tx, ref_of("node/a")), labels={"edge": "yes"}))
     fleet.apply("edge/default", {"nodes": "edge=yes"})
-    deploy_shop(fleet)
+    deploy_shop(fleet, stop=True)  # so that there is no first backup
     deploy_site(fleet, "default", "a.example.org", "b.example.org")
     lose(fleet, "a", "b")
     chain = ("bundle/shop", "job/shop/primary/database", PG, "node/b")
@@ -300,14 +300,15 @@ def test_a_volume_that_is_gone_from_its_node_is_a_root(fleet, reading):
         assert reader.first_screen() == (f"{PG} is lost. shop has no database.", f"rmctl why {PG}")
 
 
-def test_a_volume_whose_only_backup_failed_is_a_problem_until_one_succeeds(fleet, reading):
+def test_a_volume_whose_last_backup_failed_is_a_problem_until_one_succeeds(fleet, reading):
     deploy_shop(fleet)
     back_up(fleet, fails=True)
     with reading(fleet) as reader:
         assert reader.first_screen() == (f"{PG} has a failed backup.", f"rmctl why {PG}")
     back_up(fleet, fails=False)
+    assert fleet.condition(PG)[0] == "InUse"
     back_up(fleet, fails=True)
-    assert (fleet.condition(PG)[0], fleet.condition("bundle/shop")[0]) == ("InUse", "AllRunning")
+    assert (fleet.condition(PG)[0], fleet.condition("bundle/shop")[0]) == ("BackupFailed", "AllRunning")
 
 
 def test_a_job_that_finds_no_other_node_and_its_dependent_blame_the_lost_one(fleet):

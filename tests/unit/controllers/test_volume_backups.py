@@ -1,0 +1,205 @@
+"""A volume's first backup, and the retries of a failed one, with all controllers and scripted agents."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from rmctl.api.http.operations.diagnosis import describe_volumes
+from rmctl.cli import diagnosis
+from rmctl.controllers.fleet import volume_requests
+from rmctl.resources.model import updated
+from rmctl.resources.records.agent_report import Driver
+from rmctl.resources.records.copies import VOLUMES_DRIVER, Snapshot
+from rmctl.resources.records.copy_requests import BackUp
+from rmctl.resources.records.effect import Deferred, Rejected
+from rmctl.store import resources
+from tests.support.elastic_fleet import DRIVERS, ElasticFleet, ref_of
+from tests.unit.controllers.test_volume_controller import (  # noqa: F401 - fixtures
+    BACKUP,
+    DB,
+    PG,
+    SHOP,
+    clouds,
+    fleet,
+    run,
+    shop,
+    shop_with_data,
+)
+
+# ruff: noqa: F811
+
+URL = "/backups/default/shop.primary.pg"
+YEARLY = {**BACKUP, "schedule": {"cron": "0 0 1 6 *"}, "maxAgeHours": 9000}
+
+
+def backups(fleet: ElasticFleet, url: str = URL) -> int:
+    return len(fleet.storage.snapshots.get(url, ()))
+
+
+def fail_backups(fleet: ElasticFleet, *, prepare_only: bool) -> list[float]:
+    """Return the times of the failures."""
+    times: list[float] = []
+
+    def respond(_agent: Any, command: Any) -> Rejected | None:
+        if not isinstance(command.request, BackUp) or command.request.prepare_only != prepare_only:
+            return None
+        times.append(fleet.clock.time)
+        return Rejected("disk full")
+
+    fleet.copy_result = respond
+    return times
+
+
+def advance_to_next_backup(fleet: ElasticFleet) -> None:
+    seconds = fleet.get(PG).status.next_backup_at - fleet.clock.time
+    fleet.advance(seconds, step=seconds)
+
+
+def doctor(fleet: ElasticFleet) -> list[str]:
+    return [finding.told for finding in diagnosis.volumes(fleet.store.write(describe_volumes))]
+
+
+def test_a_new_policy_takes_one_backup_once_the_users_are_ready(fleet: ElasticFleet) -> None:
+    fleet.becomes_ready = False
+    shop(fleet)
+    fleet.apply(PG, {"backup": YEARLY})
+    fleet.advance(5)
+    assert fleet.condition(PG)[1].endswith("its first backup is waiting for job/shop/primary/db to be ready")
+    assert (backups(fleet), doctor(fleet)[0].partition(";")[0]) == (0, "no backup of volume/shop/primary/pg")
+    fleet.agents["a"].report(fleet.get(DB).status.instance_id, state="ready")
+    fleet.advance(5)
+    fleet.apply(PG, {"backup": {**YEARLY, "keep": {"last": 3}}})
+    fleet.advance(1200, step=300)
+    assert (backups(fleet), fleet.condition(PG), doctor(fleet)) == (1, ("InUse", "is on a, for 1 job"), [])
+    fleet.apply(PG, {"backup": {**YEARLY, "to": "/other"}})
+    assert backups(fleet, "/other/default/shop.primary.pg") == 1
+
+
+def test_a_first_backup_stops_no_job(fleet: ElasticFleet) -> None:
+    shop(fleet)
+    fleet.apply(PG, {"backup": {**YEARLY, "stop": True}})
+    fleet.advance(1200, step=300)
+    assert (backups(fleet), len(fleet.agents["a"].starts)) == (0, 1)
+    assert "its repository works; a backup stops its jobs, so its first backup is at " in fleet.condition(PG)[1]
+    fleet.delete(SHOP)
+    assert backups(fleet) == 1
+
+
+@pytest.mark.parametrize("method", [{"stop": True}, {"dump": {"job": "db", "command": ["dump"]}}])
+def test_a_first_backup_gives_way_to_a_job_that_starts_meanwhile(fleet: ElasticFleet, method: dict) -> None:
+    shop(fleet)
+    fleet.delete(SHOP)
+    slow = Deferred("opening", 1)
+    fleet.copy_result = lambda _, sent: slow if isinstance(sent.request, BackUp) and not sent.request.survey else None
+    fleet.apply(PG, {"backup": {**YEARLY, **method}})
+    assert fleet.get(PG).status.operation.stops_users
+    shop(fleet)
+    fleet.copy_result = lambda *_: None
+    fleet.advance(10)
+    assert (len(fleet.agents["a"].starts), fleet.condition(DB)[0]) == (2, "Running")
+    assert not any(past.stopped_at for past in fleet.get(PG).status.finished)
+
+
+@pytest.mark.parametrize(("version", "found"), [("0.4.0", "holds 1 backup"), ("0.3.0", "may hold backups")])
+def test_a_first_backup_does_not_displace_the_backups_of_other_data(fleet, version: str, found: str) -> None:
+    others = tuple(driver for driver in DRIVERS if driver.id != VOLUMES_DRIVER)
+    fleet.join("c", drivers=(*others, Driver(VOLUMES_DRIVER, version)))
+    fleet.storage.snapshots[URL] = [(Snapshot("1234abcd", 0, 5, "files", "old"), frozenset({7}))]
+    shop(fleet, node="c")
+    fleet.apply(PG, {"backup": YEARLY})
+    fleet.advance(1200, step=300)
+    assert (backups(fleet), fleet.get(PG).status.finished) == (1, ())
+    assert f"its repository {found} of other data, so its first backup is at " in fleet.condition(PG)[1]
+    advance_to_next_backup(fleet)
+    assert (backups(fleet), fleet.condition(PG)) == (2, ("InUse", "is on c, for 1 job"))
+
+
+def test_a_reset_is_not_followed_by_a_backup_of_the_empty_volume(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet)
+    fleet.apply(PG, {"backup": YEARLY})
+    fail_backups(fleet, prepare_only=False)
+    run(fleet, "backup")
+    fleet.copy_result = lambda *_: None
+    run(fleet, "reset")
+    fleet.advance(1500, step=300)
+    assert (backups(fleet), fleet.get(PG).status.repository.state) == (1, "occupied")
+
+
+@pytest.mark.parametrize("action", ["backup", "reset", "move"])
+def test_a_first_backup_gives_way_to_a_request(fleet: ElasticFleet, action: Any) -> None:
+    shop_with_data(fleet)
+    slow = Deferred("copying", 1)
+    fleet.copy_result = lambda _, sent: slow if getattr(sent.request, "trigger", "") == "schedule" else None
+    fleet.apply(PG, {"backup": YEARLY})
+    assert fleet.get(PG).status.operation.optional
+    assert run(fleet, action).phase == "done"
+    assert (fleet.condition(DB)[0], fleet.get(PG).status.backup_failure) == ("Running", None)
+
+
+def test_an_aborted_first_backup_is_left_to_the_schedule(fleet: ElasticFleet) -> None:
+    shop(fleet)
+    fleet.copy_result = lambda _, sent: Deferred("copying", 1) if getattr(sent.request, "trigger", "") else None
+    fleet.apply(PG, {"backup": YEARLY})
+    fleet.write(lambda tx: volume_requests.abort(tx, ref_of(PG)))
+    fleet.copy_result = lambda *_: None
+    fleet.advance(1200, step=300)
+    assert (backups(fleet), fleet.condition(PG)[0]) == (0, "InUse")
+
+
+def test_a_repository_that_cannot_be_opened_is_a_problem_until_it_can(fleet: ElasticFleet) -> None:
+    shop(fleet)
+    fleet.apply(PG, {"backup": {**YEARLY, "stop": True, "secret": "typo"}})
+    reason, message = fleet.condition(PG)
+    assert (reason, "its backup repository cannot be used: backup.secret" in message) == ("BackupFailed", True)
+    fleet.secrets["default", "typo", "password"] = "hunter2"
+    fleet.advance(610, step=10)
+    assert (fleet.condition(PG)[0], len(fleet.agents["a"].starts)) == ("InUse", 1)
+
+
+def test_a_failed_backup_is_a_problem_and_is_retried_until_one_succeeds(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet)
+    fleet.apply(PG, {"backup": YEARLY})
+    move = run(fleet, "move")
+    failures = fail_backups(fleet, prepare_only=False)
+    advance_to_next_backup(fleet)
+    fleet.advance(2 * 3600, step=300)
+    assert [round(at - failures[0]) for at in failures] == list(range(0, 7201, 600))
+    assert (fleet.condition(PG)[0], "the last backup failed: disk full" in doctor(fleet)[0]) == ("BackupFailed", True)
+    assert fleet.get(PG).status.find_operation(move.id) is not None
+    fleet.copy_result = lambda *_: None
+    fleet.apply(PG, {"backup": {**YEARLY, "keep": {"last": 3}}})
+    assert (backups(fleet), fleet.condition(PG)[0], doctor(fleet)) == (2, "InUse", [])
+
+
+@pytest.mark.parametrize(("before_stop", "attempts", "starts"), [(True, 7, 1), (False, 1, 2)])
+def test_a_backup_with_stop_is_retried_for_an_hour_unless_it_has_stopped_a_job(
+    fleet: ElasticFleet, before_stop: bool, attempts: int, starts: int
+) -> None:
+    shop(fleet)
+    fleet.apply(PG, {"backup": {**YEARLY, "stop": True}})
+    failures = fail_backups(fleet, prepare_only=before_stop)
+    advance_to_next_backup(fleet)
+    fleet.advance(3 * 3600, step=300)
+    assert (len(failures), len(fleet.agents["a"].starts)) == (attempts, starts)
+    assert fleet.condition(PG)[0] == "BackupFailed"
+
+
+def test_a_manual_backup_with_stop_is_not_retried(fleet: ElasticFleet) -> None:
+    shop(fleet)
+    fleet.apply(PG, {"backup": {**YEARLY, "stop": True}})
+    failures = fail_backups(fleet, prepare_only=True)
+    run(fleet, "backup")
+    fleet.advance(3600, step=300)
+    assert (len(failures), fleet.condition(PG)[0]) == (1, "BackupFailed")
+
+
+def test_the_policy_of_an_upgraded_volume_is_not_new(fleet: ElasticFleet) -> None:
+    shop(fleet)
+    fleet.apply(PG, {"backup": YEARLY})
+    volume = fleet.get(PG)
+    fleet.write(lambda tx: resources.replace_status(tx, volume, updated(volume.status, repository=None)))
+    fleet.restart_server()
+    fleet.apply(PG, {"movable": True})
+    assert (backups(fleet), fleet.get(PG).status.repository.state) == (1, "inUse")
