@@ -23,7 +23,7 @@ def test_the_commands_with_images_succeed(site: Site) -> None:
     with a_fleet() as fleet:
         image = f"{site.registry}/any:1"
         site.push_scripts(image, PROGRAMS)
-        pages = "".join((ROOT / "docs" / f"{name}.md").read_text() for name in ("containers", "one-off-commands"))
+        pages = "".join((ROOT / "docs" / f"{name}.md").read_text() for name in ("containers", "cron-and-one-off"))
         pages = IMAGE.sub(rf"\g<1>{image}", pages)
         fleet.environment["DOCKER_HOST"] = f"unix://{site.socket}"
         fleet.server()
