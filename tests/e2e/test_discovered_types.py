@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import runpy
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,8 +15,9 @@ from tests.support.cloud_servers import server_of
 from tests.support.fleet import Fleet
 from tests.support.waiting import until
 
-PAGE = Path(__file__).parents[2] / "docs" / "cloud.md"
-POOL = PAGE.read_text(encoding="utf-8").partition("```yaml\n")[2].partition("```")[0]
+DOCS = Path(__file__).parents[2] / "docs"
+BLOCKS = runpy.run_path(str(DOCS / "page_commands.py"))["blocks"]((DOCS / "cloud.md").read_text(encoding="utf-8"))
+POOL = next(block.text for block in BLOCKS if block.argument == "pool.yaml")
 BUNDLE = """\
 apiVersion: rmctl/v1
 kind: bundle
