@@ -714,6 +714,8 @@ class JobStatus(Status):
     """The ID of the current instance, which changes on every start. Passed to the job as `RM_INSTANCE`."""
     run_generation: int = 0
     """The spec generation that the current run started with."""
+    restored_generation: int = 0
+    """The generation that the last restore of the server gave the job. Later starts use it as their `runGeneration`."""
     run_fingerprint: str = ""
     """A digest of the spec fields that trigger a restart when changed, as they were when the instance started."""
     attempt: int = 0

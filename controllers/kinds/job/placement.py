@@ -390,6 +390,9 @@ def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView,
 def _placed(builder: DecisionBuilder, granted: Granted, payload: Mapping[str, object]) -> DecisionBuilder:
     """Allocate the capacity and issue the start command in one decision."""
     placement, request, builder = granted.placed, granted.request, launches.record(builder, granted.assignments[0])
+    if builder.status.run_generation < builder.status.restored_generation:
+        # The lost database may have used this attempt, and an agent does not start an instance that it knows again.
+        builder = builder.with_status(run_generation=builder.status.restored_generation)
     job, status = builder.job, builder.status
     instance = instances.InstanceId(job.uid, status.run_generation, status.attempt)
     allocation, event = allocation_for(builder, placement, str(instance)), placement_event(placement, payload)
