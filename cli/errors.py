@@ -168,6 +168,17 @@ class ApiStatusError(CliError):
         return status
 
 
+class SeveralErrors(ApiStatusError):
+    """Requests for several resources have failed in the same way. Each gets its own error line."""
+
+    def __init__(self, errors: Sequence[ApiStatusError]) -> None:
+        super().__init__(errors[0].code, errors[0].reason, errors[0].message, hint=errors[0].hint)
+        self._errors = errors
+
+    def lines(self) -> Sequence[str]:
+        return [line for error in self._errors for line in error.lines()]
+
+
 CORRUPT = "CorruptRow"
 EXIT_CODES = {
     **dict.fromkeys((400, 413, 422), USAGE),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import shutil
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -26,6 +27,8 @@ from rmctl.resources.records.copies import COPY_MISSING, COPY_NOT_SEALED, COPY_O
 
 LABELS = {"project": "rmctl.project", "volume": "rmctl.volume", "id": "rmctl.copy"}
 """These identify a copy whose record is lost."""
+USE_INTERVAL_SECONDS = 600.0
+"""How often the last use of an open copy is recorded. The server stores each change."""
 
 log = structlog.get_logger()
 
@@ -43,6 +46,8 @@ class Copies:
         self._images = images
         self._list_instances = list_instances
         self._records: dict[str, CopyReport] = {}
+        self._used_at: dict[str, float] = {}
+        """Stored as the time of a file beside the record, because an agent of 0.3.0 rejects unknown fields in it."""
         self._volumes: dict[str, Mapping[str, str]] | None = None
         """The labels of every engine volume; None until the engine has responded."""
         self._writes = 0
@@ -62,7 +67,11 @@ class Copies:
             except (OSError, KeyError, TypeError):
                 log.error("cannot read the record of a copy; treating the copy as opened", path=str(path))
             else:
-                self._records[record.copy.name] = record
+                # Measurements are not saved, so jobs may have outgrown the recorded size.
+                is_outdated = record.state == "current" and record.opened
+                self._records[record.copy.name] = replace(record, size_bytes=None) if is_outdated else record
+                with suppress(OSError):
+                    self._used_at[record.copy.name] = int(path.with_suffix(".used").stat().st_mtime)
 
     async def refresh(self) -> None:
         """List the engine's volumes. A list that overlaps a change may be out of date, so it is repeated."""
@@ -71,7 +80,17 @@ class Copies:
             volumes = await self._images.call(Engine.describe_volumes)
             if writes == self._writes:
                 self._volumes = volumes
-                return self._changed()
+                break
+        for name in [name for name in self._records if self.list_users(name)]:
+            if abs(time.time() - self._used_at.get(name, 0.0)) >= USE_INTERVAL_SECONDS:
+                await self._record_use(name)
+        self._changed()
+
+    async def _record_use(self, name: str) -> None:
+        self._used_at[name] = int(time.time())
+        self._changed()
+        with suppress(OSError):  # it only helps an operator to choose between copies
+            await to_thread.run_sync(self._path(name).with_suffix(".used").touch)
 
     def list_all(self) -> tuple[CopyReport, ...] | None:
         """Return None until the engine has responded."""
@@ -79,7 +98,8 @@ class Copies:
             return None
         own = (name for name, labels in self._volumes.items() if labels.get(OWNER) == self._owner)
         names = {*self._records, *(name for name in own if f".{IMAGE_VOLUME}" not in name)}
-        return tuple(filter(None, map(self.find, sorted(names))))
+        copies = filter(None, map(self.find, sorted(names)))
+        return tuple(replace(copy, used_at=self._used_at.get(copy.copy.name)) for copy in copies)
 
     def find(self, name: str) -> CopyReport | None:
         labels, record = (self._volumes or {}).get(name), self._records.get(name)
@@ -130,6 +150,7 @@ class Copies:
             async with self.lock(mount.copy.name):
                 self._check_mountable(mount.copy)
                 await self.update(mount.copy.name, copy=mount.copy, state="current", opened=True)
+                await self._record_use(mount.copy.name)
 
     def _check_mountable(self, ref: CopyRef) -> None:
         copy = self.find(ref.name)
@@ -175,6 +196,7 @@ class Copies:
             await to_thread.run_sync(self._delete, self._path(name))
             self._writes += 1
             self._records.pop(name, None)
+            self._used_at.pop(name, None)
             (self._volumes or {}).pop(name, None)
             self._changed()
 
@@ -199,8 +221,10 @@ class Copies:
             self._changed()
 
     async def _save(self, copy: CopyReport) -> None:
+        document = asdict(replace(copy, done_bytes=0))
+        del document["used_at"]
         with anyio.CancelScope(shield=True):
-            await to_thread.run_sync(self._write, self._path(copy.copy.name), asdict(replace(copy, done_bytes=0)))
+            await to_thread.run_sync(self._write, self._path(copy.copy.name), document)
         self._records[copy.copy.name] = copy
         self._changed()
 
@@ -218,6 +242,7 @@ class Copies:
         replace_json(path, document)
 
     def _delete(self, path: Path) -> None:
+        path.with_suffix(".used").unlink(missing_ok=True)
         with suppress(FileNotFoundError):
             path.unlink()
             sync_directory(self._directory)

@@ -3090,6 +3090,7 @@ class Copy(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     DONE_BYTES_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    USED_AT_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """filling, filled, current, sealed or retired. Only a filled or current copy is mounted."""
     opened: _builtins.bool
@@ -3101,6 +3102,8 @@ class Copy(_message.Message):
     """The progress of the running fill or backup."""
     problem: _builtins.str
     """Why the import into the copy failed."""
+    used_at: _builtins.float
+    """When a job last had the copy open, to within ten minutes."""
     @_builtins.property
     def copy(self) -> Global___CopyRef: ...
     def __init__(
@@ -3113,14 +3116,20 @@ class Copy(_message.Message):
         size_bytes: _builtins.int | None = ...,
         done_bytes: _builtins.int = ...,
         problem: _builtins.str = ...,
+        used_at: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "copy", b"copy", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "_used_at", b"_used_at", "copy", b"copy", "size_bytes", b"size_bytes", "used_at", b"used_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "copy", b"copy", "done_bytes", b"done_bytes", "missing", b"missing", "opened", b"opened", "problem", b"problem", "size_bytes", b"size_bytes", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "_used_at", b"_used_at", "copy", b"copy", "done_bytes", b"done_bytes", "missing", b"missing", "opened", b"opened", "problem", b"problem", "size_bytes", b"size_bytes", "state", b"state", "used_at", b"used_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
     _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__used_at: _TypeAlias = _typing.Literal["used_at"]  # noqa: Y015
+    _WhichOneofArgType__used_at: _TypeAlias = _typing.Literal["_used_at", b"_used_at"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__size_bytes) -> _WhichOneofReturnType__size_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__used_at) -> _WhichOneofReturnType__used_at | None: ...
 
 Global___Copy: _TypeAlias = Copy  # noqa: Y015
 

@@ -10,6 +10,8 @@ from rmctl.api.proto.translate import MAX_PROBLEM_LENGTH
 from rmctl.resources.records.copies import CopyRef, CopyReport, CopyState, Mount
 
 STATES: Mapping[str, CopyState] = {state: state for state in get_args(CopyState)}
+MAX_TIME = 2.0**33
+"""A later time comes from a broken clock, and may not be printable."""
 
 
 def ref_to_wire(copy: CopyRef) -> wire.CopyRef:
@@ -42,6 +44,7 @@ def copies_from_wire(message: wire.Copies) -> tuple[CopyReport, ...]:
             max(copy.size_bytes, 0) if copy.HasField("size_bytes") else None,
             max(copy.done_bytes, 0),
             copy.problem[:MAX_PROBLEM_LENGTH],
+            copy.used_at if 0 < copy.used_at < MAX_TIME else None,
         )
         for copy in message.copies
     )

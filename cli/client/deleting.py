@@ -7,6 +7,7 @@ from typing import Any
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.http import error_from_status
+from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.errors import CORRUPT, ApiStatusError
@@ -15,44 +16,61 @@ from rmctl.cli.views.wire import uid_of
 from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
 
 NOT_FOUND, CONFLICT, SERVER_ERROR = 404, 409, 500
+WITH_VOLUMES_SINCE = "0.4.0"
 
 
 def request_deletions(
-    session: Session, targets: Sequence[Target], uid: str, *, dry_run: bool
+    session: Session, targets: Sequence[Target], uid: str, *, dry_run: bool, volumes: Sequence[Target] = ()
 ) -> list[Target | ApiStatusError]:
     """Return each target with its UID if its deletion was accepted, or else its not-found or conflict error.
 
     Any other error is raised, after the preceding targets have been deleted. A rejected batch deletes nothing, so it
     is repeated as single requests, which also work on older servers. `uid` is a precondition for a single target.
+    `volumes` are those that the caller deletes next, so the server must not say that they are kept.
     """
     results: list[Target | ApiStatusError] = []
     try:
         while len(targets) - len(results) > 1:
             batch = targets[len(results) : len(results) + MAX_DELETIONS_PER_REQUEST]
-            results += _delete_batch(session, batch, dry_run=dry_run)
+            results += _delete_batch(session, batch, volumes, dry_run=dry_run)
     except ApiStatusError as error:
         if error.code >= SERVER_ERROR and error.reason != CORRUPT:  # the batch may have been stored
             raise
-    return results + [_delete_one(session, target, uid, dry_run=dry_run) for target in targets[len(results) :]]
+    rest = targets[len(results) :]
+    return results + [_delete_one(session, target, uid, volumes, dry_run=dry_run) for target in rest]
 
 
 def preview_deletions(session: Session, targets: Sequence[Target]) -> list[dict[str, Any]]:
     """Return each target's result in a dry run."""
     starts = range(0, len(targets), MAX_DELETIONS_PER_REQUEST)
     batches = (targets[start : start + MAX_DELETIONS_PER_REQUEST] for start in starts)
-    return [item for batch in batches for item in _post_batch(session, batch, dry_run=True)]
+    return [item for batch in batches for item in _post_batch(session, batch, (), dry_run=True)]
 
 
-def _post_batch(session: Session, targets: Sequence[Target], *, dry_run: bool) -> list[dict[str, Any]]:
+def _post_batch(
+    session: Session, targets: Sequence[Target], volumes: Sequence[Target], *, dry_run: bool
+) -> list[dict[str, Any]]:
     entries = [
         {"kind": target.kind.name, "name": target.name, "project": target.project or session.project}
+        | _with_volumes(session, target, volumes)
         for target in targets
     ]
     return list(session.client.send("POST", paths.BATCH_DELETE, {"resources": entries, "dryRun": dry_run})["items"])
 
 
-def _delete_batch(session: Session, targets: Sequence[Target], *, dry_run: bool) -> list[Target | ApiStatusError]:
-    items = _post_batch(session, targets, dry_run=dry_run)
+def _with_volumes(session: Session, target: Target, volumes: Sequence[Target]) -> dict[str, Any]:
+    """Name those of `volumes` that a bundle may mount: its own, and its project's."""
+    if not volumes or target.kind.name != BUNDLE.name or session.client.server.predates(WITH_VOLUMES_SINCE):
+        return {}
+    project = target.project or session.project
+    names = (volume.name for volume in volumes if (volume.project or session.project) == project)
+    return {"withVolumes": [name for name in names if "." not in name or name.startswith(f"{target.name}.")]}
+
+
+def _delete_batch(
+    session: Session, targets: Sequence[Target], volumes: Sequence[Target], *, dry_run: bool
+) -> list[Target | ApiStatusError]:
+    items = _post_batch(session, targets, volumes, dry_run=dry_run)
     for text in dict.fromkeys(text for item in items for text in item.get("warnings", ())):
         warn(text)
     results: list[Target | ApiStatusError] = []
@@ -64,8 +82,10 @@ def _delete_batch(session: Session, targets: Sequence[Target], *, dry_run: bool)
     return results
 
 
-def _delete_one(session: Session, target: Target, uid: str, *, dry_run: bool) -> Target | ApiStatusError:
-    body: dict[str, Any] = {"kind": "DeleteOptions", "apiVersion": "v1"}
+def _delete_one(
+    session: Session, target: Target, uid: str, volumes: Sequence[Target], *, dry_run: bool
+) -> Target | ApiStatusError:
+    body: dict[str, Any] = {"kind": "DeleteOptions", "apiVersion": "v1", **_with_volumes(session, target, volumes)}
     if uid:
         body["preconditions"] = {"uid": uid}
     if dry_run:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from typing import NamedTuple
 
 import typer
 
@@ -32,6 +33,13 @@ OUTCOMES = {
     "adopt": "is using copy {copy} on {node}",
     "move": "was moved to {node}",
 }
+RETIREMENT_SINCE = "0.4.0"
+
+
+class Retired(NamedTuple):
+    """A deleted volume that stays listed until its data expires."""
+
+    volume: Target
 
 
 def request(session: Session, volume: Target, action: str, **fields: object) -> Document:
@@ -63,15 +71,27 @@ def confirm(consequence: str, *, yes: bool) -> None:
 
 
 def confirm_deletion(session: Session, targets: Sequence[Target], copy_id: str | None = None) -> None:
-    doomed = [
+    if doomed := _describe_copies(session, targets, lambda copy: copy_id in (None, copy["id"])):
+        confirm(f"This permanently deletes the data in {doomed}.", yes=False)
+
+
+def confirm_retirement(session: Session, targets: Sequence[Target], *, yes: bool) -> None:
+    """Raise CliError unless the user agrees, and the server can retire the data of the volumes among `targets`."""
+    retired = _describe_copies(session, targets, lambda copy: not copy.get("deleted"))
+    if retired and session.client.server.predates(RETIREMENT_SINCE):
+        problem = f"the server is too old to retire the data in {retired}"
+        raise UsageError(problem, hint="pass --delete-volumes to delete it permanently, or upgrade the server")
+    if retired and not yes:
+        confirm(f"This retires the data in {retired}, which is deleted after the pool's retiredVolumeDays.", yes=False)
+
+
+def _describe_copies(session: Session, targets: Sequence[Target], is_affected: Callable[[Document], bool]) -> str:
+    return ", ".join(
         f"{target} ({copy['state']} copy on {copy['node']})"
         for target in targets
         if target.kind == VOLUME
-        for copy in copies_in(find(session, target))
-        if copy_id in (None, copy["id"])
-    ]
-    if doomed:
-        confirm(f"This permanently deletes the data in {', '.join(doomed)}.", yes=False)
+        for copy in filter(is_affected, copies_in(find(session, target)))
+    )
 
 
 def owned_by(session: Session, targets: Sequence[Target]) -> list[Target]:
@@ -100,15 +120,18 @@ def _labels(volume: Document) -> Document:
     return metadata(volume).get("labels") or {}
 
 
-def delete(session: Session, volume: Target, uid: str, *, dry_run: bool) -> ApiStatusError | None:
-    """Delete a volume with its data. Return the error if it does not exist or is in use."""
+def delete(
+    session: Session, volume: Target, uid: str, *, dry_run: bool, retire: bool
+) -> Target | Retired | ApiStatusError:
+    """Delete a volume, and remove or retire its data. Return the error if it does not exist or is in use."""
+    action = "retire" if retire and not session.client.server.predates(RETIREMENT_SINCE) else "delete"
     try:
-        request(session, volume, "delete", uid=uid or None, dryRun=dry_run or None)
+        response = request(session, volume, action, uid=uid or None, dryRun=dry_run or None)
     except ApiStatusError as error:
         if error.code not in (404, 409):
             raise
         return error
-    return None
+    return Retired(volume) if response.get("hasRetiredData") else volume
 
 
 def follow(

@@ -11,12 +11,13 @@ import typer
 
 from rmctl.cli.client import paths, volumes
 from rmctl.cli.client.copying import read_output
+from rmctl.cli.client.deleting import CONFLICT
 from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import BUNDLE, VOLUME
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.stream import Stream, open_stream
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, volume_target
-from rmctl.cli.errors import ApiStatusError, CliError, Stalled, UsageError
+from rmctl.cli.errors import ApiStatusError, CliError, SeveralErrors, Stalled, UsageError
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.progress import LiveProgress, Progress, open_progress, transfer_bar
 from rmctl.cli.output.tables import table_lines
@@ -159,14 +160,17 @@ def adopt(
     context: typer.Context,
     volume: Annotated[str, typer.Argument(metavar="[NAME]", help="the volume", show_default=False)] = "",
     every: Annotated[bool, typer.Option("--all", help="adopt the unclaimed volumes of all projects")] = False,
-    copy: Annotated[str | None, typer.Option(metavar="ID", help="copy to use [default: the newest]")] = None,
+    copy: Annotated[str | None, typer.Option(metavar="ID", help="copy to use [default: the last one in use]")] = None,
     node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="node that has --engine-volume")] = None,
     engine_volume: Annotated[
         str | None, typer.Option(metavar="VOLUME", help="existing Docker or Podman volume to use")
     ] = None,
     yes: Yes = False,
 ) -> int:
-    """Make a retired or unclaimed copy, or an existing engine volume, the volume's current copy."""
+    """Make a retired or unclaimed copy, or an existing engine volume, the volume's current copy.
+
+    Exits 3 and lists the copies if several may be the right one.
+    """
     session: Session = context.obj
     session.output("json", "yaml")
     if every == bool(volume) or (every and (copy or node)) or (copy and node) or bool(node) != bool(engine_volume):
@@ -175,12 +179,29 @@ def adopt(
     unclaimed = [Target(VOLUME, name(item), namespace(item)) for item in listed if volumes.copies_in(item, "unclaimed")]
     if every and not unclaimed:
         print_info("no volume is unclaimed")
+    refusals = []
     for target in unclaimed if every else [volume_target(volume)]:
-        if kept := _what_is_kept(volumes.find(session, target)):
-            volumes.confirm(f"This switches the jobs of {target} to other data.{kept}", yes=yes)
-        started = volumes.request(session, target, "adopt", copyId=copy, node=node, engineVolume=engine_volume)
-        volumes.finish(session, target, started)
+        try:
+            _adopt(session, target, {"copyId": copy, "node": node, "engineVolume": engine_volume}, yes=yes)
+        except ApiStatusError as error:
+            if error.code != CONFLICT:
+                raise
+            refusals.append(error)
+    if refusals:
+        raise refusals[0] if len(refusals) == 1 else SeveralErrors(refusals)
     return 0
+
+
+def _adopt(session: Session, target: Target, fields: Document, *, yes: bool) -> None:
+    """Ask before the jobs leave their current copy, and then adopt exactly the copy that the question named."""
+    volume = volumes.find(session, target)
+    if kept := _what_is_kept(volume):
+        planned, data = volumes.request(session, target, "adopt", dryRun=True, **fields), "other data"
+        if not fields["engineVolume"]:
+            fields, data = {"copyId": planned["copyId"]}, f"copy {planned['copyId']} on {planned['node']}"
+        if all(current["id"] != planned["copyId"] for current in volumes.copies_in(volume, "current")):
+            volumes.confirm(f"This switches the jobs of {target} to {data}.{kept}", yes=yes)
+    volumes.finish(session, target, volumes.request(session, target, "adopt", **fields))
 
 
 @app.command()

@@ -10,14 +10,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from rmctl.controllers.fleet.volumes import Group, Site, list_users, new_id
+from rmctl.controllers.fleet import adoption
+from rmctl.controllers.fleet.volumes import Group, Site, list_users, new_id, retired_days
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.commands import Name, command
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.volume import ABORTED, Action, Copy, Operation, Volume, VolumeStatus
-from rmctl.resources.labels import BUNDLE_LABEL
+from rmctl.resources.labels import BUNDLE_LABEL, COMPOSE_LABEL
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, volume_name
 from rmctl.resources.quoting import quoted
@@ -27,7 +28,9 @@ from rmctl.resources.resource import Resource
 from rmctl.store import events, nodes, queue, resources
 from rmctl.store.capacity import volumes as stored_copies
 from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import NotFound
 from rmctl.store.maintenance import epochs
+from rmctl.store.specs import managed_fields
 
 REPLACING: tuple[Action, ...] = ("restore", "import", "reset", "adopt")
 
@@ -103,8 +106,9 @@ def begin(
             copy = _engine_copy(tx, volume, node, engine_volume, now)
             status = status.with_copy(copy)
         else:
-            copy = _adoptable_copy(volume, copy_id)
+            copy = _adoptable_copy(tx, volume, copy_id)
         operation = updated(operation, node=copy.node, copy_id=copy.id)
+        status = updated(status, persistent=status.persistent or copy.deleted)
     _store(tx, volume, updated(status, operation=operation))
     return operation
 
@@ -214,17 +218,27 @@ def _engine_copy(tx: Tx, volume: Volume, node: str, name: str, now: float) -> Co
     return Copy(id=new_id(now, node, name), node=node, name=name, state="retired", since=now, created=False)
 
 
-def _adoptable_copy(volume: Volume, copy_id: str | None) -> Copy:
-    """Return the copy with this ID or, by default, the newest unclaimed copy, or else the last one to be retired."""
-    copies = volume.status.copies
-    unclaimed = [copy for copy in copies if copy.state == "unclaimed"]
-    retired = sorted((copy for copy in copies if copy.state == "retired"), key=lambda copy: copy.since)
-    candidates = [*(copy for copy in copies if copy.state == "current" and unclaimed), *retired, *unclaimed]
-    matches = [copy for copy in candidates if copy_id in (None, copy.id)]
-    if not matches:
+def _adoptable_copy(tx: Tx, volume: Volume, copy_id: str | None) -> Copy:
+    """Return the copy with this ID, or the default one. Adopting the current copy retires the unclaimed ones."""
+    ref, status = volume.ref, volume.status
+    if copy_id is None:
+        copy = adoption.choose(status, is_current_lost=_is_current_lost(tx, volume))
+    else:
+        states = ("retired", "unclaimed", "current") if status.unclaimed else ("retired",)
+        copy = next((copy for copy in status.copies if copy.id == copy_id and copy.state in states), None)
+    if isinstance(copy, adoption.Undecided):
+        raise VolumeRefused(ref, copy.problem, command("volume adopt", Name(ref), "--copy ID"))
+    if copy is None:
         which = "" if copy_id is None else f" {quoted(copy_id)}"
-        raise VolumeRefused(volume.ref, f"has no retired or unclaimed copy{which}", command("describe", volume.ref))
-    return matches[-1]
+        raise VolumeRefused(ref, f"has no retired or unclaimed copy{which}", command("describe", ref))
+    return copy
+
+
+def _is_current_lost(tx: Tx, volume: Volume) -> bool:
+    if (current := volume.status.current) is None:
+        return False
+    reports = {(node, report.copy.name): report for node, report in stored_copies.list_reports(tx, volume.ref)}
+    return _site(tx, current.node).has_lost(current, reports.get((current.node, current.name)))
 
 
 def abort(tx: Tx, ref: Ref) -> Operation:
@@ -261,12 +275,42 @@ def delete(tx: Tx, ref: Ref, copy_id: str | None = None) -> None:
         resources.request_deletion(tx, stored)
 
 
+def retire(tx: Tx, ref: Ref) -> list[Copy]:
+    """Delete a volume's document, and return the copies that this retires. Raises VolumeRefused or NotFound.
+
+    An implicit volume remains to list them until they expire. A volume without data is deleted.
+    """
+    volume, status = _get(tx, ref)
+    copies = [copy for copy in status.copies if copy.state != "removing"]
+    if not copies:
+        delete(tx, ref)
+        return []
+    if status.is_deleted and volume.spec.implicit and status.operation is None:
+        raise NotFound(ref)
+    _get_idle(tx, ref)
+    check_unused(tx, volume)
+    now, reader = whole_milliseconds(tx.now), Reader(tx, 0.0)
+    retired = [
+        copy.entering("retired", now) if copy.state == "unclaimed" else copy for copy in copies if not copy.deleted
+    ]
+    for copy in retired:
+        expires_at = now + retired_days(copy.node, reader) * 86_400
+        status = status.with_copy(updated(copy, deleted=True, expires_at=expires_at))
+    labels = {key: value for key, value in volume.labels.items() if key in (BUNDLE_LABEL, COMPOSE_LABEL)}
+    resources.replace(tx, _store(tx, volume, status), document={"implicit": True}, labels=labels, annotations={})
+    managed_fields.drop_all(tx, volume.uid)
+    return retired
+
+
 def check_unused(tx: Tx, volume: Volume) -> None:
     """Raise VolumeRefused if a job names the volume, unless that job or its owner is being deleted."""
     for job in list_users(volume.ref, Reader(tx, 0.0)):
         owner = resources.find(tx, job.belongs_to)
         if not (job.deleting or owner is None or owner.deleting):
-            hint = f"{command('volume reset', Name(volume.ref))}   # to start it empty"
+            reset = command("volume reset", Name(volume.ref))
+            hint = f"{reset}   # to start it empty"
+            if volume.spec.backup is not None:
+                hint = f"to turn off its backups, apply it without spec.backup; to start it empty, run `{reset}`"
             raise VolumeRefused(volume.ref, f"is in use by {job.ref}", hint)
 
 
@@ -276,7 +320,7 @@ def reclaim(tx: Tx, ref: Ref) -> bool:
         return False
     volume, status = _get(tx, ref)
     if (current := status.current) is not None:
-        _store(tx, volume, status.with_copy(updated(current, claim="")))
+        _store(tx, volume, status.with_copy(updated(current, claim="", deleted=False, expires_at=None)))
     elif status.state != "Unclaimed" and status.operation is None:
         try:
             begin(tx, ref, "adopt")

@@ -11,11 +11,12 @@ from rmctl.controllers.workloads.disruption import co_located
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS, Pool
 from rmctl.resources.kinds.volume import Copy, Volume
 from rmctl.resources.labels import BUNDLE_LABEL, USES_VOLUMES
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
-from rmctl.resources.records.copies import RSYNC, SHARED, VOLUMES_DRIVER, CopyRef, legacy_name
+from rmctl.resources.records.copies import RSYNC, SHARED, VOLUMES_DRIVER, CopyRef, CopyReport, legacy_name
 from rmctl.resources.version import is_older
 
 TIME_DIGITS = 11
@@ -66,10 +67,21 @@ class Site:
     def is_lost(self) -> bool:
         return self.abandoned or self.lost_at is not None
 
+    def has_lost(self, copy: Copy, report: CopyReport | None) -> bool:
+        """Return True if the node is lost, or its container engine no longer has the copy."""
+        return self.is_lost or (copy.created and self.has_reported and (report is None or report.missing))
+
     @property
     def is_old(self) -> bool:
         """Whether the agent predates copies. It has one engine volume per name, and takes no commands for it."""
         return self.exists and VOLUMES_DRIVER not in self.drivers
+
+
+def retired_days(node_name: str | None, reader: Reader) -> float:
+    """Return how long a copy that is retired on this node is kept, if it expires."""
+    node = None if node_name is None else reader.by_name(Node, node_name)
+    pool = None if node is None else reader.by_name(Pool, node.spec.pool)
+    return RETIRED_VOLUME_DAYS if pool is None else pool.spec.retired_volume_days
 
 
 def copy_ref(volume: Volume, copy: Copy) -> CopyRef:

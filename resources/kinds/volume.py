@@ -98,13 +98,22 @@ class Copy(Frozen):
     """The claim under which an older agent knows the copy. Cleared once a current agent has reported it."""
     size_bytes: int | None = None
     """The disk space that the copy used when it was last measured."""
+    used_at: Instant | None = None
+    """When a job last had the copy open, to within ten minutes. It is not tracked while the copy is the one in use."""
+    was_retired: bool = False
+    """For an unclaimed copy, whether its node knows that it had been replaced."""
+    deleted: bool = False
+    """Whether the volume's document was deleted. The copy is retired once its jobs have stopped, and then expires and
+    keeps no cloud instance, even if the volume is applied again."""
     expires_at: Instant | None = None
     """When a retired copy will be removed. If unset, it is kept until it is deleted by name."""
     remove_if: Literal["", "unopened", "sealed"] = ""
     """The condition that the node checks before it removes the copy."""
 
     def entering(self, state: CopyState, now: float) -> Copy:
-        return updated(self, state=state, since=now, sealed=False, expires_at=None, remove_if="")
+        return updated(
+            self, state=state, since=now, sealed=False, was_retired=False, deleted=False, expires_at=None, remove_if=""
+        )
 
 
 class Backup(Frozen):
@@ -207,6 +216,8 @@ class VolumeStatus(Status):
     """Whether the data stays until it is deleted by name. Otherwise, it is retired with its job or bundle."""
     copies: tuple[Copy, ...] = ()
     """All known copies, oldest first."""
+    tracked_since: Instant | None = None
+    """When this server began to track the copies. It cannot know whether an older copy had been replaced."""
     users: tuple[str, ...] = ()
     """The jobs that name the volume, as BUNDLE/ROLE/JOB."""
     hold: str = ""
@@ -241,6 +252,11 @@ class VolumeStatus(Status):
     @property
     def unclaimed(self) -> list[Copy]:
         return [copy for copy in self.copies if copy.state == "unclaimed"]
+
+    @property
+    def is_deleted(self) -> bool:
+        """Whether all that is left of the volume is the data that the deletion of its document has retired."""
+        return bool(self.copies) and all(copy.deleted or copy.state == "removing" for copy in self.copies)
 
     def with_copy(self, copy: Copy) -> VolumeStatus:
         """Add the copy, or replace the one with the same ID."""
@@ -303,12 +319,16 @@ class Volume(Resource[VolumeSpec, VolumeStatus]):
     def is_for(self, claim: str) -> bool:
         """Return True if a job with this claim may mount the current copy. Scoped data never passes to a new owner."""
         current = self.status.current
-        return current is not None and (self.is_persistent or current.claim == claim)
+        return current is not None and not current.deleted and (self.is_persistent or current.claim == claim)
 
     def needs(self, node: str) -> bool:
         """Return True if the volume keeps this node's cloud instance from being terminated."""
         copies = (copy for copy in self.status.copies if copy.node == node and copy.state != "removing")
-        return any(self.is_persistent or copy.state != "retired" for copy in copies if copy.created)
+        return any(self.keeps(copy) or copy.state != "retired" for copy in copies if copy.created)
+
+    def keeps(self, copy: Copy) -> bool:
+        """Return True if the copy stays until it is deleted by name."""
+        return self.is_persistent and not copy.deleted
 
     @property
     def repository(self) -> str | None:

@@ -68,6 +68,8 @@ class CopyReport:
     """The progress of the running fill or backup."""
     problem: str = ""
     """Why the import into it failed."""
+    used_at: float | None = None
+    """When a job last had it open. Agents before 0.4.0 do not report this."""
 
 
 @dataclass(frozen=True)

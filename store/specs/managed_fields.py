@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 
-from sqlalchemy import bindparam, select
+from sqlalchemy import bindparam, delete, select
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.canonical_json import Document, canonical
@@ -52,6 +52,10 @@ def put_texts(tx: Tx, uid: str, rows: Mapping[str, str]) -> None:
     """Store one document per manager. The documents must already be canonical JSON."""
     for manager, text in rows.items():
         tx.defer(_upsert, {"uid": uid, "manager": manager, "document": text, "at": tx.now})
+
+
+def drop_all(tx: Tx, uid: str) -> None:
+    tx.write(delete(table).where(table.c.uid == uid))
 
 
 def texts(tx: Tx, uid: str) -> dict[str, str]:

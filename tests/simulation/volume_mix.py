@@ -16,11 +16,12 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import NotFound
 from tests.simulation import compose_features
 from tests.simulation.features import Feature, register
-from tests.simulation.mix import Mix
+from tests.simulation.mix import BUNDLE, Mix
 
 TRAITS: list[Feature] = []
 ACTIONS: list[Feature] = []
 SHARED = Ref("volume", "b0.primary.shared", "default")
+OWN = Ref("volume", "b0.primary.index.own", "default")
 BACKUP_SECRET = "backups"
 
 
@@ -69,7 +70,8 @@ class VolumeMix(Mix):
         def resolve(tx: Tx) -> None:
             for volume in resources.list_all(tx, "volume"):
                 if volume.status.state in ("Lost", "Unclaimed"):
-                    volume_requests.begin(tx, volume.ref, "adopt" if volume.status.unclaimed else "reset")
+                    chosen = next((copy.id for copy in reversed(volume.status.unclaimed)), None)
+                    volume_requests.begin(tx, volume.ref, "adopt" if chosen else "reset", copy_id=chosen)
 
         def gather(tx: Tx) -> None:
             if len({volume.node for volume in resources.list_all(tx, "volume")} - {None}) > 1:
@@ -112,7 +114,7 @@ def private(mix: Mix) -> None:
 def second_volume(mix: VolumeMix) -> None:
     """A second user has a volume of its own, which has to move with the shared one."""
     mix.add_entry("index", image="index:1", container={"volumes": {"/shared": "shared", "/own": "own"}}, parameters={})
-    mix.world.data_laws.persistent |= {"b0.primary.index.own"} if "persistent" in mix.traits else set()
+    mix.world.data_laws.persistent |= {OWN.name} if "persistent" in mix.traits else set()
 
 
 @register(ACTIONS, 8)
@@ -137,7 +139,23 @@ def back_up(mix: VolumeMix) -> None:
 def restore(mix: VolumeMix) -> None:
     back_up(mix)
     mix.world.scheduler.sleep(5.0)
-    mix.begin(mix.pick("restore", "restore", "verify"), node=mix.pick_node())
+    action, node = mix.pick("restore", "restore", "verify"), mix.pick_node()
+    if action == "restore" and "second_volume" in mix.traits:
+        _restore_bundle(mix, node)
+    else:
+        mix.begin(action, node=node)
+
+
+def _restore_bundle(mix: VolumeMix, node: str | None) -> None:
+    """Both volumes are restored together. If either has no backup by then, neither may switch."""
+
+    def back_up_own(tx: Tx) -> None:
+        resources.replace(tx, resources.get(tx, OWN), document={"backup": {"to": "/backups", "secret": BACKUP_SECRET}})
+        volume_requests.begin(tx, OWN, "backup")
+
+    mix.request(back_up_own)
+    mix.world.scheduler.sleep(3.0)
+    mix.request(lambda tx: volume_requests.restore_bundle(tx, BUNDLE, node=node))
 
 
 @register(ACTIONS, 3)

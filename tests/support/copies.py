@@ -35,6 +35,8 @@ class FakeCopy:
     state: CopyState = "filling"
     opened: bool = False
     writes: frozenset[int] = frozenset()
+    size_bytes: int | None = None
+    used_at: float | None = None
 
 
 @dataclass
@@ -55,12 +57,15 @@ class FakeCopies:
     by_name: dict[str, FakeCopy] = field(default_factory=dict)
 
     def reports(self) -> tuple[CopyReport, ...]:
-        return tuple(CopyReport(copy.ref, copy.state, copy.opened) for copy in self.by_name.values())
+        return tuple(
+            CopyReport(copy.ref, copy.state, copy.opened, size_bytes=copy.size_bytes, used_at=copy.used_at)
+            for copy in self.by_name.values()
+        )
 
     def lose_records(self) -> None:
         """The engine's labels still identify each copy."""
         for copy in self.by_name.values():
-            copy.state, copy.opened = "current", True
+            copy.state, copy.opened, copy.used_at = "current", True, None
 
     def open(self, start: StartJob) -> Deferred | None:
         assert start.mounts.keys() == start.spec.volumes.keys(), f"{start.job} starts without naming all its copies"

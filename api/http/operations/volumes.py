@@ -14,6 +14,7 @@ from starlette.routing import Route
 from rmctl.api.http import audit, messages, personal, projects
 from rmctl.api.http.problems import Denied, Problem, bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref, write_options
+from rmctl.api.http.resources.volumes import warn_of_retired_copies
 from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet import volume_requests
@@ -40,7 +41,7 @@ SnapshotId = Annotated[Text, Field(pattern=r"^(latest|[0-9a-f]{8,64})$")]
 
 
 class OperationRequest(Frozen):
-    action: Action | Literal["abort", "delete"]
+    action: Action | Literal["abort", "delete", "retire"]
     uid: Text | None = None
     dry_run: Bool = False
     node: Text | None = None
@@ -54,6 +55,12 @@ class OperationRequest(Frozen):
     def _forces_a_move(self) -> OperationRequest:
         if self.force and (self.action != "move" or not self.reason.strip()):
             raise InvalidField("force", "requires the action move and a reason")
+        return self
+
+    @model_validator(mode="after")
+    def _retires_every_copy(self) -> OperationRequest:
+        if self.action == "retire" and self.copy_id is not None:
+            raise InvalidField("copyId", "cannot be combined with the action retire, which applies to all copies")
         return self
 
     @model_validator(mode="after")
@@ -94,6 +101,10 @@ class VolumeRoutes(RouteGroup):
         wanted = await messages.document(request, partial(parse, OperationRequest, path="", by_name=False))
 
         def operate(tx: Tx) -> tuple[Document, list[str]]:
+            if wanted.uid is not None and wanted.uid != resources.get(tx, ref).uid:
+                raise conflict(ref, f"its UID is not {quoted(wanted.uid)}")
+            if wanted.action == "retire":
+                return _retire(tx, ref, caller)
             return _operate(tx, ref, caller, wanted), forced_move_warnings(tx, ref) if wanted.force else []
 
         return await self._write(request, operate, wanted.dry_run)
@@ -109,8 +120,7 @@ class VolumeRoutes(RouteGroup):
 
 
 def _operate(tx: Tx, ref: Ref, caller: Caller, wanted: OperationRequest) -> Document:
-    if wanted.uid is not None and wanted.uid != resources.get(tx, ref).uid:
-        raise conflict(ref, f"its UID is not {quoted(wanted.uid)}")
+    assert wanted.action != "retire"
     if wanted.action == "delete":
         uid = resources.get(tx, ref).uid
         volume_requests.delete(tx, ref, wanted.copy_id)
@@ -132,6 +142,14 @@ def _operate(tx: Tx, ref: Ref, caller: Caller, wanted: OperationRequest) -> Docu
     message = f"requested a forced move: {wanted.reason}" if wanted.force else f"requested {wanted.action}"
     audit.record(tx, ref, volume.uid, message, by=caller.name, operation=operation.id)
     return operation.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+
+def _retire(tx: Tx, ref: Ref, caller: Caller) -> tuple[Document, list[str]]:
+    uid = resources.get(tx, ref).uid
+    retired = volume_requests.retire(tx, ref)
+    audit.record(tx, ref, uid, "deleted the document", by=caller.name)
+    remains = (volume := resources.find(tx, ref)) is not None and not volume.deleting
+    return {"hasRetiredData": remains}, list(warn_of_retired_copies(tx, ref, retired))
 
 
 def _restore(tx: Tx, bundle: Ref, caller: Caller, wanted: BundleRestoreRequest) -> Document:

@@ -55,10 +55,18 @@ class VolumePresenter(Presenter[Volume]):
     def details(self, _tx: Tx, /) -> Iterable[Section]:
         status = self.resource.status
         copies = [
-            (copy.id, copy.state, Link(Ref("node", copy.node), copy.node), _size(copy) or "-", _expiry(copy), copy.name)
+            (
+                copy.id,
+                _state(copy),
+                Link(Ref("node", copy.node), copy.node),
+                _size(copy) or "-",
+                "-" if copy.used_at is None else self._ago(copy.used_at),
+                _expiry(copy),
+                copy.name,
+            )
             for copy in status.copies
         ]
-        header = ("ID", "STATE", "NODE", "SIZE", "KEPT UNTIL", "ENGINE VOLUME")
+        header = ("ID", "STATE", "NODE", "SIZE", "LAST USED", "KEPT UNTIL", "ENGINE VOLUME")
         yield Section("users", "Users", tuple(Link(job_ref(job, self.resource.project)) for job in status.users))
         yield Section("copies", "Copies", (header, *copies) if copies else (), has_header=True)
         yield self._operations()
@@ -73,6 +81,12 @@ class VolumePresenter(Presenter[Volume]):
 
     def _ago(self, at: float) -> str:
         return f"{format_duration(max(0, int(self.now - at)))} ago"
+
+
+def _state(copy: Copy) -> str:
+    if copy.state == "unclaimed":
+        return f"unclaimed, was {'retired' if copy.was_retired else 'current'}"
+    return copy.state
 
 
 def _size(copy: Copy | None) -> str:

@@ -13,7 +13,7 @@ from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources import request_refs, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
-from rmctl.api.http.resources.volumes import lost_volumes
+from rmctl.api.http.resources.volumes import lost_volumes, read_with_volumes
 from rmctl.api.http.services import Caller
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
@@ -31,6 +31,7 @@ class DeletionRequest(NamedTuple):
     ref: Ref
     uid: str | None
     resource_version: int | None
+    with_volumes: frozenset[str]
 
 
 class BatchDeleteRoutes(RouteGroup):
@@ -42,7 +43,9 @@ class BatchDeleteRoutes(RouteGroup):
     async def post(self, request: Request) -> Response:
         resolve_kind = old_clients.kind_resolver(request.headers)
         body = await messages.unvalidated_document(request)
-        entries, dry_run = request_refs.read(body, PRECONDITIONS, MAX_DELETIONS_PER_REQUEST, resolve_kind)
+        entries, dry_run = request_refs.read(
+            body, (*PRECONDITIONS, "withVolumes"), MAX_DELETIONS_PER_REQUEST, resolve_kind
+        )
         deletions = list(map(_read_preconditions, entries))
         caller, client = messages.caller(request), old_clients.client_version(request.headers)
         projects.check_refs(caller, (deletion.ref for deletion in deletions))
@@ -64,7 +67,8 @@ def _read_preconditions(entry: request_refs.Entry) -> DeletionRequest:
     number = envelope.resource_version(version, errors)
     if errors:
         raise bad_request(f"{entry.path}.resourceVersion: {errors[0].message}, got {envelope.quoted(version)}")
-    return DeletionRequest(entry.ref, uid and envelope.printable(uid), number)
+    with_volumes = read_with_volumes(entry.fields, f"{entry.path}.")
+    return DeletionRequest(entry.ref, uid and envelope.printable(uid), number, with_volumes)
 
 
 def _delete(tx: Tx, deletion: DeletionRequest, caller: Caller, client: str) -> Document:
@@ -73,7 +77,13 @@ def _delete(tx: Tx, deletion: DeletionRequest, caller: Caller, client: str) -> D
     item: Document = {"kind": ref.kind, "name": ref.name, **({"project": ref.project} if ref.project else {})}
     try:
         deleted = writes.delete(
-            tx, ref, caller, uid=deletion.uid, resource_version=deletion.resource_version, client=client
+            tx,
+            ref,
+            caller,
+            uid=deletion.uid,
+            resource_version=deletion.resource_version,
+            client=client,
+            with_volumes=deletion.with_volumes,
         )
     except Problem as problem:
         if problem.code not in SKIPPED_CODES:

@@ -21,6 +21,7 @@ from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import lists, patches, request_size, tables, watches, writes
 from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.api.http.resources.references import References
+from rmctl.api.http.resources.volumes import read_with_volumes
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.canonical_json import Document
@@ -198,12 +199,19 @@ class ResourceRoutes(RouteGroup):
         preconditions = options.get("preconditions") or {}
         caller, client = messages.caller(request), old_clients.client_version(request.headers)
         orphan = options.get("propagationPolicy", request.query_params.get("propagationPolicy")) == "Orphan"
+        with_volumes = read_with_volumes(options, "")
 
         def delete_and_audit(tx: Tx) -> tuple[Document, Warnings]:
             if orphan:
                 writes.reject_orphaning(tx, ref)
             deleted = writes.delete(
-                tx, ref, caller, uid=preconditions.get("uid"), resource_version=version, client=client
+                tx,
+                ref,
+                caller,
+                uid=preconditions.get("uid"),
+                resource_version=version,
+                client=client,
+                with_volumes=with_volumes,
             )
             if deleted.after is None:
                 return deletion_status(deleted.before), deleted.warnings

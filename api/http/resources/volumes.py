@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from rmctl.api.http.problems import Problem, conflict
+from rmctl.api.http.problems import Problem, bad_request, conflict
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.fleet.volume_requests import reclaim
+from rmctl.controllers.fleet.volumes import retired_days
+from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS, Pool
-from rmctl.resources.kinds.volume import Volume
+from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS
+from rmctl.resources.kinds.volume import Copy, Volume
 from rmctl.resources.labels import is_volume_of
-from rmctl.resources.names import ROLES, Ref, job_display_name
+from rmctl.resources.names import ROLES, Ref, job_display_name, volume_name
+from rmctl.resources.quoting import describe_type
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import Invalid
 from rmctl.store import resources
@@ -91,13 +94,29 @@ def list_jobs(tx: Tx, owner: str) -> list[Job]:
     return [job for job in resources.children(tx, owner) if isinstance(job, Job)]
 
 
-def warn_of_lost_volumes(tx: Tx, deleted: AnyResource) -> Iterator[str]:
-    """Say what deleting the resource does to its volumes."""
-    if lost := lost_volumes(tx, deleted):
+def warn_of_lost_volumes(tx: Tx, deleted: AnyResource, with_volumes: Collection[str] = ()) -> Iterator[str]:
+    """Say what deleting the resource does to its volumes, except for those that the client is about to delete."""
+    if lost := [each for each in lost_volumes(tx, deleted) if each.ref(deleted.project).name not in with_volumes]:
         retention = describe_retention(tx, deleted.ref, lost)
         yield f"{deleted.ref}: its volumes will be retired: {describe_volumes(lost)}; {retention}"
-    if kept := _list_persistent(tx, deleted):
-        yield f"{deleted.ref}: keeping {abridged(list(map(str, kept)), MAX_NAMED)}, unless --delete-volumes is passed"
+    if kept := [str(ref) for ref in _list_persistent(tx, deleted) if ref.name not in with_volumes]:
+        yield f"{deleted.ref}: keeping {abridged(kept, MAX_NAMED)}, unless --delete-volumes is passed"
+
+
+def read_with_volumes(fields: Document, path: str) -> frozenset[str]:
+    """Return the stored names in a deletion's `withVolumes`. Raises a 400 problem."""
+    names = fields.get("withVolumes") or []
+    if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
+        raise bad_request(f"{path}withVolumes: expected a list of volume names, got {describe_type(names)}")
+    return frozenset(volume_name(name) or name for name in names)
+
+
+def warn_of_retired_copies(tx: Tx, volume: Ref, copies: Sequence[Copy]) -> Iterator[str]:
+    """Say how to get back the data of a volume whose document is deleted."""
+    if copies:
+        last = max(copies, key=lambda copy: (copy.state == "current", copy.since))
+        adopt = quoted("volume adopt", Name(volume), "--copy", last.id)
+        yield f"{volume}: its data will be retired; {adopt} brings it back {_describe_limit(tx, [last.node])}"
 
 
 def _list_persistent(tx: Tx, owner: AnyResource) -> list[Ref]:
@@ -109,12 +128,16 @@ def _list_persistent(tx: Tx, owner: AnyResource) -> list[Ref]:
 
 def describe_retention(tx: Tx, owner: Ref, lost: Iterable[LostVolume]) -> str:
     """Say for how long retired data is kept, and how to get it back."""
-    nodes = [node for name in sorted({volume.node for volume in lost}) if (node := resources.by_name(tx, Node, name))]
-    pools = (resources.by_name(tx, Pool, node.spec.pool) for node in nodes)
-    days = min((pool.spec.retired_volume_days for pool in pools if pool is not None), default=RETIRED_VOLUME_DAYS)
+    return f"{quoted('undo', owner)} brings the data back {_describe_limit(tx, {volume.node for volume in lost})}"
+
+
+def _describe_limit(tx: Tx, names: Collection[str]) -> str:
+    """Say for how long all of these nodes keep retired data."""
+    nodes = [node for name in sorted(names) if (node := resources.by_name(tx, Node, name))]
+    days = min((retired_days(node.name, Reader(tx, 0.0)) for node in nodes), default=RETIRED_VOLUME_DAYS)
     instance = next((node.name for node in nodes if node.spec.provider != "agent"), None)
     limit = "" if instance is None else f", but only until the cloud instance {instance} is terminated"
-    return f"{quoted('undo', owner)} brings the data back for {days:g} day{'s' * (days != 1)}{limit}"
+    return f"for {days:g} day{'s' * (days != 1)}{limit}"
 
 
 def _list_named(tx: Tx, bundle: Bundle, lookups: Lookups) -> dict[Ref, Volume | None]:
@@ -140,6 +163,8 @@ def describe_existing_data(tx: Tx, bundle: Bundle, lookups: Lookups) -> Iterator
         adopt, status = quoted("volume adopt", Name(ref)), volume.status
         if status.unclaimed:
             yield f"{ref} has an unclaimed copy on {status.unclaimed[-1].node}; its jobs wait until you run {adopt}"
+        elif status.current is not None and status.current.deleted:
+            yield f"{ref} starts empty; {adopt} brings back its retired copy {status.current.id}"
         elif volume.node is not None and volume.is_persistent and not status.users:
             yield f"reusing {ref}, on {volume.node}"
         elif volume.node is not None and bundle.spec.persistent_volumes and not volume.is_persistent:

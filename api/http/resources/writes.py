@@ -274,7 +274,14 @@ def restore(
 
 
 def delete(
-    tx: Tx, ref: Ref, caller: Caller, *, uid: str | None = None, resource_version: int | None = None, client: str = ""
+    tx: Tx,
+    ref: Ref,
+    caller: Caller,
+    *,
+    uid: str | None = None,
+    resource_version: int | None = None,
+    client: str = "",
+    with_volumes: frozenset[str] = frozenset(),
 ) -> Deletion:
     """Request and audit a resource's deletion. This is idempotent. Raises Problem before writing anything."""
     personal.check_kind(caller, ref.project, ref.kind)
@@ -287,7 +294,7 @@ def delete(
     after = resources.request_deletion(tx, live)
     if not live.deleting:
         audit.record_write(tx, caller, live, "deleted")
-    lost_volumes = () if after is None else tuple(warn_of_lost_volumes(tx, after))
+    lost_volumes = () if after is None else tuple(warn_of_lost_volumes(tx, after, with_volumes))
     return Deletion(live, after, (*lost_volumes, *hooks.deletion_warnings(tx, live, caller)))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
 
@@ -17,7 +17,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, target_named
 from rmctl.cli.client.targets import targets as parse_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal
-from rmctl.cli.errors import ApiStatusError, UsageError
+from rmctl.cli.errors import ApiStatusError, SeveralErrors, UsageError
 from rmctl.cli.manifests.compose_options import ComposeName, ComposeOptions, EnvFiles
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
@@ -25,15 +25,12 @@ from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info
 
 
-class SeveralMissing(ApiStatusError):
-    """Several of the named resources do not exist. Each gets its own error line."""
-
-    def __init__(self, errors: Sequence[ApiStatusError]) -> None:
-        super().__init__(NOT_FOUND, errors[0].reason, errors[0].message, hint=errors[0].hint)
-        self._errors = errors
-
-    def lines(self) -> Sequence[str]:
-        return [line for error in self._errors for line in error.lines()]
+class Responses(NamedTuple):
+    accepted: list[Target]
+    deleting: list[Target]
+    """The accepted targets that will disappear. A volume with retired data does not."""
+    missing: list[ApiStatusError]
+    in_use: list[tuple[Target, ApiStatusError]]
 
 
 def delete(
@@ -83,8 +80,9 @@ def delete(
 ) -> int:
     """Stop the resources' jobs and delete the resources.
 
-    Persistent volumes are kept, unless they are named or --delete-volumes is passed. Exits 2 if a compose file's bundle
-    has scoped volumes, 3 if a named resource does not exist or is in use, and 7 on timeout.
+    Persistent volumes are kept, unless they are named or --delete-volumes is passed. Otherwise, a volume's manifest in
+    -f retires its data. Exits 2 if a compose file's bundle has scoped volumes, 3 if a named resource does not exist or
+    is in use, and 7 on timeout.
     """
     session: Session = context.obj
     timeout_seconds = parse_duration(timeout, "--timeout")
@@ -108,16 +106,15 @@ def delete(
         raise UsageError("--uid requires exactly one resource")
     if force:
         return _force_delete(session, targets, uid, reason, output_format)
-    if not (dry_run or yes or delete_volumes):
-        volumes.confirm_deletion(session, targets)
+    retire = bool(files) and not delete_volumes
+    _confirm(session, targets, retire=retire, yes=bool(dry_run or yes or delete_volumes))
     _abandon_volumes(session, targets if abandon_volumes and not dry_run else ())
-    accepted, missing, in_use = _request_deletion(session, targets, uid, dry_run=bool(dry_run))
-    deleting = accepted
+    accepted, deleting, missing, in_use = _request_deletion(session, targets, uid, dry_run=bool(dry_run), retire=retire)
     while wait and deleting and not dry_run:
         await_goal(session, deleting, DeletedGoal(), timeout_seconds)
         blocked = [target for target, _ in in_use]  # a pool becomes deletable once its bundles are gone
-        deleting, newly_missing, in_use = _request_deletion(session, blocked, uid, dry_run=False)
-        accepted, missing = accepted + deleting, missing + newly_missing
+        more, deleting, newly_missing, in_use = _request_deletion(session, blocked, uid, dry_run=False, retire=retire)
+        accepted, missing = accepted + more, missing + newly_missing
     outcome = "would be deleted" if dry_run else "deleted" if wait else "is being deleted"
     if output_format in ("json", "yaml"):
         items = [{"kind": target.kind.name, "name": target.name, "outcome": outcome} for target in accepted]
@@ -129,7 +126,7 @@ def delete(
     if in_use:
         raise in_use[0][1]
     if missing and not ignore_not_found:
-        raise missing[0] if len(missing) == 1 else SeveralMissing(missing)
+        raise missing[0] if len(missing) == 1 else SeveralErrors(missing)
     return 0
 
 
@@ -140,6 +137,13 @@ def _check_flags(dry_run: str, reason: str, *, force: bool) -> None:
         raise UsageError("--force and --dry-run cannot be combined")
     if force and not reason:
         raise UsageError("--force requires --reason, which is recorded in the audit log")
+
+
+def _confirm(session: Session, targets: Sequence[Target], *, retire: bool, yes: bool) -> None:
+    if retire:
+        volumes.confirm_retirement(session, targets, yes=yes)
+    elif not yes:
+        volumes.confirm_deletion(session, targets)
 
 
 def _delete_copy(session: Session, targets: Sequence[Target], copy: str, *, is_plain: bool, yes: bool) -> int:
@@ -194,23 +198,27 @@ def _select_by_label(session: Session, what: list[str], selector: str) -> list[T
     return [target for kind_target in kinds for target in select_targets(session, kind_target.kind, selector)]
 
 
-def _request_deletion(
-    session: Session, targets: list[Target], uid: str, *, dry_run: bool
-) -> tuple[list[Target], list[ApiStatusError], list[tuple[Target, ApiStatusError]]]:
-    """Send the delete requests. Return (accepted targets, not-found errors, in-use targets with their errors).
-
-    Any other error is raised.
-    """
+def _request_deletion(session: Session, targets: list[Target], uid: str, *, dry_run: bool, retire: bool) -> Responses:
+    """Send the delete requests. Any error other than a missing resource or one in use is raised."""
     others = [target for target in targets if target.kind != VOLUME]
-    results = list(zip(others, request_deletions(session, others, uid, dry_run=dry_run), strict=True))
-    doomed = (target for target in targets if target.kind == VOLUME)
-    results += [(volume, volumes.delete(session, volume, uid, dry_run=dry_run) or volume) for volume in doomed]
-    errors = [(target, error) for target, error in results if isinstance(error, ApiStatusError)]
-    return (
-        [result for _, result in results if isinstance(result, Target)],
-        [error for _, error in errors if error.code == NOT_FOUND],
-        [(target, error) for target, error in errors if error.code == CONFLICT],
+    doomed = [target for target in targets if target.kind == VOLUME]
+    results = (
+        *request_deletions(session, others, uid, dry_run=dry_run, volumes=doomed),
+        *(volumes.delete(session, volume, uid, dry_run=dry_run, retire=retire) for volume in doomed),
     )
+    responses = Responses([], [], [], [])
+    for target, result in zip((*others, *doomed), results, strict=True):
+        match result:
+            case Target():
+                responses.accepted.append(result)
+                responses.deleting.append(result)
+            case volumes.Retired():
+                responses.accepted.append(target)
+            case ApiStatusError() if result.code == NOT_FOUND:
+                responses.missing.append(result)
+            case ApiStatusError() if result.code == CONFLICT:
+                responses.in_use.append((target, result))
+    return responses
 
 
 def _force_delete(session: Session, targets: Sequence[Target], uid: str, reason: str, output_format: str) -> int:

@@ -103,7 +103,7 @@ def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _as_seen_by_jobs(status: VolumeStatus) -> tuple[object, ...]:
     current, ready = status.current, next(iter(status.conditions), None)
-    copy = current and (current.id, current.created, current.sealed, current.claim)
+    copy = current and (current.id, current.created, current.sealed, current.claim, current.deleted)
     message = ready.message if ready is not None and status.operation is None else ""
     switching = status.operation and status.operation.awaits_switch_of
     return copy, status.hold, status.state, status.persistent, status.users, message, switching
@@ -116,6 +116,7 @@ def _progress(status: VolumeStatus) -> tuple[object, ...]:
 STEPS: tuple[Callable[[DecisionBuilder], DecisionBuilder], ...] = (
     copies.follow_reports,
     copies.follow_claim,
+    copies.follow_deletion,
     copies.follow_users,
     backups.withdraw,
     operations.advance,

@@ -17,6 +17,8 @@ CONNECT_POLL_SECONDS = 1.0
 
 def follow_reports(builder: DecisionBuilder) -> DecisionBuilder:
     """Update the known copies from their nodes' reports, and add those that are new to this server."""
+    if not builder.status.copies and builder.status.tracked_since is None:
+        builder = builder.with_status(tracked_since=builder.now)
     for copy in builder.status.copies:
         builder = _follow_report(builder, copy)
     for (node, name), report in builder.view.reports.items():
@@ -38,30 +40,55 @@ def _follow_report(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
     size = copy.size_bytes if report.size_bytes is None else report.size_bytes
     is_created = copy.created or copy.state == "filling" or report.state != "filling"
     copy = updated(copy, created=is_created, size_bytes=size, first_claim="")
+    is_in_use = copy.state == "current" and not builder.status.unclaimed  # each change would be a write
+    copy = updated(copy, used_at=None if is_in_use else report.used_at)
+    if copy.state == "unclaimed":
+        copy = updated(copy, was_retired=report.state == "retired")
     was_used = report.opened and (copy.state == "filling" or copy.remove_if == "unopened")
     is_closed = report.state == "retired" or (report.state == "sealed" and not copy.sealed)
     was_replaced = copy.state == "current" and is_closed
-    return _disclaim(builder, copy) if was_used or was_replaced else builder.with_copy(copy)
+    return _disclaim(builder, copy, report) if was_used or was_replaced else builder.with_copy(copy)
 
 
 def _discover(builder: DecisionBuilder, node: str, report: CopyReport) -> DecisionBuilder:
-    """An unknown copy is unclaimed, unless the current one is known to be newer. An unfinished fill is removed."""
+    """An unknown copy is unclaimed, unless it is known to have been replaced. An unfinished fill is removed."""
     name, current = report.copy.name, builder.status.current
     is_unique = report.copy.id and builder.status.find_copy(report.copy.id) is None
     copy_id = report.copy.id if is_unique else new_id(0, node, name)
-    copy = Copy(id=copy_id, node=node, name=name, state="retired", since=builder.now, size_bytes=report.size_bytes)
+    since = min(report.used_at or builder.now, builder.now)  # so that it does not pass for the last one to be retired
+    copy = Copy(
+        id=copy_id,
+        node=node,
+        name=name,
+        state="retired",
+        since=since,
+        size_bytes=report.size_bytes,
+        used_at=report.used_at,
+    )
     if report.state in ("filling", "filled") and not report.opened:
         return discard(builder, copy)
-    is_older = current is not None and copy.id[:TIME_DIGITS] <= current.id[:TIME_DIGITS]
-    if current is not None and current.created and (is_older or report.state == "retired"):
-        return builder.with_copy(copy).noting(f"found an older copy {copy.id} on {node}, and retired it")
-    return _disclaim(builder, copy)
+    if current is not None and current.created and _is_accounted_for(builder, report, current):
+        return builder.with_copy(copy).noting(f"found another copy {copy.id} on {node}, and retired it")
+    return _disclaim(builder, copy, report)
 
 
-def _disclaim(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
+def _is_accounted_for(builder: DecisionBuilder, report: CopyReport, current: Copy) -> bool:
+    """Return True if the copy has been replaced, or is listed under the former name of its machine.
+
+    A copy that this server created before the current one was replaced, and then forgotten with its node. A copy from
+    before that may be the real data, beside which the jobs have started empty.
+    """
+    if report.state == "retired" or builder.status.find_copy(report.copy.id) is not None:
+        return True
+    first, created = new_id(builder.status.tracked_since or 0), report.copy.id or new_id(0)
+    return first[:TIME_DIGITS] <= created[:TIME_DIGITS] <= current.id[:TIME_DIGITS]
+
+
+def _disclaim(builder: DecisionBuilder, copy: Copy, report: CopyReport) -> DecisionBuilder:
     """Leave it to an administrator to say which data is right. Its lifetime is unknown, so the volume is kept."""
     message = f"copy {copy.id} on {copy.node} has a history that this server does not know"
-    builder = builder.with_copy(copy.entering("unclaimed", builder.now)).noting(message, warning=True)
+    builder = builder.with_copy(copy.entering("unclaimed", builder.now), was_retired=report.state == "retired")
+    builder = builder.noting(message, warning=True)
     return builder.with_status(persistent=builder.status.persistent or not builder.view.claim)
 
 
@@ -70,19 +97,32 @@ def follow_claim(builder: DecisionBuilder) -> DecisionBuilder:
     view, status = builder.view, builder.status
     builder = builder.with_status(persistent=status.persistent or builder.volume.is_persistent or view.is_kept)
     current = status.current
-    if current is None or current.claim == view.claim:
+    if current is None or current.deleted or current.claim == view.claim:
         return builder
     if builder.status.persistent or not current.claim:
         return builder if view.is_claim_ending else builder.with_copy(current, claim=view.claim)
     return builder if status.operation is not None else retire(builder, current)
 
 
+def follow_deletion(builder: DecisionBuilder) -> DecisionBuilder:
+    """Retire the data of a volume whose document was deleted. Its node would kill a job that is still shutting down."""
+    status, current, view = builder.status, builder.status.current, builder.view
+    if status.operation is not None:
+        return builder
+    if status.is_deleted:
+        builder = builder.with_status(persistent=not builder.volume.spec.implicit or view.is_kept)
+    if current is None or not current.deleted or any(job.status.phase in ("running", "stopping") for job in view.users):
+        return builder
+    return retire(builder, current).with_status(last_backup=None)
+
+
 def retire(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
-    """Retire a copy. Only a scoped volume's copy expires, and not if it is being left behind on a lost node."""
+    """Retire a copy. It expires if it was deleted, or if it is scoped and not being left behind on a lost node."""
     expires = copy.state == "current" and not (builder.status.persistent or builder.site(copy).is_lost)
     expires_at = builder.now + builder.view.retired_seconds if expires else None
+    expires_at = copy.expires_at if copy.deleted else expires_at
     until = "it is deleted" if expires_at is None else rfc3339(expires_at)
-    builder = builder.with_copy(copy.entering("retired", builder.now), expires_at=expires_at)
+    builder = builder.with_copy(copy.entering("retired", builder.now), expires_at=expires_at, deleted=copy.deleted)
     return (
         builder.noting(f"retired copy {copy.id} on {copy.node}; it is kept until {until}") if copy.created else builder
     )
@@ -172,15 +212,15 @@ def command_nodes(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _keep_retired(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
-    report = builder.view.report_of(copy)
-    if builder.status.persistent:
+    report, is_kept = builder.view.report_of(copy), builder.status.persistent and not copy.deleted
+    if is_kept:
         builder = builder.with_copy(copy, expires_at=None)
     elif copy.expires_at is not None and copy.expires_at <= builder.now:
         expired = builder.with_copy(copy.entering("removing", builder.now))
         return expired.noting(f"retired copy {copy.id} on {copy.node} has expired")
     if report is not None and report.state != "retired" and not report.missing:
         builder, _ = builder.send("retire", copy, SetCopy(copy_ref(builder.volume, copy), "retired"))
-    return builder.requeue_at(None if builder.status.persistent else copy.expires_at)
+    return builder.requeue_at(None if is_kept else copy.expires_at)
 
 
 def _remove(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rmctl.controllers.fleet import adoption
 from rmctl.controllers.fleet.volumes import old_engine_name
 from rmctl.controllers.kinds.volume import backup_report
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
@@ -83,13 +84,17 @@ def _state(builder: DecisionBuilder) -> tuple[VolumeReason, str]:
 
 
 def _loss(builder: DecisionBuilder, copy: Copy) -> str:
-    site, report = builder.site(copy), builder.view.report_of(copy)
-    is_missing = copy.created and site.has_reported and (report is None or report.missing)
+    site = builder.site(copy)
     if site.is_old and not site.is_lost and copy.name != old_engine_name(builder.volume.ref):
         return f"is on {site.name}, whose agent is too old to mount it; upgrade the agent"
-    if not (site.is_lost or is_missing):
+    if not site.has_lost(copy, builder.view.report_of(copy)):
         return ""
     remedy = _remedy(builder)
+    if (same := adoption.find_rejoined(builder.status)) is not None and not builder.site(same).is_lost:
+        adopt = quoted("volume adopt", Name(builder.volume.ref), "--copy", same.id)
+        remedy = f"{adopt} to use the same copy on {same.node}"
+    elif any(other.state == "retired" and builder.site(other).connected for other in builder.status.copies):
+        remedy += f", or {quoted('volume adopt', Name(builder.volume.ref), '--copy ID')} to use a retired copy"
     if not site.is_lost:
         return f"is missing from the container engine on {site.name}: run {remedy}"
     if not site.exists:
@@ -110,9 +115,17 @@ def _remedy(builder: DecisionBuilder) -> str:
 
 
 def _unclaimed(builder: DecisionBuilder) -> str:
-    copy, ref = builder.status.unclaimed[-1], builder.volume.ref
-    adopt = quoted("volume adopt", Name(ref))
-    return f"has a copy on {copy.node} that this server does not know: run {adopt} to use it"
+    ref, current = Name(builder.volume.ref), builder.status.current
+    is_lost = current is not None and builder.site(current).has_lost(current, builder.view.report_of(current))
+    choice = adoption.choose(builder.status, is_current_lost=is_lost)
+    if isinstance(choice, adoption.Undecided):
+        return f"{choice.problem}; choose one with {quoted('volume adopt', ref, '--copy ID')}"
+    assert choice is not None
+    if choice.state != "unclaimed":
+        unknown = builder.status.unclaimed[-1]
+        keep = f"run {quoted('volume adopt', ref)} to go on with the copy on {choice.node}"
+        return f"has a retired copy on {unknown.node} that this server does not know: {keep}"
+    return f"has a copy on {choice.node} that this server does not know: run {quoted('volume adopt', ref)} to use it"
 
 
 def _activity(operation: Operation) -> str:

@@ -7,14 +7,12 @@ from dataclasses import dataclass
 
 from rmctl.controllers.fleet.node_loss import is_unconfirmed, may_be_alive
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes import Site, list_neighbors, list_users
+from rmctl.controllers.fleet.volumes import Site, list_neighbors, list_users, retired_days
 from rmctl.controllers.kinds.volume.clearance import Clearance, read_clearance
 from rmctl.controllers.kinds.volume.targets import Target, choose_target
 from rmctl.controllers.providers.agent_driver import PREPARE, START
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS, Pool
 from rmctl.resources.kinds.volume import Copy, Operation, Volume
 from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
@@ -79,7 +77,7 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
         reports={(node, report.copy.name): report for node, report in reports if sites[node].has_reported},
         starts=tuple(_creating_starts(status.current, users, reader)),
         effects={record.key: record for record in reader.effects(volume.uid)},
-        retired_seconds=_retired_days(volume, reader) * 86_400,
+        retired_seconds=retired_days(None if home is None else home.name, reader) * 86_400,
         shares=shares,
         target=target,
         clearance=read_clearance(volume, users, reader),
@@ -112,12 +110,6 @@ def _creating_starts(copy: Copy | None, users: Sequence[Job], reader: FleetReade
         may_have_arrived = record.state != "rejected" or (record.code == CANCELLED and record.attempts > 0)
         if may_have_arrived and any(mount["id"] == copy.id for mount in record.request.get("mounts", {}).values()):
             yield record
-
-
-def _retired_days(volume: Volume, reader: FleetReader) -> float:
-    node = reader.by_name(Node, volume.status.current.node) if volume.status.current else None
-    pool = None if node is None else reader.by_name(Pool, node.spec.pool)
-    return RETIRED_VOLUME_DAYS if pool is None else pool.spec.retired_volume_days
 
 
 def _may_be_writing(job: Job, site: Site, reader: FleetReader) -> bool:

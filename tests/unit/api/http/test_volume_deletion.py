@@ -1,0 +1,158 @@
+"""What `rmctl delete` says about volumes and does to them, with the real API and controllers."""
+# ruff: noqa: F811
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from rmctl.api.http.services import Caller
+from rmctl.cli.main import main
+from tests.support.builders import a_pool
+from tests.support.cli_runs import CliResult
+from tests.support.elastic_fleet import ElasticFleet, a_tier
+from tests.support.http_serving import serving
+from tests.unit.controllers.test_replicas import DB, delay_stops, running, service
+from tests.unit.controllers.test_volume_controller import (  # noqa: F401
+    BACKUP,
+    DATA,
+    PG,
+    clouds,
+    copies,
+    fleet,
+    mounted,
+    run,
+)
+
+WEEK = 7 * 86_400
+DELETE = ("delete", "--no-wait", "--yes", "-f")
+Rmctl = Callable[..., CliResult]
+
+
+@pytest.fixture
+def rmctl(fleet: ElasticFleet, capsys, monkeypatch, tmp_path: Path) -> Iterator[Rmctl]:
+    """Run a command in a directory whose `site` has a bundle, and the volume with its backup policy."""
+    monkeypatch.setenv("RMCTL_CONFIG", str(tmp_path / "no-contexts.toml"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("RMCTL_TOKEN", "admin")
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "site").mkdir()
+    bundle = {"pool": "local", "volumes": ["pg"], "persistentVolumes": True, "jobs": [service("db", "pg")]}
+    for kind, name, spec in (("bundle", "shop", bundle), ("volume", "shop/pg", {"backup": BACKUP})):
+        document = {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
+        (tmp_path / f"site/{kind}.json").write_text(json.dumps(document))
+    with serving(store=fleet.store, now=lambda: fleet.clock.time, tokens={"admin": Caller("ada")}) as served:
+
+        def run_command(*args: str) -> CliResult:
+            capsys.readouterr()
+            code = main(["--server", f"http://127.0.0.1:{served.port}", *args])
+            output = capsys.readouterr()
+            fleet.advance(2)
+            return CliResult(code, output.out, output.err)
+
+        yield run_command
+
+
+@pytest.fixture
+def site(fleet: ElasticFleet, rmctl: Rmctl) -> None:
+    assert rmctl("apply", "-f", "site").code == 0
+    mounted(fleet).writes = DATA
+
+
+def on_disk(fleet: ElasticFleet) -> list[frozenset[int]]:
+    return [copy.writes for copy in fleet.agents["a"].copies.by_name.values()]
+
+
+def test_deleting_the_documents_retires_the_data_for_a_week(fleet, rmctl, site) -> None:
+    unconfirmed = rmctl("delete", "-f", "site")
+    assert (unconfirmed.code, "This retires the data in volume/shop/primary/pg" in unconfirmed.err) == (2, True)
+    deleted, copy = rmctl(*DELETE, "site"), fleet.get(PG).status.copies[0].id
+    notice = f"its data will be retired; `rmctl volume adopt shop/primary/pg --copy {copy}` brings it back for 7 days"
+    assert (deleted.code, deleted.err) == (0, f"rmctl: warning: volume/shop/primary/pg: {notice}\n")
+    assert (fleet.get(PG).spec.backup, rmctl(*DELETE, "site/volume.json").code) == (None, 3)
+    fleet.advance(WEEK - 60, step=86_400)
+    assert on_disk(fleet) == [DATA]
+    fleet.advance(120, step=60)
+    assert (fleet.get(PG), on_disk(fleet)) == (None, [])
+
+
+def test_applying_them_again_starts_empty_and_the_old_data_still_expires(fleet, rmctl, site) -> None:
+    rmctl(*DELETE, "site")
+    assert "starts empty" in rmctl("apply", "-f", "site").err
+    spec = fleet.get(PG).spec
+    assert (mounted(fleet).writes, spec.implicit, spec.backup.to) == (frozenset(), False, "/backups")
+    fleet.advance(WEEK + 60, step=86_400)
+    assert copies(fleet) == [("a", "current")]
+
+
+def test_adopted_data_is_persistent_again(fleet, rmctl, site) -> None:
+    rmctl(*DELETE, "site")
+    assert (fleet.get(PG).status.persistent, run(fleet, "adopt").phase) == (False, "done")
+    fleet.advance(WEEK + 60, step=86_400)
+    assert fleet.get(PG).status.persistent
+    rmctl("apply", "-f", "site")
+    assert mounted(fleet).writes == DATA
+
+
+def test_the_data_is_retired_only_after_its_job_has_exited(fleet, rmctl, site, monkeypatch) -> None:
+    instance = fleet.get(DB).status.instance_id
+    delay_stops(fleet, "a", DB, monkeypatch)
+    rmctl(*DELETE, "site")
+    assert (running(fleet), mounted(fleet).state) == ({"a": ["db"]}, "current")
+    fleet.agents["a"].report(instance, state="exited", signal=15, cause="stopped")
+    fleet.advance(2)
+    assert copies(fleet) == [("a", "retired")]
+
+
+def test_the_command_does_not_wait_for_the_retired_data(fleet, rmctl, site) -> None:
+    kept = rmctl("delete", "--no-wait", "bundle/shop")
+    assert "keeping volume/shop/primary/pg" in kept.err
+    assert rmctl("delete", "-f", "site/volume.json", "--dry-run", "server").code == 0
+    assert copies(fleet) == [("a", "current")]
+    deleted = rmctl("delete", "-f", "site/volume.json", "--yes", "--timeout", "5s")
+    assert (deleted.code, deleted.out.splitlines()[-1], on_disk(fleet)) == (0, "volume/shop/primary/pg deleted", [DATA])
+
+
+def test_a_volume_without_data_is_simply_deleted(fleet, rmctl) -> None:
+    rmctl("apply", "-f", "site/volume.json")
+    assert (rmctl("delete", "-f", "site/volume.json").code, fleet.get(PG)) == (0, None)
+
+
+@pytest.mark.parametrize(
+    "args",
+    [("bundle/shop", "--delete-volumes"), ("-f", "site", "--delete-volumes"), ("bundle/shop", PG, "--yes")],
+    ids=" ".join,
+)
+def test_data_that_is_deleted_by_name_goes_immediately_and_is_not_said_to_be_kept(fleet, rmctl, site, args) -> None:
+    deleted = rmctl("delete", "--no-wait", *args)
+    assert (deleted.code, deleted.err, fleet.get(PG), on_disk(fleet)) == (0, "", None, [])
+
+
+def test_scoped_data_that_is_deleted_is_not_said_to_be_retired(fleet, rmctl) -> None:
+    fleet.apply("bundle/shop", {"pool": "local", "jobs": [service("db", "own")]})
+    fleet.apply("bundle/other", {"pool": "local", "jobs": [service("db", "own")]})
+    deleted = rmctl("delete", "--no-wait", "bundle/shop", "bundle/other", "--delete-volumes")
+    assert (deleted.code, deleted.err, on_disk(fleet)) == (0, "", [])
+
+
+def test_the_refusal_to_delete_a_policy_says_how_to_turn_backups_off(fleet, rmctl, site) -> None:
+    refused = rmctl(*DELETE, "site/volume.json")
+    assert (refused.code, "to turn off its backups, apply it without spec.backup" in refused.err) == (3, True)
+    Path("site/volume.json").write_text(json.dumps(json.loads(Path("site/volume.json").read_text()) | {"spec": {}}))
+    rmctl("apply", "-f", "site")
+    assert (fleet.get(PG).spec.backup, mounted(fleet).writes, len(fleet.agents["a"].starts)) == (None, DATA, 1)
+
+
+def test_retired_data_keeps_no_cloud_instance_even_if_the_volume_is_applied_again(fleet, rmctl) -> None:
+    fleet.apply("pool/local", {"tiers": [*a_pool()["tiers"], a_tier(idleSeconds=10)]})
+    fleet.apply("node/a", {"cordoned": True})
+    fleet.apply("bundle/shop", json.loads(Path("site/bundle.json").read_text())["spec"])
+    fleet.wait(fleet.is_running, 60)
+    node = fleet.get(DB).status.node
+    assert f"but only until the cloud instance {node} is terminated" in rmctl(*DELETE, "site").err
+    rmctl("apply", "-f", "site/volume.json")
+    fleet.advance(60, step=5)
+    assert not fleet.cloud.live_instances
