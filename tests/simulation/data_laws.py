@@ -7,6 +7,7 @@
 4. A backup has every write that was made before the time that it is reported with.
 5. `restoreAfterSeconds` rolls data back only for a job that should run, and never under a running instance.
 6. Once faults stop, every operation ends and holds no user.
+7. The volumes of a bundle's restore all switch, or none does, and no job runs on a replaced copy once one has.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from rmctl.controllers.fleet.volume_requests import REPLACING
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.volume import Backup, Volume
+from rmctl.resources.kinds.volume import Backup, Operation, Volume
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import resources
@@ -44,6 +45,8 @@ class DataLaws(LossAware):
         self.volumes: dict[str, Volume] = {}
         self._writes: list[tuple[FakeCopy, float]] = []
         self._expired: set[str] = set()
+        self._group_outcomes: dict[str, bool] = {}
+        """Whether the first volume to finish a bundle's restore had switched, by operation."""
         self._latest: dict[str, FakeCopy] = {}
         """The copy on which a job last started, by volume. Unset once the data has been replaced on request."""
 
@@ -72,6 +75,8 @@ class DataLaws(LossAware):
             self._latest.pop(volume.name, None)
         if is_switch:
             self.world.counts["switches of copies"] += 1
+        if is_switch and operation is not None and operation.action == "restore" and operation.group:
+            self._note_group_switch(before, operation)
         if operation is not None and previous is None:
             self.world.counts["volume operations"] += operation.action != "backup"
             if operation.automatic and operation.action == "restore":
@@ -83,6 +88,21 @@ class DataLaws(LossAware):
         )
         if done is not None and done.action == "backup" and done.backup is not None:
             self._check_backup(volume, done.backup, done.copy_id)
+        if done is not None and done.action == "restore" and done.group and self.rewound.isdisjoint(done.group):
+            has_switched = done.switched_at is not None
+            if self._group_outcomes.setdefault(done.id, has_switched) != has_switched:
+                self.world.fail(f"only some of {', '.join(done.group)} have switched to their restored copies")
+
+    def _note_group_switch(self, before: Volume, operation: Operation) -> None:
+        self.world.counts["switches in a bundle's restore"] += 1
+        members = {name: self.volumes[name] for name in operation.group} | {before.name: before}
+        for name, member in members.items() if self.rewound.isdisjoint(members) else ():
+            share = member.status.find_operation(operation.id)
+            if share is not None and share.switched_at is None and (old := member.status.current) is not None:
+                node = self.world.find_node(old.node)
+                users = () if node is None else node.machine.volumes.list_users(old.name)
+                if any(user.running and user.facts.id not in self.written_off for user in users):
+                    self.world.fail(f"{before.name} has been restored while a job is running on the old data of {name}")
 
     def _check_automatic_restore(self, volume: Volume) -> None:
         self.world.counts["automatic restores"] += 1
