@@ -11,7 +11,7 @@ import pytest
 
 from rmctl.store import pauses
 from rmctl.store.maintenance import restore
-from tests.unit.controllers.test_replicas import clouds, deploy, fleet, running, service, set_active  # noqa: F401
+from tests.unit.controllers.test_replicas import DB, clouds, deploy, fleet, running, service, set_active  # noqa: F401
 
 
 @pytest.mark.parametrize("was_stopped", [False, True])
