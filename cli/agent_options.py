@@ -26,7 +26,7 @@ def check_capacity(text: str) -> str:
     except ValueError:
         valid = False
     if not valid:
-        raise UsageError(f"--capacity {text}: must be greater than 0 and at most {MAX_VCPU}")
+        raise UsageError(f"--cpu {text}: must be greater than 0 and at most {MAX_VCPU}")
     return text
 
 

@@ -1,7 +1,8 @@
-"""The command table: each verb's lazily imported module, and its summary in `rmctl --help`."""
+"""The command table: each verb's lazily imported module, its aliases, and its summary in the help."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 
@@ -50,7 +51,9 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "cp": Verb("rmctl.cli.commands.copy", "copy", "copy files to or from a job"),
         "port-forward": Verb("rmctl.cli.commands.port_forward", "port_forward", "forward local ports to a job"),
         "start": Verb("rmctl.cli.commands.lifecycle", "start", "start stopped jobs"),
-        "stop": Verb("rmctl.cli.commands.lifecycle", "stop", "stop scheduling jobs"),
+        "stop": Verb(
+            "rmctl.cli.commands.lifecycle", "stop", "stop restarting jobs; with --now, end their processes too"
+        ),
         "restart": Verb("rmctl.cli.commands.lifecycle", "restart", "restart bundles or jobs"),
         "cancel": Verb("rmctl.cli.commands.control", "cancel", "end jobs or tasks for good"),
         "requeue": Verb("rmctl.cli.commands.control", "requeue", "stop jobs or tasks, and queue them again"),
@@ -107,7 +110,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "demo": Verb("rmctl.cli.demo.commands", "demo", "run a server, three nodes and examples on this machine"),
         "server": Verb("rmctl.cli.commands.server", "app", "run, inspect or stop a server"),
         "agent": Verb("rmctl.cli.commands.agent", "agent", "run a node's agent", own_flags=True),
-        "open": Verb("rmctl.cli.commands.open", "open_pages", "open the web UI in a browser"),
+        "open": Verb("rmctl.cli.commands.open", "open_pages", "open the web UI in a browser; may run until Ctrl-C"),
         "login": Verb("rmctl.cli.commands.login", "login", "log in as a member, on the server's machine"),
         "config": Verb("rmctl.cli.commands.config", "app", "manage users, contexts and the kubeconfig"),
         "init": Verb("rmctl.cli.commands.init", "init", "print a starter manifest"),
@@ -128,16 +131,66 @@ ALIASES = {
 }
 HIDDEN = {"complete": Verb("rmctl.cli.completion", "complete", "print completions for a shell")}
 VERBS = {name: verb for group in (*GROUPS.values(), ALIASES, HIDDEN) for name, verb in group.items()}
+CORE_VERBS = "demo init plan apply get why logs exec run secret scale restart stop undo delete".split()
+"""The verbs in `rmctl --help`, in the order in which a new user needs them."""
 
+SHORTCUTS = {
+    "ps": "get jobs",
+    "status": "get resources",
+    "status NAME": "get NAME",
+    "get secrets": "secret list",
+    "node list": "get nodes",
+    "node drain": "drain",
+    "node cordon": "cordon",
+    "node uncordon": "uncordon",
+    "volume list": "get volumes",
+}
+"""Aliases without an implementation of their own: the leading words are replaced before the arguments are parsed."""
+OLD_SPELLINGS = {
+    "agent": {"--capacity": "--cpu"},
+    "node join": {"--capacity": "--cpu"},
+    "reserve": {"--vcpu": "--cpu", "--end": "--until"},
+}
+"""Options that are still accepted but hidden from the help, with their current names, by command."""
+
+EXAMPLE = """\
+Example, with `rmctl demo` running in another terminal:
+  rmctl init bundle mine >mine.yaml
+  rmctl apply -f mine.yaml --wait
+  rmctl logs mine"""
 GLOBAL_FLAGS = """Global options: -p, -n, --project NAME  --server ADDRESS  --context NAME  -o, --output FORMAT  -h
 FORMAT is json, yaml, name, wide or jsonpath=EXPRESSION; not every verb supports every format."""
 
 
 def overview() -> str:
-    """Return the text of `rmctl --help`."""
+    """Return the text of `rmctl --help`, which fits 24 lines of 80 columns."""
+    lines = ["usage: rmctl VERB [ARGUMENT]... [-n PROJECT] [-o FORMAT]", ""]
+    lines += _rows({name: VERBS[name].summary for name in CORE_VERBS}, max(map(len, CORE_VERBS)))
+    return "\n".join(
+        [*lines, "", EXAMPLE, "`rmctl help VERB` shows a verb's options; `rmctl help all` lists all verbs."]
+    )
+
+
+def full_overview() -> str:
+    """Return the text of `rmctl help all`."""
     width = max(map(len, VERBS))
     lines = ["usage: rmctl VERB [ARGUMENT]...", ""]
     for group, verbs in {**GROUPS, "aliases": ALIASES}.items():
-        lines.append(group)
-        lines += [f"  {name.ljust(width)}  {verb.summary}" for name, verb in verbs.items()]
+        lines += [group, *_rows({name: verb.summary for name, verb in verbs.items()}, width)]
+    lines += _rows(SHORTCUTS, width)
     return "\n".join([*lines, "", "Run `rmctl VERB --help` for a verb's options.", "", GLOBAL_FLAGS])
+
+
+def _rows(summaries: dict[str, str], width: int) -> list[str]:
+    return [f"  {name.ljust(width)}  {summary}" for name, summary in summaries.items()]
+
+
+def expand_shortcut(words: Sequence[str]) -> list[str]:
+    """Replace the shortcut, if any, at the start of a verb and its arguments."""
+    verb, *rest = words
+    if rest and not rest[0].startswith("-"):
+        if expansion := SHORTCUTS.get(f"{verb} {rest[0]}"):
+            return [*expansion.split(), *rest[1:]]
+        if expansion := SHORTCUTS.get(f"{verb} NAME"):
+            return [*expansion.removesuffix(" NAME").split(), *rest]
+    return [*SHORTCUTS[verb].split(), *rest] if verb in SHORTCUTS else list(words)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
@@ -10,7 +11,7 @@ import typer
 from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, BUNDLE, JOB, KINDS, MIGRATION, NODE, KindName, find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS
-from rmctl.cli.command_table import ALIASES, GROUPS, VERBS
+from rmctl.cli.command_table import ALIASES, GROUPS, SHORTCUTS, VERBS, expand_shortcut
 from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.flags import LONG, SHORT
 from rmctl.cli.output.terminal import out, safe
@@ -56,7 +57,9 @@ complete -c rmctl -f -a '(__rmctl_complete)'
 complete -c rmctl -F -n '__fish_contains_opt -s f filename'
 """
 SCRIPTS = {"bash": BASH, "zsh": ZSH, "fish": FISH}
-TAKES_KINDS = frozenset("get describe why wait delete restart pause resume reconcile edit patch label annotate".split())
+TAKES_KINDS = frozenset(
+    "get describe why wait delete restart pause resume reconcile edit patch label annotate history undo events".split()
+)
 TAKES_JOBS = frozenset("logs exec start stop migrate".split())
 TAKES_NODES = frozenset("cordon uncordon drain evict interrupt".split())
 TAKES_FILES = ("-f", "--filename", "--patch-file", "--token-file", "--config", "--data")
@@ -90,22 +93,26 @@ def complete(context: typer.Context, line: Annotated[str, typer.Argument()] = ""
     return 0
 
 
-def _candidates(session: Session, words: Sequence[str], last: str) -> Iterator[str]:
+def _candidates(session: Session, words: list[str], last: str) -> Iterator[str]:
     """Yield candidates for `last`. `words` are the preceding arguments, without the program name."""
     field = {**LONG, **SHORT}.get(words[-1]) if words else None
     if field is not None:
         yield from _values(session, field)
         return
-    verb = next((word for word in words if word in VERBS), None)
-    if verb is None:
+    start = next((index for index, word in enumerate(words) if word in VERBS or word in SHORTCUTS), None)
+    if start is None:
         yield from (name for group in (*GROUPS.values(), ALIASES) for name in group)
+        yield from (shortcut.split()[0] for shortcut in SHORTCUTS)
+        yield "all" if words[-1:] == ["help"] else "help"
         return
+    words = expand_shortcut(words[start:])
+    verb = words[0]
     if words and words[-1] in TAKES_FILES:
         return
     if last.startswith("-"):
         yield from _flags(verb, words)
         return
-    positional = [word for word in words[words.index(verb) + 1 :] if not word.startswith("-")]
+    positional = [word for word in words[1:] if not word.startswith("-")]
     if verb in TAKES_JOBS:
         yield from _names(session, JOB, bare=True)
     elif verb in TAKES_NODES:
@@ -139,8 +146,11 @@ def _resource_words(session: Session, verb: str, positional: Sequence[str], last
         yield from _names(session, kind, bare=not slash)
         return
     yield from (name for known in KINDS for name in (known.plural, f"{known.name}/"))
+    if verb != "delete" and not slash:
+        with suppress(CliError):  # the kinds are offered without a server too
+            yield from _names(session, BUNDLE, bare=True)
     if verb == "get":
-        yield from (ALL_KINDS_ALIASES[0], "effects", "queue", "runs")
+        yield from (ALL_KINDS_ALIASES[0], "effects", "queue", "runs", "secrets")
     if verb in ("pause", "resume"):
         yield "server"
 
@@ -175,15 +185,17 @@ def _fields(last: str) -> Iterator[str]:
 
 def _subcommands(verb: str) -> Iterator[str]:
     yield from getattr(_command(verb), "commands", {})
+    shortcuts = (shortcut.partition(" ") for shortcut in SHORTCUTS)
+    yield from (second for first, _, second in shortcuts if first == verb and second)
 
 
 def _flags(verb: str, words: Sequence[str]) -> Iterator[str]:
     command = _command(verb)
     subcommands = getattr(command, "commands", {})
-    for word in words[words.index(verb) + 1 :]:
+    for word in words[1:]:
         command = subcommands.get(word, command)
     for parameter in command.params:
-        yield from (name for name in parameter.opts if name.startswith("--"))
+        yield from (name for name in parameter.opts if name.startswith("--") and not parameter.hidden)
     if not VERBS[verb].own_flags:
         yield from LONG
     yield "--help"

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import takewhile
+
 RESOURCES = "use `rmctl get resources` for the state of all resources, or `rmctl server status` for the server"
 JOBS = "use `rmctl get jobs` to list jobs"
 SERVICES = "use `rmctl get node-services` to list jobs that run on every node"
@@ -15,9 +18,9 @@ TUNNEL = "`rmctl port-forward JOB PORT` forwards a local port to a job"
 VERSION = "`rmctl version` and `rmctl server status` describe the server"
 
 VERBS: dict[str, str] = {
-    **dict.fromkeys(("status", "state", "stat", "show", "info", "health"), RESOURCES),
-    **dict.fromkeys(("ps", "ls", "list", "jobs"), JOBS),
-    "job": "the verb comes first, as in `rmctl get jobs` or `rmctl stop BUNDLE/JOB`",
+    **dict.fromkeys(("state", "stat", "show", "info", "health"), RESOURCES),
+    **dict.fromkeys(("ls", "list", "jobs"), JOBS),
+    "job": "the verb comes first, as in `rmctl get jobs` or `rmctl restart BUNDLE/JOB`",
     **dict.fromkeys(("create", "replace", "set", "expose", "deploy", "add", "up"), APPLY),
     **dict.fromkeys(("rm", "remove", "destroy", "down", "purge"), "`rmctl delete KIND/NAME` deletes a resource"),
     "kill": "`rmctl stop JOB --now` stops a job and its process",
@@ -29,7 +32,8 @@ VERBS: dict[str, str] = {
     **dict.fromkeys(("move", "relocate", "reschedule", "transfer", "live-migrate"), MIGRATE),
     "reload": "`rmctl restart JOB` restarts a job",
     **dict.fromkeys(
-        ("enable", "disable"), "jobs start automatically; use `rmctl stop JOB` and `rmctl start JOB` to control them"
+        ("enable", "disable"),
+        "jobs start automatically; use `rmctl stop JOB --now` and `rmctl start JOB` to control them",
     ),
     **dict.fromkeys(("attach", "ssh", "shell", "debug"), SHELL),
     **dict.fromkeys(("port", "proxy", "tunnel", "forward"), TUNNEL),
@@ -38,7 +42,17 @@ VERBS: dict[str, str] = {
     **dict.fromkeys(("log", "tail", "journal"), "`rmctl logs JOB` prints the output of a job"),
     **dict.fromkeys(("inspect", "cat"), "`rmctl describe KIND/NAME` shows the details of a resource"),
 }
-"""Hints by verb. They take precedence over spelling suggestions, which would mistake `status` for `start`."""
+"""Hints by verb. They take precedence over spelling suggestions, which would mistake `state` for `start`."""
+
+COMMANDS = {
+    "rollback": "undo",
+    "revert": "undo",
+    "rollout undo": "undo",
+    "rollout status": "wait",
+    "rollout restart": "restart",
+    "rollout history": "history",
+}
+"""Commands whose equivalent takes the same resource, so that the hint can be pasted."""
 
 KINDS: dict[str, str] = {
     **dict.fromkeys(("pod", "pods", "container", "containers", "process", "processes", "task", "tasks"), JOBS),
@@ -73,6 +87,11 @@ OPTIONS: dict[str, dict[str, str]] = {
         "--all-pods": "--all-members merges the output of every member",
     },
     "rmctl apply": {"-w": "--wait waits until the resources are ready", "-k": "rmctl does not support kustomize"},
+    "rmctl scale": {MISSING: "use `rmctl scale BUNDLE/JOB N`"},
+    "rmctl config": {
+        "get-contexts": "`rmctl config contexts` lists the contexts",
+        "use-context": "`rmctl config use NAME` selects a context",
+    },
     "rmctl events": {"-f": "use -w to follow new events"},
     "rmctl get": {
         "--show-labels": "-o wide has a column for labels",
@@ -87,3 +106,16 @@ OPTIONS: dict[str, dict[str, str]] = {
     },
 }
 """Hints for unsupported options and subcommands, by command."""
+
+
+def translate(words: Sequence[str]) -> list[str]:
+    """Return rmctl's words for one of `COMMANDS` and the resource that follows it, or else an empty list."""
+    words = list(takewhile(lambda word: not word.startswith("-"), words))
+    length = 2 if " ".join(words[:2]) in COMMANDS else 1
+    verb, resource = COMMANDS.get(" ".join(words[:length])), "/".join(words[length:])
+    if verb is None or not resource:
+        return []
+    kind, slash, name = resource.partition("/")
+    if slash and KINDS.get(kind) == BUNDLES:
+        return [verb, f"bundle/{name}"]
+    return [verb, *words[length:]]

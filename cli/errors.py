@@ -67,6 +67,14 @@ class UnknownKind(UsageError):
         self.near = near
 
 
+class NameRequired(UsageError):
+    """An argument names a kind where a resource is expected."""
+
+    def __init__(self, kind: str) -> None:
+        super().__init__(messages.NAME_NEEDED.format(kind=kind))
+        self.kind = kind
+
+
 class Problem(NamedTuple):
     """An error in a manifest. `where` is `FILE:LINE:COLUMN`, `FILE`, or empty."""
 

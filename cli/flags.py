@@ -67,6 +67,20 @@ def split(args: Sequence[str]) -> tuple[Flags, str | None, list[str]]:
     return flags, verb, rest
 
 
+def replicas_as_argument(args: Sequence[str]) -> list[str]:
+    """Rewrite kubectl's `--replicas N` as the last argument of `scale`."""
+    for index, word in enumerate(args):
+        name, equals, count = word.partition("=")
+        if name != "--replicas":
+            continue
+        after = list(args[index + 1 :])
+        if not equals and not after:
+            raise UsageError("--replicas requires a value")
+        count = count if equals else after.pop(0)
+        return [*args[:index], *after, "--", count]
+    return list(args)
+
+
 def _parse_global_flag(word: str) -> tuple[str | None, str | None]:
     """Return the Flags field that an argument sets, and its inline value if it has one."""
     name, equals, value = word.partition("=")

@@ -10,6 +10,10 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from types import TracebackType
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from rmctl.cli.client.session import Session
 
 CLOSED_PIPE = 0
 INTERRUPTED = 130
@@ -94,12 +98,15 @@ def _run(args: list[str]) -> int:
         from rmctl.agent.jobs.launcher import serve
 
         serve()
-    from rmctl.cli.command_table import SLURM, VERBS, overview
+    from rmctl.cli.command_table import full_overview, overview
     from rmctl.cli.flags import split
 
     flags, verb, rest = split(args)
+    if (verb, rest) == ("help", ["all"]):
+        sys.stdout.write(full_overview() + "\n")
+        return 0
     if verb == "help":
-        verb, rest = (rest[0], [*rest[1:], "--help"]) if rest else (None, [])
+        verb, rest = (rest[0], [*rest[1:], "--help"]) if rest and not rest[0].startswith("-") else (None, rest)
     if verb is None:
         if any(word.startswith("-") and word not in ("-h", "--help") for word in rest):
             from rmctl.cli.errors import UsageError
@@ -107,33 +114,67 @@ def _run(args: list[str]) -> int:
             raise UsageError(f"{rest[0]}: a verb is required", hint="rmctl --help")
         sys.stdout.write(overview() + "\n")
         return 0
-    if verb not in VERBS:
-        raise _unknown_verb(verb)
     from rmctl.cli.client.session import Session
+    from rmctl.cli.errors import ApiStatusError
 
+    session = Session(flags)
+    try:
+        return _dispatch(session, *_expand_aliases(session, verb, rest))
+    except ApiStatusError as error:
+        from rmctl.cli.client.name_lookup import mention_shadowed_job
+
+        mention_shadowed_job(session, rest, error)
+        raise
+
+
+def _expand_aliases(session: Session, verb: str, args: list[str]) -> tuple[str, list[str]]:
+    from rmctl.cli.command_table import expand_shortcut
+    from rmctl.cli.flags import replicas_as_argument
+
+    if verb == "scale":
+        return verb, replicas_as_argument(args)
+    new_verb, *new_args = expand_shortcut([verb, *args])
+    if verb == "get" and new_verb != verb:
+        from rmctl.cli.client.fetching import mention_bundle, served_kinds
+        from rmctl.cli.client.kinds import find_kind
+
+        with session:
+            if "--help" in args or "-h" in args or find_kind(args[0], served_kinds(session)):
+                return verb, args  # a custom kind wins over the shortcut
+            mention_bundle(session, args[0])
+    return new_verb, new_args
+
+
+def _dispatch(session: Session, verb: str, args: list[str]) -> int:
+    from rmctl.cli.command_table import SLURM, VERBS
+
+    if verb not in VERBS:
+        raise _unknown_verb(session, verb, args)
     if verb in SLURM:
         from rmctl.cli.slurm import dispatch
 
-        return dispatch.call(verb, rest, Session(flags))
-    if verb == "get" and rest and not any(word.startswith("-") for word in rest):
+        return dispatch.call(verb, args, session)
+    if verb == "get" and args and not any(word.startswith("-") for word in args):
         from rmctl.cli.commands.listing import list_resources
 
-        with Session(flags) as session:  # there are no options to parse, and importing Typer would add a third
-            return list_resources(session, rest)
+        with session:  # there are no options to parse, and importing Typer would add a third
+            return list_resources(session, args)
     from rmctl.cli.typer_app import call
 
-    return call(verb, rest, Session(flags))
+    return call(verb, args, session)
 
 
-def _unknown_verb(verb: str) -> Exception:
+def _unknown_verb(session: Session, verb: str, args: list[str]) -> Exception:
     from rmctl.cli import equivalents
     from rmctl.cli.command_table import VERBS
     from rmctl.cli.errors import UsageError
     from rmctl.resources.suggestions import closest, did_you_mean
 
+    if words := equivalents.translate([verb, *args]):
+        return UsageError(f'unknown verb "{verb}"', hint=f"use `{session.command(*words)}`")
     if verb in equivalents.VERBS:
         return UsageError(f'unknown verb "{verb}"', hint=equivalents.VERBS[verb])
-    return UsageError(f'unknown verb "{verb}"{did_you_mean(closest(verb, VERBS))}', hint="rmctl --help")
+    return UsageError(f'unknown verb "{verb}"{did_you_mean(closest(verb, VERBS))}', hint="rmctl help all")
 
 
 def _report_unhandled(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:

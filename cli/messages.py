@@ -55,4 +55,8 @@ AUTHORITY_HINT = (
     "set RMCTL_AUTHORITY to the server's CA certificate; run `rmctl config authority` on the server to print it"
 )
 STARTING_HINT = "a server (pid {pid}) is starting or stopping at this address; try again in a few seconds"
+EXITED_HINT = (
+    "the server at this address has exited without shutting down, and its jobs keep running; "
+    "`rmctl demo` and systemd restart it within seconds, or else start it again as before"
+)
 START_HINT = "start a server with `rmctl server`, or specify its address with --server or RMCTL_SERVER"

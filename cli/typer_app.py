@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import gc
 import re
-from collections.abc import Iterator
+import shlex
+from collections.abc import Iterator, Sequence
 from importlib import import_module
 from typing import Annotated, Any
 
@@ -12,7 +14,7 @@ import typer
 from typer.main import get_command
 
 from rmctl.cli.client.session import Session
-from rmctl.cli.command_table import GLOBAL_FLAGS, SLURM, VERBS
+from rmctl.cli.command_table import GLOBAL_FLAGS, OLD_SPELLINGS, SLURM, VERBS
 from rmctl.cli.errors import UsageError
 
 SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
@@ -28,7 +30,7 @@ GC_THRESHOLD = 700
 
 def call(name: str, args: list[str], session: Session) -> int:
     """Run a verb and return its exit code. Raises CliError."""
-    command = build(name)
+    command, words = build(name), tuple(args)  # parsing consumes `args`
     if not args and command.no_args_is_help:
         raise UsageError(
             f"{name}: a subcommand is required: {', '.join(getattr(command, 'commands', ()))}",
@@ -42,7 +44,10 @@ def call(name: str, args: list[str], session: Session) -> int:
     except typer.Exit as exited:
         return exited.exit_code
     except typer.TyperException as error:
-        raise _usage(error, name) from None
+        usage = _usage(error, name)
+        if _lacks_file_flag(command, words, usage.message):
+            usage.hint = f"files follow -f: `{session.command(name, '-f', shlex.join(words))}`"
+        raise usage from None
     except typer.Abort:
         raise KeyboardInterrupt from None
     return code if isinstance(code, int) else 0
@@ -68,7 +73,23 @@ def build(name: str) -> Any:
         root = get_command(app)
     for command in (root, *getattr(root, "commands", {}).values()):
         command.options_metavar = " ".join([*required_options(command), "[OPTIONS]"])
+        _accept_old_spellings(command, name if command is root else f"{name} {command.name}")
     return root
+
+
+def _accept_old_spellings(command: Any, path: str) -> None:
+    """Add a hidden copy of each renamed option. Both copies set the same parameter."""
+    for old, current in OLD_SPELLINGS.get(path, {}).items():
+        hidden = copy.copy(next(option for option in command.params if current in option.opts))
+        hidden.opts, hidden.hidden = [old], True
+        command.params.append(hidden)
+
+
+def _lacks_file_flag(command: Any, args: Sequence[str], message: str) -> bool:
+    """Return True for a command line such as `apply FILE`, which would be valid with -f before its first argument."""
+    takes_files = any("--filename" in option.opts for option in command.params)
+    is_misplaced = "unexpected extra argument" in message or message.startswith("missing option '-f'")
+    return takes_files and is_misplaced and bool(args) and not args[0].startswith("-")
 
 
 def command_group() -> typer.Typer:

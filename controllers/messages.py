@@ -25,6 +25,11 @@ def dormant(target: Ref) -> str:
     return f"is stopped: run {quoted('start', Name(target))} to start it"
 
 
+def despite_protection(job: Job) -> str:
+    """Return the suffix for a suggestion of `rmctl stop --now`, which is empty unless the job is protected."""
+    return "" if job.status.protection is None else " (this overrides its protection)"
+
+
 def retry_command(target: Bundle | Job) -> str:
     """Return the command that retries a bundle or a job, without rerunning the jobs or tasks that have completed."""
     if isinstance(target, Bundle):

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from rmctl.cli.command_table import ALIASES, GROUPS
+from rmctl.cli.command_table import ALIASES, GROUPS, OLD_SPELLINGS, SHORTCUTS
 from rmctl.cli.typer_app import build, required_options
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -30,7 +30,11 @@ Every command accepts these options, anywhere on the command line:
 | `--context NAME` | context to use; see `rmctl config contexts` |
 | `-o`, `--output FORMAT` | `json`, `yaml`, `name`, `wide` or `jsonpath=EXPRESSION`; support varies by command |
 
-`KIND NAME` and `KIND/NAME` are equivalent. A job is named `BUNDLE/ROLE/JOB` or `BUNDLE.ROLE.JOB`.
+`KIND NAME` and `KIND/NAME` are equivalent. A job is named `BUNDLE/ROLE/JOB` or `BUNDLE.ROLE.JOB`, or `BUNDLE/JOB` in
+the primary replica.
+
+A bare name means a bundle, except in `delete`. If a built-in or custom kind has the same name, the kind wins, and the
+output mentions the bundle; write `bundle/NAME` or `job/BUNDLE/ROLE/JOB` then.
 
 ## Exit codes
 
@@ -63,6 +67,10 @@ def page() -> str:
         parts += [_command_sections(name) for name in verbs]
     parts.append("\n## Aliases\n\n| alias | equivalent to |\n|---|---|\n")
     parts += [f"| `rmctl {name}` | {_alias_target(verb.summary)} |\n" for name, verb in ALIASES.items()]
+    parts += [f"| `rmctl {name}` | `rmctl {command}` |\n" for name, command in SHORTCUTS.items()]
+    parts.append("| `rmctl scale BUNDLE/JOB --replicas N` | `rmctl scale BUNDLE/JOB N` |\n")
+    for command, spellings in OLD_SPELLINGS.items():
+        parts += [f"| `rmctl {command} {old}` | `rmctl {command} {new}` |\n" for old, new in spellings.items()]
     return "".join(parts)
 
 

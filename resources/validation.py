@@ -204,15 +204,18 @@ UNITS = {
 """Unit hints for numeric fields, keyed by field name suffix."""
 SAFE_TO_ECHO = ("a number", "an integer", "true or false")
 """Types whose fields never hold secrets, so an invalid value is safe to echo in a message."""
-_COMPOSE_FIELDS = {
+_FOREIGN_JOB_FIELDS = {
     "entrypoint": "container.entrypoint",
     "environment": "env",
     "healthcheck": "readiness",
+    "name": "jobName",
     "network_mode": "container.network",
     "ports": "requirements.requiredHostPorts",
+    "replicas": "count",
+    "resources": "requirements",
     "volumes": "container.volumes",
 }
-"""Maps Docker Compose field names to the equivalent job fields."""
+"""Maps Docker Compose and Kubernetes field names to the equivalent job fields."""
 _LIMITS = {
     "greater_than": "must be > {gt:.10g}",
     "greater_than_equal": "must be >= {ge:.10g}",
@@ -338,7 +341,8 @@ def _rule_error(model: type[BaseModel], path: str, error: Exception, value: obje
 
 def _unknown_field(model: type[BaseModel], fields: Sequence[int | str], path: str) -> FieldError:
     name, known = str(fields[-1]), _field_names(model, fields[:-1])
-    suggestion = (_COMPOSE_FIELDS.get(name) if "container" in known else None) or _closest(name, known)
+    equivalent = _FOREIGN_JOB_FIELDS.get(name, "") if "container" in known else ""
+    suggestion = equivalent if equivalent.partition(".")[0] in known else _closest(name, known)
     return FieldError(path, f"unknown field {path}{did_you_mean(suggestion)}", unknown=True)
 
 

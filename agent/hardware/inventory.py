@@ -29,9 +29,9 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
     try:
         capacity_milli = milli(capacity)
     except ValueError as error:
-        raise InvalidSettings(f"--capacity: {error}") from error
+        raise InvalidSettings(f"--cpu: {error}") from error
     if capacity_milli <= 0:
-        raise InvalidSettings("--capacity: must be greater than 0")
+        raise InvalidSettings("--cpu: must be greater than 0")
     cores = (
         settings.cores
         if settings.cores is not None

@@ -44,7 +44,7 @@ def assign(
     otherwise decide which jobs are pinned.
     """
     if offered_cores > len(allowed):
-        reason = f"the node offers {offered_cores} cores, but its agent may use only {len(allowed)}; lower --capacity"
+        reason = f"the node offers {offered_cores} cores, but its agent may use only {len(allowed)}; lower --cpu"
         return Pinning(unpinned_reason=reason)
     free = [cpu for cpu in allowed if cpu.id not in taken]
     if cores > len(free):  # the agent has restarted with fewer CPUs since it prepared the instance

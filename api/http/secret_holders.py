@@ -10,6 +10,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from rmctl.api.http.presenters.report import Advice, Link, Section
+from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.providers.agent_driver import PREPARE, START, WRITE
 from rmctl.controllers.workloads.disruption import is_running_to_completion
 from rmctl.resources.canonical_json import Document
@@ -122,7 +123,9 @@ def _find_obstacle(job: Job) -> Advice | None:
     if job.spec.tasks is not None:
         return Advice(f"{job.ref} gives new tasks the current value; running tasks keep theirs until they end", "")
     if not job.spec.active:
-        text = f"{job.ref} is stopped, and keeps its value until its process exits. To end it now"
+        text = (
+            f"{job.ref} is stopped, and keeps its value until its process exits. To end it now{despite_protection(job)}"
+        )
         return Advice(text, command("stop", Name(job.ref), "--now"))
     if is_running_to_completion(job):
         return Advice(f"{job.ref} keeps its value until this run ends", "")

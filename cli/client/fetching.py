@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from http import HTTPStatus
 from http.client import HTTPConnection
 from typing import Any, NamedTuple
@@ -17,7 +17,7 @@ from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.terminal import print_info
 from rmctl.cli.views.summary import Summary, read_table
 from rmctl.cli.views.wire import Document, metadata, name, project_and_name, spec, status
-from rmctl.resources.names import JobKey, job_key
+from rmctl.resources.names import JobKey, job_key, label_problem
 
 RESERVATION_ORDER = 40
 """Reservations sort before bundles, which may run inside them."""
@@ -50,6 +50,30 @@ class TableClient(Client):
 def fetch(session: Session, target: Target) -> Document:
     """Fetch one resource. Raises ApiStatusError if it does not exist."""
     return session.client.get(paths.item(target, target.project or session.project))
+
+
+def exists(session: Session, target: Target) -> bool:
+    """Return False if the resource does not exist, or if the caller may not read it."""
+    try:
+        fetch(session, target)
+    except ApiStatusError as error:
+        if error.code not in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):
+            raise
+        return False
+    return True
+
+
+def has_bundle(session: Session, word: str) -> bool:
+    return not label_problem(word) and exists(session, Target(BUNDLE, word))
+
+
+def mention_bundle(session: Session, word: str) -> None:
+    """Point to a bundle whose name `get` has read as a kind. Scripts, which select an output format, get no notice."""
+    if session.flags.output not in (None, "wide"):
+        return
+    with suppress(ApiStatusError):  # the notice must not fail the command
+        if word in map(name, fetch_all(session, BUNDLE, {"fieldSelector": f"metadata.name={word}"}).items):
+            print_info(f'A bundle is also named "{word}": {session.command("get", Target(BUNDLE, word))}')
 
 
 def fetch_all(

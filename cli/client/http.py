@@ -373,11 +373,7 @@ class Client:
             raise Unreachable(text) from None
         except OSError as error:
             reason = messages.UNREACHABLE.format(address=self.address, why=describe_connection_error(error))
-            starting_pid = _starting_server_pid(host) if scheme == "unix" else None
-            hint = messages.START_HINT if self.address.is_local else ""
-            failure = Unreachable(
-                reason, hint=messages.STARTING_HINT.format(pid=starting_pid) if starting_pid else hint
-            )
+            failure = Unreachable(reason, hint=_connection_hint(self.address, error))
             failure.errno = error.errno
             raise failure from None
         if connection.sock is not None:
@@ -497,6 +493,15 @@ def error_from_status(code: int, status: dict[str, Any]) -> ApiStatusError:
     ]
     message = str(status.get("message") or f"the server returned HTTP {code}")
     return ApiStatusError(code, str(status.get("reason") or ""), message, causes, hint=str(details.get("hint") or ""))
+
+
+def _connection_hint(address: Address, error: OSError) -> str:
+    if address.scheme == "unix":
+        if pid := _starting_server_pid(address.host):
+            return messages.STARTING_HINT.format(pid=pid)
+        if isinstance(error, ConnectionRefusedError) and Path(address.host).is_socket():  # a shutdown removes it
+            return messages.EXITED_HINT
+    return messages.START_HINT if address.is_local else ""
 
 
 def _starting_server_pid(path: str) -> int | None:

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from http import HTTPStatus
 from typing import Any
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.http import MERGE_PATCH
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.output.formats import emit_all
 from rmctl.cli.output.terminal import out, print_info
-from rmctl.cli.views.wire import Document
+from rmctl.cli.views.wire import Document, metadata
 
 MANAGER = "rmctl-verbs"
 UNCHANGED = "unchanged"
 """The outcome of a no-op write."""
+MAX_CONFLICT_RETRIES = 10
 
 
 def patch(session: Session, target: Target, spec: dict[str, Any]) -> Document:
@@ -28,6 +32,39 @@ def patch_resource(session: Session, target: Target, body: Document, *, dry_run:
     query = {"fieldManager": MANAGER, **({"dryRun": "All"} if dry_run else {})}
     path = paths.item(target, target.project or session.project)
     return session.client.send("PATCH", path, body, query=query, content_type=MERGE_PATCH)
+
+
+def patch_checked(
+    session: Session,
+    target: Target,
+    live: Document,
+    body: Document,
+    check: Callable[[Document], None],
+    *,
+    dry_run: bool = False,
+) -> Document:
+    """Merge-patch a version of the resource that `check` has accepted, starting with `live`.
+
+    Any write changes the version, even a status update, so a conflict is retried with the latest version.
+    `check` rejects a version by raising. Raises ApiStatusError.
+    """
+    retries = 0
+    while True:
+        check(live)
+        version = metadata(live).get("resourceVersion")
+        conditional = {**body, "metadata": {**body.get("metadata", {}), "resourceVersion": version}}
+        try:
+            return patch_resource(session, target, conditional, dry_run=dry_run)
+        except ApiStatusError as error:
+            if error.code != HTTPStatus.CONFLICT:
+                raise
+            live = fetch(session, target)
+            if metadata(live).get("resourceVersion") == version:  # the conflict has another cause
+                raise
+            if retries == MAX_CONFLICT_RETRIES:
+                error.hint = f"{target} keeps changing, so nothing was stored; try again"
+                raise
+            retries += 1
 
 
 def patch_all(session: Session, targets: list[Target], spec: dict[str, Any], done: str, advice: str = "") -> int:

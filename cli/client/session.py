@@ -30,6 +30,8 @@ class Session:
 
     def __init__(self, flags: Flags) -> None:
         self.flags = flags
+        self.kind_words: set[str] = set()
+        """The words that have been resolved as kinds."""
 
     def __enter__(self) -> Self:
         return self
@@ -136,7 +138,9 @@ class Session:
         with suppress(ApiStatusError):
             if job and self.client.get(f"{paths.collection(JOB, self.project)}/{job}"):
                 return JOB
-        return resolve_kind(kind, self.client)
+        resolved = resolve_kind(kind, self.client)
+        self.kind_words.add(kind)
+        return resolved
 
     def now(self) -> float:
         """Return the current Unix time in seconds."""

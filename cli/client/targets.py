@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rmctl.cli import messages
 from rmctl.cli.client.kinds import BUNDLE, JOB, KINDS, NODE, VOLUME, KindName, find_kind, is_newer_kind
-from rmctl.cli.errors import UnknownKind, UsageError
+from rmctl.cli.errors import NameRequired, UnknownKind, UsageError
 from rmctl.cli.views.wire import Document, metadata, uid_of
 from rmctl.resources.names import (
     ROLES,
@@ -83,29 +83,15 @@ def named_targets(words: Sequence[str], find: KindResolver) -> list[Target]:
         raise
     for target in parsed:
         if not target.name:
-            raise UsageError(messages.NAME_NEEDED.format(kind=target.kind.name))
+            raise NameRequired(target.kind.name)
     return parsed
-
-
-def bundle_or_targets(words: Sequence[str], find: KindResolver) -> list[Target]:
-    """Like `named_targets`, but treat a single argument that is not a kind as a bundle name."""
-    is_name = len(words) == 1 and (find_kind(words[0]) is None or is_newer_kind(words[0]))
-    bundle = parse_bundle_name(words[0]) if is_name else None
-    return [Target(BUNDLE, bundle)] if bundle else named_targets(words, find)
-
-
-def single_target(words: Sequence[str], find: KindResolver) -> Target:
-    """Like `named_targets`, but require exactly one target."""
-    parsed = named_targets(words, find)
-    if len(parsed) != 1:
-        raise UsageError("only one resource is allowed")
-    return parsed[0]
 
 
 def _parse_kind_and_name(word: str, find: KindResolver) -> Target:
     kind_word, slash, name = word.partition("/")
     key = job_key(word)
-    if key is not None and find_kind(kind_word) is None:
+    built_in = find_kind(kind_word)
+    if key is not None and (built_in is None or (built_in != JOB and not is_newer_kind(kind_word))):
         return Target(JOB, key.wire)
     if not slash or not name:
         raise UsageError(f'"{word}": must be KIND/NAME, like the other arguments')
@@ -196,7 +182,7 @@ def jobs(words: Sequence[str]) -> list[Target]:
     """Parse `BUNDLE/ROLE/JOB…` or `BUNDLE/JOB…`, with an optional `job/` prefix or leading `job` argument."""
     rest = words[1:] if words and words[0] in (JOB.name, JOB.plural, *JOB.short) else words
     if not rest:
-        raise UsageError(messages.NAME_NEEDED.format(kind=JOB.name))
+        raise NameRequired(JOB.name)
     for word in rest:
         _check_kind(word, bundles=True)
     return [Target(JOB, wire_name(JOB, _strip_kind_prefix(JOB, word))) for word in rest]
@@ -214,7 +200,9 @@ def _check_kind(word: str, *, bundles: bool = False) -> None:
     kind = find_kind(head)
     if kind in (None, JOB) or is_newer_kind(head) or not slash or "/" in tail or (kind == BUNDLE and not bundles):
         return
-    raise UsageError(f"{word} is not a job: expected BUNDLE/ROLE/JOB or BUNDLE/JOB")
+    key = None if kind == BUNDLE else _primary_job_key(word)
+    hint = f'if "{head}" is a bundle, write {key.display_name}' if key else ""
+    raise UsageError(f"{word} is not a job: expected BUNDLE/ROLE/JOB or BUNDLE/JOB", hint=hint)
 
 
 def nodes(words: Sequence[str]) -> list[Target]:

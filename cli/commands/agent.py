@@ -48,7 +48,7 @@ def agent(
         typer.Option(metavar="DIR", help="agent's data directory [default: agents/NAME in the default data directory]"),
     ] = None,
     capacity: Annotated[
-        float | None, typer.Option(metavar="VCPU", help="capacity of the node [default: all CPUs]")
+        float | None, typer.Option("--cpu", metavar="VCPU", help="capacity of the node [default: all CPUs]")
     ] = None,
     zone: Annotated[str, typer.Option(metavar="ZONE", help="availability zone of the node")] = "",
     address: Annotated[

@@ -11,9 +11,9 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch_summaries
 from rmctl.cli.client.kinds import find_kind
-from rmctl.cli.client.name_lookup import resolve_targets
+from rmctl.cli.client.name_lookup import find_targets, resolve_targets
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, named_targets
+from rmctl.cli.client.targets import Target
 from rmctl.cli.commands.events import event_lines, fetch_events
 from rmctl.cli.commands.records import effect_cells, run_cells
 from rmctl.cli.errors import ApiStatusError
@@ -52,7 +52,7 @@ UNKNOWN_FINALIZER = FinalizerInfo("another manager", "that manager removes it")
 
 def describe(
     context: typer.Context,
-    what: Annotated[list[str], typer.Argument(metavar="KIND NAME", help="KIND NAME or KIND/NAME")],
+    what: Annotated[list[str], typer.Argument(metavar="KIND NAME", help="KIND NAME, KIND/NAME or BUNDLE")],
     effective: Annotated[
         bool, typer.Option("--effective", help="show the spec with defaults applied, and each value's source")
     ] = False,
@@ -60,7 +60,7 @@ def describe(
     """Show the details, conditions, effects, children and events of a resource."""
     session: Session = context.obj
     output_format = session.output("json", "yaml")
-    for index, target in enumerate(named_targets(what, session.kind)):
+    for index, target in enumerate(find_targets(session, what)):
         (summary,) = fetch_summaries(session, [target], {}, full_objects=True)
         report = _find_report(session, target)
         if output_format:

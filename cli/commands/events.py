@@ -10,10 +10,11 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.name_lookup import find_target
 from rmctl.cli.client.outages import Outage
 from rmctl.cli.client.projects import all_projects_with_name_error, report_other_projects
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import ALL_PROJECTS, Target, single_target
+from rmctl.cli.client.targets import ALL_PROJECTS, Target
 from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import on_terminal, out_lines, print_info
@@ -42,7 +43,7 @@ def events(
     session: Session = context.obj
     output_format = session.output("json", "yaml", "jsonpath")
     words = [whose] if whose else what or []
-    target = single_target(words, session.kind) if words else None
+    target = find_target(session, words, may_be_absent=True) if words else None
     if target and all_projects:
         raise all_projects_with_name_error()
     project = ALL_PROJECTS if all_projects else ""

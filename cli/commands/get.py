@@ -14,7 +14,8 @@ from rmctl.cli.typer_app import AllProjects
 def get(
     context: typer.Context,
     what: Annotated[
-        list[str], typer.Argument(metavar="KIND [NAME]...", help="KIND[,KIND] [NAME]..., KIND/NAME or resources")
+        list[str],
+        typer.Argument(metavar="KIND [NAME]...", help="KIND[,KIND] [NAME]..., KIND/NAME, BUNDLE or resources"),
     ],
     all_projects: AllProjects = False,
     selector: Annotated[str, typer.Option("-l", "--selector", help="label selector, as in kubectl")] = "",
@@ -36,8 +37,8 @@ def get(
 ) -> int:
     """List resources: NAME, READY, REASON, AGE, WHERE, DETAIL.
 
-    Other commands accept the names exactly as printed. With -A, `-o name` omits the project, as in kubectl; the table
-    and `-o json` include it.
+    `get jobs BUNDLE` lists a bundle's jobs. Other commands accept the names exactly as printed. With -A, `-o name`
+    omits the project, as in kubectl; the table and `-o json` include it.
     """
     return list_resources(
         context.obj,

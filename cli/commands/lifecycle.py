@@ -9,14 +9,17 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, find_jobs
 from rmctl.cli.client.kinds import MIGRATION, NODE
+from rmctl.cli.client.name_lookup import bundle_or_targets, find_targets
 from rmctl.cli.client.patching import patch, patch_resource, print_changed
 from rmctl.cli.client.restarts import restart_requests
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, bundle_or_targets, named_targets, parse_bundle_name
+from rmctl.cli.client.targets import Target, parse_bundle_name
 from rmctl.cli.client.waiting import (
     COMPLETED,
     DEFAULT_TIMEOUT,
     READY,
+    CreatedGoal,
+    DeletedGoal,
     await_goal,
     await_ready,
     goal_for,
@@ -39,9 +42,7 @@ DORMANT = "Dormant"
 """The Ready reason of a job that is waiting for `rmctl start`, and of a bundle whose jobs are all waiting for it."""
 Resources = Annotated[
     list[str],
-    typer.Argument(
-        metavar="KIND NAME...|server", help="resources as KIND NAME or KIND/NAME, or `server` for all effects"
-    ),
+    typer.Argument(metavar="KIND NAME...|server", help="KIND NAME, KIND/NAME or BUNDLE, or `server` for all effects"),
 ]
 Jobs = Annotated[
     list[str],
@@ -80,7 +81,7 @@ def _describe_end(job: Document) -> str:
 def stop(
     context: typer.Context,
     names: Jobs,
-    now: Annotated[bool, typer.Option("--now", help="also stop the running process")] = False,
+    now: Annotated[bool, typer.Option("--now", help="also end the running process, even if it is protected")] = False,
 ) -> int:
     """Stop scheduling jobs until `rmctl start`. A running process keeps running, unless --now is given."""
     session: Session = context.obj
@@ -90,13 +91,35 @@ def stop(
         changes["restartedAt"] = rfc3339(session.now())
     targets = find_jobs(session, names, manual=True)
     jobs = [patch(session, target, changes) for target in targets]
-    running = [(target, job) for target, job in zip(targets, jobs, strict=True) if _has_process(job)]
-    code = print_changed(output_format, targets, jobs, "stopped")
-    if not output_format:
-        for target, job in () if now else running:
-            print_info(safe(f"{target} {_describe_remaining_process(session, job)}"))
-        print_info(f"Next: {session.command('start', *_names_to_start(names, targets, jobs))}")
-    return code
+    if output_format:
+        emit_all(jobs, output_format)
+        return 0
+    running = [job for job in jobs if _has_process(job)]
+    if running and not now:
+        out(safe(_describe_running(running, session.command("stop", *names, "--now"))))
+    for target, job in zip(targets, jobs, strict=True):
+        if not _has_process(job):
+            out(f"{target} stopped")
+        else:
+            out(safe(f"{target} {_describe_stopping(job) if now else _describe_remaining_process(session, job)}"))
+    print_info(f"Next: {session.command('start', *_names_to_start(names, targets, jobs))}")
+    return 0
+
+
+def _describe_running(jobs: list[Document], stop_now: str) -> str:
+    subject, pronoun = ("1 job is", "it") if len(jobs) == 1 else (f"{len(jobs)} jobs are", "them")
+    despite = ", overriding a protection" if any(status(job).get("protection") for job in jobs) else ""
+    return f"{subject} still running. To end {pronoun} now{despite}: {stop_now}"
+
+
+def _describe_stopping(job: Document) -> str:
+    match condition(job, "Ready").get("reason"):  # the status predates the patch, so `ready` would disregard it
+        case "Paused":
+            return "is paused, and keeps running until it is resumed"
+        case "NodeSilent":
+            return f"will stop when {status(job).get('node') or 'its node'} responds again"
+        case _:
+            return "is stopping"
 
 
 def _names_to_start(names: list[str], targets: list[Target], jobs: list[Document]) -> list[str]:
@@ -111,7 +134,8 @@ def _names_to_start(names: list[str], targets: list[Target], jobs: list[Document
 
 
 def _has_process(job: Document) -> bool:
-    return bool(status(job).get("node") or (status(job).get("tasks") or {}).get("slots"))
+    has_instance = status(job).get("node") and status(job).get("phase") in ("starting", "running", "stopping")
+    return bool(has_instance or (status(job).get("tasks") or {}).get("slots"))
 
 
 def _describe_remaining_process(session: Session, job: Document) -> str:
@@ -120,7 +144,7 @@ def _describe_remaining_process(session: Session, job: Document) -> str:
     A drain terminates the process, unless the job's migration is past the point of no return.
     """
     if spec(job).get("tasks"):
-        return "lets its running tasks finish; --now stops and requeues them"
+        return "lets its running tasks finish, and starts no more; --now requeues them"
     node, migration = status(job)["node"], status(job).get("migration")
     try:
         move = fetch(session, Target(MIGRATION, str(migration))) if migration else {}
@@ -128,13 +152,11 @@ def _describe_remaining_process(session: Session, job: Document) -> str:
     except ApiStatusError:  # deleted in the meantime
         move, is_draining = {}, False
     if condition(move, "Abortable").get("reason") == "PastPointOfNoReturn":
-        return (
-            f"is moving to {status(move).get('targetNode')} and will run there until its process exits; --now stops it"
-        )
+        return f"is moving to {status(move).get('targetNode')} and will run there until its process exits"
     if is_draining:
         when = " when its protection ends or the drain is forced," if status(job).get("protection") else ""
         return f"will be terminated by the drain of {node}{when} and will not be restarted elsewhere"
-    return "keeps running until its process exits; --now stops it"
+    return "keeps running until its process exits, and will not be restarted"
 
 
 def restart(
@@ -161,7 +183,7 @@ def restart(
     session: Session = context.obj
     timeout_seconds = parse_duration(timeout, "--timeout")
     output_format = session.output("json", "yaml", "name")
-    targets = bundle_or_targets(what, session.kind)
+    targets = bundle_or_targets(session, what)
     for target in targets:
         if target.kind.name not in RESTARTABLE:
             raise UsageError(f"{target}: only bundles, jobs and node services can be restarted")
@@ -230,7 +252,7 @@ def resume(context: typer.Context, what: Resources) -> int:
 
 def _set_paused(session: Session, what: list[str], reason: str | None, done: str) -> int:
     output_format = session.output("json", "yaml", "name")
-    targets = named_targets(what, session.kind)
+    targets = find_targets(session, what)
     body = {"metadata": {"annotations": {PAUSED_ANNOTATION: reason}}}
     documents = [patch_resource(session, target, body) for target in targets]
     advice = session.command("get", targets[0], "-w") if reason is None else session.command("resume", targets[0])
@@ -255,12 +277,14 @@ def _control_server(session: Session, path: str, body: dict[str, Any], done: str
 
 def reconcile(
     context: typer.Context,
-    what: Annotated[list[str], typer.Argument(metavar="KIND NAME...", help="resources, as KIND NAME or KIND/NAME")],
+    what: Annotated[
+        list[str], typer.Argument(metavar="KIND NAME...", help="resources, as KIND NAME, KIND/NAME or BUNDLE")
+    ],
 ) -> int:
     """Reconcile resources now. The server reconciles them automatically; this only skips the wait."""
     session: Session = context.obj
     output_format = session.output("json", "yaml", "name")
-    targets = named_targets(what, session.kind)
+    targets = find_targets(session, what)
     responses = [
         session.client.send("POST", f"{paths.item(target, target.project or session.project)}/reconcile", {})
         for target in targets
@@ -277,7 +301,9 @@ def reconcile(
 
 def wait(
     context: typer.Context,
-    what: Annotated[list[str], typer.Argument(metavar="KIND NAME...", help="resources, as KIND NAME or KIND/NAME")],
+    what: Annotated[
+        list[str], typer.Argument(metavar="KIND NAME...", help="resources, as KIND NAME, KIND/NAME or BUNDLE")
+    ],
     goal: Annotated[
         str,
         typer.Option(
@@ -298,8 +324,9 @@ def wait(
     session: Session = context.obj
     timeout_seconds = parse_duration(DEFAULT_TIMEOUT if timeout is None else timeout, "--timeout")
     output_format = session.output("json", "yaml", "name", "jsonpath")
-    targets = named_targets(what, session.kind)
-    parsed_goal = goal_for(parse_goal(goal), targets)
+    requested = parse_goal(goal)
+    targets = find_targets(session, what, may_be_absent=isinstance(requested, CreatedGoal | DeletedGoal))
+    parsed_goal = goal_for(requested, targets)
     if parsed_goal == READY:
         documents = await_ready(session, targets, timeout_seconds, past_canary=True)
     else:

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.cli.client.fetching import fetch, fetch_all, fetch_summaries, served_kinds
+from rmctl.cli.client.fetching import fetch, fetch_all, fetch_summaries, has_bundle, mention_bundle, served_kinds
 from rmctl.cli.client.incidents import Explained, explain_problems
-from rmctl.cli.client.kinds import ALL_KINDS_ALIASES
+from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, JOB, find_kind
 from rmctl.cli.client.projects import all_projects_with_name_error, other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, targets
-from rmctl.cli.errors import UsageError
+from rmctl.cli.errors import UnknownKind, UsageError
 from rmctl.cli.output.formats import FORMATS, as_list, emit
 from rmctl.cli.output.tables import print_table
 from rmctl.cli.output.terminal import on_terminal, print_info, safe
 from rmctl.cli.views.summary import Layout, Summary, not_ready, summary_from_condition
 from rmctl.cli.views.wire import Document, namespace, project_and_name, title
+from rmctl.resources.names import label_problem
 
 EVENTS = ("events", "event", "ev")
 MAX_CAUSES = 5
@@ -43,6 +44,7 @@ def list_resources(
     output_format = session.output("wide", *FORMATS)
     if what[0].lower() in EVENTS:
         raise UsageError("events are listed by a separate command", hint=session.command("events", *what[1:]))
+    _mention_namesake(session, what, all_projects=all_projects)
     if what[0].lower() in RECORDS:
         from rmctl.cli.commands.records import show_records
 
@@ -53,6 +55,7 @@ def list_resources(
         if watch or selector or fields or sort_by or problems:
             raise UsageError("servers are not resources: only -o and --no-headers apply to them")
         return list_servers(session, what[1:], output_format, headers=not no_headers)
+    what, selector = _select_jobs_by_bundle(session, what, selector, all_projects=all_projects)
     requested = _targets(session, what)
     query = {name: text for name, text in (("labelSelector", selector), ("fieldSelector", fields)) if text}
     named = any(target.name for target in requested)
@@ -117,12 +120,38 @@ def _is_workload(session: Session, requested: list[Target]) -> bool:
     return requested == [ALL_JOBS]
 
 
+def _mention_namesake(session: Session, what: list[str], *, all_projects: bool) -> None:
+    """Mention a bundle whose bare name does not refer to it, because a kind or another list has that name."""
+    word = what[0]
+    if len(what) > 1 or all_projects or label_problem(word):
+        return
+    is_list = word in (*RECORDS, *SERVERS, *ALL_KINDS_ALIASES)
+    if is_list or find_kind(word) or find_kind(word, served_kinds(session)):
+        mention_bundle(session, word)
+
+
+def _select_jobs_by_bundle(
+    session: Session, what: list[str], selector: str, *, all_projects: bool
+) -> tuple[list[str], str]:
+    """Rewrite `jobs BUNDLE…` as `jobs` with a label selector. Other arguments are returned unchanged."""
+    kind, *names = what
+    if all_projects or not names or find_kind(kind) != JOB or not all(has_bundle(session, name) for name in names):
+        return what, selector
+    bundles = f"rmctl/bundle in ({','.join(names)})"
+    return [kind], f"{bundles},{selector}" if selector else bundles
+
+
 def _targets(session: Session, what: list[str]) -> list[Target]:
     if what[0].lower() in ALL_KINDS_ALIASES:
         if len(what) > 1:
             raise UsageError(f"{what[0]}: does not accept names; use KIND NAME or KIND/NAME")
         return [Target(kind) for kind in served_kinds(session)]
-    return targets(what, session.kind)
+    try:
+        return targets(what, session.kind)
+    except UnknownKind as error:
+        from rmctl.cli.client.name_lookup import as_bundles
+
+        return as_bundles(session, what, error)
 
 
 def _documents(session: Session, requested: list[Target], query: dict[str, str]) -> tuple[list[Document], str]:

@@ -110,7 +110,8 @@ def logs(
         return print_timed(session, _job_lister(session, job, selector or "", role, all_members=all_members), request)
     if job is None:
         return _print_selected(session, selector or "", role, query, tail, follow=follow)
-    key = find_job(session, job, role)
+    merge = session.command("logs", job, "--all-members", f"--role {role}" if role else "", "-f" if follow else "")
+    key = find_job(session, job, role, hint=f"`{merge}` prints the output of all of them")
     if failed:
         return _print_failed_tasks(session, key, query, tail)
     return _print_job(session, key, query, tail, write_log, follow=follow)
@@ -278,8 +279,8 @@ def _whole_lines(text: str, *, truncated: bool) -> list[str]:
     return lines[1:] if truncated and len(lines) > 1 else lines
 
 
-def find_job(session: Session, word: str, role: str | None) -> JobKey:
-    """Resolve a job reference. A bare bundle name refers to its only job. Raises UsageError if there are several."""
+def find_job(session: Session, word: str, role: str | None, *, hint: str = "") -> JobKey:
+    """Resolve a job reference, or the name of a bundle with one job. Raises UsageError with `hint` if it has more."""
     key = JobKey(*parse_job_reference(word, role))
     if key.job:
         return key
@@ -294,7 +295,8 @@ def find_job(session: Session, word: str, role: str | None) -> JobKey:
     if not names:
         raise ApiStatusError(404, "NotFound", f'bundle "{key.bundle}": no {key.role} jobs found')
     raise UsageError(
-        f"{key.bundle} has {len(names)} jobs; choose one of {', '.join(f'{key.bundle}/{key.role}/{n}' for n in names)}"
+        f"{key.bundle} has {len(names)} jobs; choose one of {', '.join(f'{key.bundle}/{key.role}/{n}' for n in names)}",
+        hint=hint,
     )
 
 

@@ -56,7 +56,9 @@ def join(
     name: Name,
     pool: Pool = "",
     label: Labels = None,
-    capacity: Annotated[str, typer.Option(metavar="VCPU", help="capacity of the node [default: all CPUs]")] = "",
+    capacity: Annotated[
+        str, typer.Option("--cpu", metavar="VCPU", help="capacity of the node [default: all CPUs]")
+    ] = "",
     capability: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="capability that jobs may require; repeatable")
     ] = None,
@@ -77,6 +79,7 @@ def join(
     parse_resources(resource or ())
     response = _issue_token(session, name, pool, label or [])
     argv = ["rmctl", "agent", "--node", name]
+    # The new node may have an earlier release, which knows --cpu only as --capacity.
     options = (("--pool", pool), ("--capacity", capacity), ("--zone", zone), ("--address", address))
     for flag, value in (*options, *(("--capability", provided) for provided in capability or ())):
         argv += [flag, value] if value else []

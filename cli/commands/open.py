@@ -15,8 +15,8 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.address import Address
 from rmctl.cli.client.http import UnixConnection
+from rmctl.cli.client.name_lookup import find_target
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import targets
 from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.terminal import out, print_info, safe
 
@@ -41,7 +41,9 @@ CHUNK_BYTES = 64 * 1024
 
 def open_pages(
     context: typer.Context,
-    what: Annotated[str, typer.Argument(metavar="[KIND/NAME]", help="resource to open [default: the overview]")] = "",
+    what: Annotated[
+        str, typer.Argument(metavar="[KIND/NAME]", help="resource or bundle to open [default: the overview]")
+    ] = "",
     print_only: Annotated[bool, typer.Option("--print", help="print the URL without starting a browser")] = False,
     act: Annotated[bool, typer.Option("--act", help="also allow actions for one hour")] = False,
     port: Annotated[
@@ -65,7 +67,7 @@ def open_pages(
         return 0
     proxy = _proxy(address, port)
     _open_browser(f"http://127.0.0.1:{proxy.server_address[1]}{page}?{query}", print_only)
-    print_info("Proxying to the server. Press Ctrl-C to stop.")
+    print_info("Proxying to the server until you press Ctrl-C. Use another terminal for other commands.")
     with proxy:
         proxy.serve_forever()
     return 0
@@ -74,10 +76,8 @@ def open_pages(
 def _page(session: Session, reference: str) -> str:
     if not reference:
         return PAGES
-    parsed = targets([reference], session.kind)
-    if len(parsed) != 1 or not parsed[0].name:
-        raise UsageError(f'"{reference}": expected KIND/NAME')
-    return f"{PAGES}/{parsed[0].kind.name}/{quote(parsed[0].name)}"
+    target = find_target(session, [reference])
+    return f"{PAGES}/{target.kind.name}/{quote(target.name)}"
 
 
 def _open_browser(url: str, print_only: bool) -> None:

@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.name_lookup import bundle_or_targets
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import bundle_or_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.durations import parse_duration
@@ -37,7 +37,7 @@ def promote(
     session: Session = context.obj
     timeout_seconds = parse_duration(timeout, "--timeout")
     output_format = session.output("json", "yaml", "name")
-    targets = bundle_or_targets(what, session.kind)
+    targets = bundle_or_targets(session, what)
     for target in targets:
         if target.kind.name not in PROMOTABLE:
             raise UsageError(f"{target}: only bundles and node services can be promoted")

@@ -12,9 +12,10 @@ import typer
 
 from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import BUNDLE, JOB
+from rmctl.cli.client.name_lookup import bundle_or_targets
 from rmctl.cli.client.patching import patch_resource, print_changed
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, bundle_or_targets
+from rmctl.cli.client.targets import Target
 from rmctl.cli.client.waiting import BUNDLE_LABEL
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.durations import parse_duration
@@ -49,7 +50,7 @@ def protect(
         end = rfc3339(round(now + parse_duration(duration, "--for", MAX_DAYS)))
     elif until is not None:
         end = rfc3339(parse_end(until, now))
-    targets = bundle_or_targets(what, session.kind)
+    targets = bundle_or_targets(session, what)
     for target in targets:
         if target.kind not in (BUNDLE, JOB):
             raise UsageError(f"{target}: only bundles and jobs can be protected")

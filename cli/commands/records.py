@@ -10,9 +10,9 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch
+from rmctl.cli.client.name_lookup import find_targets
 from rmctl.cli.client.projects import all_projects_with_name_error
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import named_targets
 from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.formats import as_list, emit, emit_json
 from rmctl.cli.output.tables import table_lines
@@ -36,7 +36,7 @@ def show_records(session: Session, args: Sequence[str], output_format: str, *, a
     if len(args) > 1:
         if all_projects:
             raise all_projects_with_name_error()
-        owner = named_targets(args[1:], session.kind)
+        owner = find_targets(session, args[1:])
         if len(owner) != 1:
             raise UsageError("expected one resource")
         query = {"uid": str(metadata(fetch(session, owner[0])).get("uid", ""))}

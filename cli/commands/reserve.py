@@ -47,7 +47,7 @@ def reserve(
         str, typer.Option(metavar="SELECTOR", help='GPUs to choose from, such as "gpuModel = H100, vramGiB >= 80"')
     ] = "",
     nvlink: Annotated[bool, typer.Option("--nvlink", help="only GPUs that are connected by NVLink")] = False,
-    vcpu: Annotated[float | None, typer.Option(metavar="N", help="vCPU on the same node")] = None,
+    vcpu: Annotated[float | None, typer.Option("--cpu", metavar="VCPU", help="vCPU on the same node")] = None,
     memory: Annotated[int | None, typer.Option(metavar="MIB", help="memory on the same node")] = None,
     cores: Annotated[int | None, typer.Option(metavar="N", help="whole cores on the same node")] = None,
     whole_node: Annotated[bool, typer.Option("--whole-node", help="reserve an entire node")] = False,
@@ -60,7 +60,9 @@ def reserve(
         typer.Option("--for", metavar="DURATION", help="duration of the reservation [default: until it is deleted]"),
     ] = "",
     start: Annotated[str, typer.Option(metavar="TIME", help="start time in RFC 3339 format [default: now]")] = "",
-    end: Annotated[str, typer.Option(metavar="TIME", help="end time in RFC 3339 format, instead of --for")] = "",
+    end: Annotated[
+        str, typer.Option("--until", metavar="TIME", help="end time in RFC 3339 format, instead of --for")
+    ] = "",
     tenant: Annotated[str, typer.Option(metavar="NAME", help="tenant whose dedicated nodes may be used")] = "",
     holder: Annotated[str, typer.Option(metavar="TEXT", help="person or team that the reservation is for")] = "",
     binding: Annotated[
@@ -175,7 +177,7 @@ def _milli(vcpu: float) -> int:
     """Convert vCPUs to millicores. Raises UsageError unless the result is a positive integer."""
     milli = round(vcpu * 1000) if isfinite(vcpu) else 0
     if milli < 1 or abs(vcpu * 1000 - milli) > 1e-6:
-        raise UsageError(f"--vcpu {vcpu:g}: must be a positive multiple of 0.001")
+        raise UsageError(f"--cpu {vcpu:g}: must be a positive multiple of 0.001")
     return milli
 
 

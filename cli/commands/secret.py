@@ -41,6 +41,10 @@ def set_(
     """
     session: Session = context.obj
     output_format = session.output("json")
+    if "=" in key:
+        command = session.command("secret set", name, key.partition("=")[0])
+        problem = "the value cannot be an argument, since other users can read arguments"
+        raise UsageError(problem, hint=f"`{command}` prompts for the value, or reads it from stdin")
     path = _path(session, name, key)
     value = _read_value(f"{name} {key}")
     response = session.client.send("PUT", path, {"value": value})

@@ -7,9 +7,9 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.name_lookup import bundle_or_targets
 from rmctl.cli.client.outages import ActionDeadline
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import bundle_or_targets
 from rmctl.cli.client.watching import follow_one
 from rmctl.cli.errors import Stalled, TimedOut, UsageError
 from rmctl.cli.output.formats import emit_all
@@ -30,7 +30,7 @@ def switch(
     Nothing happens if the replica is already active.
     """
     session: Session = context.obj
-    output_format, targets = session.output("json", "yaml", "name"), bundle_or_targets(what, session.kind)
+    output_format, targets = session.output("json", "yaml", "name"), bundle_or_targets(session, what)
     if to not in ROLES or len(targets) != 1:
         raise UsageError("expected one bundle" if to in ROLES else f'--to: expected primary or backup, got "{to}"')
     target = targets[0]

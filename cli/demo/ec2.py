@@ -122,7 +122,7 @@ class Ec2:
         boot = read_user_data(base64.b64decode(str(instance.user_data)).decode(), index)
         environment = {**boot.environment, ENDPOINT_VARIABLE: self._metadata_url}
         try:
-            self._processes.start_node(boot.node, (*boot.flags, "--capacity", "2", "--no-gpus"), environment)
+            self._processes.start_node(boot.node, (*boot.flags, "--cpu", "2", "--no-gpus"), environment)
         except CliError as error:
             print_info(f"{instance.id} did not boot: {error}")
             return None

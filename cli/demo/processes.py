@@ -94,7 +94,7 @@ class Processes:
 
     def start_agent(self, plan: NodePlan, subnet: int, token: str) -> None:
         args = ["--node", plan.name, "--pool", POOL, "--server", f"unix:{self.directory}/agents.sock"]
-        args += ["--capacity", str(plan.capacity), "--zone", plan.zone, "--address", plan.address(subnet)]
+        args += ["--cpu", str(plan.capacity), "--zone", plan.zone, "--address", plan.address(subnet)]
         for capability in plan.capabilities:
             args += ["--capability", capability]
         if plan.devices is not None:

@@ -49,7 +49,7 @@ def scancel(session: Session, words: Sequence[str]) -> int:
     jobs.sort(key=lambda job: job.state != "PENDING")  # so that none of them takes a freed slot
     services = {(job.base_id, job.row["project"]) for job in jobs if job.row["name"] and not job.row["finite"]}
     for bundle, project in sorted(services):
-        advice = session.command("stop", bundle, project=project)
+        advice = session.command("stop", bundle, "--now", project=project)
         print_info(f"scancel: {'error' if ids else 'warning'}: {bundle} is a service or cron job; use `{advice}`")
     parts = {
         (job.target, task): job

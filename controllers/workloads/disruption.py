@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.workloads.disruption_causes import (
     ALL_RULES,
     CAUSES,
@@ -398,7 +399,8 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
     name, permit = job_display_name(wait.job.name), wait.job.status.disruption
     match wait.reason:
         case "RunningToCompletion":
-            return f"{name} has not completed yet; run {quoted('stop', Name(wait.job.ref), '--now')} to stop it"
+            stop = quoted("stop", Name(wait.job.ref), "--now")
+            return f"{name} has not completed yet; run {stop} to stop it{despite_protection(wait.job)}"
         case reasons.PROTECTED:
             protection = wait.job.status.protection
             assert protection is not None

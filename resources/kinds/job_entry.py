@@ -160,7 +160,7 @@ def _distinct_ports(value: tuple[str, ...]) -> tuple[str, ...]:
 
 def _count(value: object) -> object:
     if isinstance(value, int | float) and not isinstance(value, bool) and value < 1:
-        raise ValueError(f"must be >= 1, got {value}; use `rmctl stop` to stop jobs without deleting them")
+        raise ValueError(f"must be >= 1, got {value}; use `rmctl stop BUNDLE --now` to stop jobs without deleting them")
     return value
 
 

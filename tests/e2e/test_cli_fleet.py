@@ -90,7 +90,7 @@ def test_a_manual_job_starts_and_stops_on_demand(fleet: Fleet, tick: str) -> Non
     spare = "job/tick/primary/spare"
     assert fleet.rmctl("start", "tick/primary/spare").out == f"{spare} started\n"
     assert fleet.rmctl("wait", spare, "--for=jsonpath={.status.phase}=running").code == 0
-    assert fleet.rmctl("stop", "tick/primary/spare", "--now").out == f"{spare} stopped\n"
+    assert fleet.rmctl("stop", "tick/primary/spare", "--now").out == f"{spare} is stopping\n"
     assert fleet.rmctl("wait", spare, "--for=jsonpath={.status.phase}=dormant").code == 0
 
 

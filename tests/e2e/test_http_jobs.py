@@ -89,7 +89,7 @@ def test_users_cannot_delete_a_job(served):
     response = served.client.delete(f"{API}/{JOBS}/ch-1.primary.web")
     assert (response.status_code, response.json()["details"]["hint"]) == (
         403,
-        "rmctl stop ch-1/primary/web, or rmctl delete bundle/ch-1",
+        "rmctl stop ch-1/primary/web --now, or rmctl delete bundle/ch-1",
     )
 
 

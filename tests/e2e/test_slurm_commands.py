@@ -155,7 +155,10 @@ def test_scancel_ends_the_finite_jobs_that_squeue_lists_and_names_the_command_fo
     by_user = fleet.rmctl("scancel", "-u", ok(fleet, "squeue", "-h", "-j", "second", "-o", "%u").strip())
     until(queue, ["site:R", "site:R"].__eq__)
 
-    assert [(result.code, "rmctl stop site" in result.err) for result in (by_id, by_user)] == [(1, True), (0, True)]
+    assert [(result.code, "rmctl stop site --now" in result.err) for result in (by_id, by_user)] == [
+        (1, True),
+        (0, True),
+    ]
     assert fleet.rmctl("scancel", "third").code == 1
     ok(fleet, "delete", "bundle/site")
 

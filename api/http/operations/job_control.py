@@ -14,6 +14,7 @@ from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.resources.tasks import get_array
 from rmctl.api.http.roles import action_paths
 from rmctl.controllers.kinds.job.instances import wanted
+from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.gang_fields import gang_of, rerun_time
 from rmctl.controllers.workloads.task_ledger import TaskLedger
@@ -77,7 +78,9 @@ def _check_controllable(job: Job, request: Control, now: float) -> None:
         return
     if spec.schedule is not None or spec.node_service or spec.proxy is not None:
         kind = "a cron job" if spec.schedule is not None else f"part of {job.belongs_to}"
-        raise conflict(job.ref, f"{problem}: it is {kind}", hint=command("stop", name, "--now"))
+        raise conflict(
+            job.ref, f"{problem}: it is {kind}", hint=command("stop", name, "--now") + despite_protection(job)
+        )
     if job.status.move is not None and not job.status.move.is_finished:
         raise conflict(job.ref, f"{problem} until its move has ended", hint=command("why", job.ref))
     if request.action == "requeue" and job.status.cancellation is not None:

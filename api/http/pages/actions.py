@@ -61,6 +61,7 @@ class Field(NamedTuple):
     title: str
     sort: str = "text"
     required: bool = False
+    is_ticked: bool = False
 
 
 class Confirmation(NamedTuple):
@@ -177,17 +178,24 @@ async def _confirm_stop(request: Request, target: Target) -> Confirmation:
     if target.field("spec", "tasks"):
         message = "The array will start no more tasks until you start it. Its running tasks will finish."
         return Confirmation(message, (), warnings, (Field("now", "Stop and requeue the running tasks", "tick"),))
-    message = "The job will not restart until you start it. Its current process keeps running until it exits."
-    return Confirmation(message, (), warnings, (Field("now", "Also stop the process now", "tick"),))
+    message = "The job will not restart until you start it. Unless you end its process, that runs until it exits."
+    despite = ", overriding its protection" if target.field("status", "protection") else ""
+    is_service = not (_is_batch_work(target) or target.field("spec", "schedule"))  # a run would lose its work
+    now = Field("now", f"End the process now{despite}", "tick", is_ticked=is_service)
+    return Confirmation(message, (), warnings, (now,))
 
 
 async def _stop(request: Request, target: Target, form: Form) -> str:
     restart = _restart_patch(target)["spec"] if form.get("now") else {}
     await patch(request, target, {"spec": {"active": False, **restart}})
-    keeps_running = not restart and target.field("status", "phase") == "running"
-    result = "will keep running until it exits, and will not be restarted" if keeps_running else "is stopped"
-    if keeps_running and target.field("spec", "tasks"):
+    if target.field("status", "phase") not in ("starting", "running", "stopping"):
+        result = "is stopped"
+    elif restart:
+        result = "is stopping"
+    elif target.field("spec", "tasks"):
         result = "will finish its running tasks, and start no more"
+    else:
+        result = "will keep running until it exits, and will not be restarted"
     return f"{target.title} {result}. To undo: {quoted('start', Name(target.ref))}."
 
 
@@ -209,7 +217,7 @@ async def _confirm_start(request: Request, target: Target) -> Confirmation:
 
 async def _start(request: Request, target: Target, _form: Form) -> str:
     await patch(request, target, {"spec": {"active": True}})
-    return f"{target.title} is starting. To undo: {quoted('stop', Name(target.ref))}."
+    return f"{target.title} is starting. To undo: {quoted('stop', Name(target.ref), '--now')}."
 
 
 def _control_action(action: str, done: str, question: str, applies_to: Callable[[Target], bool]) -> Action:

@@ -9,7 +9,7 @@ from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, 
 from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
 from rmctl.api.http.presenters.usage import usage_section
 from rmctl.api.http.services import Explanation
-from rmctl.controllers.messages import retry_command
+from rmctl.controllers.messages import despite_protection, retry_command
 from rmctl.controllers.planning.improvement.survey import needs_gpus
 from rmctl.controllers.workloads.rollout_cause import helpful_undo
 from rmctl.resources import conditions
@@ -509,7 +509,8 @@ def _pending_change(tx: Tx, job: Job) -> Section:
     bundle = _bundle_of(tx, job)
     if bundle is not None and job_display_name(job.name) in bundle.status.surplus:
         kept = f"no longer in the spec of {bundle.ref}; it will be deleted once the remaining jobs have passed"
-        return Section("held", "Pending change", (f"{kept}, or after {quoted('stop', Name(job.ref), '--now')}",))
+        stop = quoted("stop", Name(job.ref), "--now") + despite_protection(job)
+        return Section("held", "Pending change", (f"{kept}, or after {stop}",))
     is_held = bundle is not None and job_display_name(job.name) in bundle.status.held
     waiting = f"waiting for its turn in the rollout; {quoted('why', job.belongs_to)} shows the progress"
     return Section("held", "Pending change", (waiting,) if is_held else ())

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rmctl.api.http.presenters.report import Link, Section
+from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.workloads.disruption import Budget, Request, Wait, may_disrupt
 from rmctl.controllers.workloads.disruption_causes import Cause
 from rmctl.controllers.workloads.rollout_cause import helpful_undo
@@ -53,7 +54,8 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
             verdict = may_disrupt(job, _siblings(tx, job), Request(ASKING.get(deferred.cause, "update")), budget)
             return (command("why", verdict.job.ref),) if isinstance(verdict, Wait) else ()
         case "RunningToCompletion":
-            return (command("logs", Name(job.ref), "-f"), f"{command('stop', Name(job.ref), '--now')}   # ends the run")
+            stop = f"{command('stop', Name(job.ref), '--now')}   # ends the run{despite_protection(job)}"
+            return (command("logs", Name(job.ref), "-f"), stop)
         case "NoSecret":
             return set_missing_secrets(tx, job)
         case "NoProgram":

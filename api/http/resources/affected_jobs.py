@@ -182,9 +182,18 @@ def warn_of_stopped_jobs(tx: Tx, live: Bundle, written: Bundle) -> list[str]:
 
 
 def warn_of_job_write(_tx: Tx, live: Job, written: Job) -> list[str]:
+    overridden = _overridden_protection(live, written)
     if live.document.get("active") is False and written.generation != live.generation:
-        return _stopped_warning([written])
-    return list(map(str, stop_warnings(live, written)))
+        return [*overridden, *_stopped_warning([written])]
+    return [*overridden, *map(str, stop_warnings(live, written))]
+
+
+def _overridden_protection(live: Job, written: Job) -> list[str]:
+    """Warn if the write is `rmctl stop --now` for a protected job."""
+    protection = live.status.protection
+    if protection is None or written.spec.active or written.spec.restarted_at == live.spec.restarted_at:
+        return []
+    return [str(JobWarning.of(live, f"is protected until {rfc3339(protection.until)}, but this stops it anyway"))]
 
 
 def _stopped_warning(jobs: Iterable[Job]) -> list[str]:

@@ -6,6 +6,7 @@ from typing import Literal, NoReturn
 
 from rmctl.api.http.problems import Problem, conflict, forbidden
 from rmctl.api.http.resources.field_ownership import manifest_path
+from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.workloads.disruption import is_running_to_completion
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
@@ -53,18 +54,16 @@ def check_update(job: Job, before: Document, after: Document) -> None:
 
 def reject_deletion(_tx: Tx, job: Job, _now: bool) -> NoReturn:
     owner = job.belongs_to
-    raise forbidden(
-        job.ref, f"belongs to {owner}", hint=f"{command('stop', Name(job.ref))}, or {command('delete', owner)}"
-    )
+    stop = command("stop", Name(job.ref), "--now") + despite_protection(job)
+    raise forbidden(job.ref, f"belongs to {owner}", hint=f"{stop}, or {command('delete', owner)}")
 
 
 def running_job_problem(job: Job, verb: Literal["restart", "move"]) -> Problem | None:
     """Return a conflict if a restart or move would interrupt a run-to-completion job."""
     if not is_running_to_completion(job):
         return None
-    message = (
-        f"has not completed yet, and a {verb} would interrupt it; wait, or run {quoted('stop', Name(job.ref), '--now')}"
-    )
+    stop = quoted("stop", Name(job.ref), "--now") + despite_protection(job)
+    message = f"has not completed yet, and a {verb} would interrupt it; wait, or run {stop}"
     hint = (
         command("logs", Name(job.ref), "-f")
         if verb == "restart"

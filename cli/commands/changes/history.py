@@ -7,8 +7,8 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.name_lookup import find_target
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import single_target
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out_lines, print_info
@@ -26,12 +26,12 @@ Item = dict[str, Any]
 
 def history(
     context: typer.Context,
-    what: Annotated[list[str], typer.Argument(metavar="KIND NAME", help="KIND NAME or KIND/NAME")],
+    what: Annotated[list[str], typer.Argument(metavar="KIND NAME", help="KIND NAME, KIND/NAME or BUNDLE")],
 ) -> int:
     """List a resource's last ten specs, newest first. Use -o json or -o yaml to print them in full."""
     session: Session = context.obj
     output_format = session.output("json", "yaml", "jsonpath")
-    target = single_target(what, session.kind)
+    target = find_target(session, what, may_be_absent=True)
     response = session.client.get(f"{paths.item(target, target.project or session.project)}/history")
     if output_format:
         emit(response, output_format)

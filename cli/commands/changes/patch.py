@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,15 +17,15 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.http import MERGE_PATCH, STRATEGIC_PATCH
-from rmctl.cli.client.patching import MANAGER, UNCHANGED, patch_resource, print_changed
+from rmctl.cli.client.name_lookup import find_target, find_targets
+from rmctl.cli.client.patching import MANAGER, UNCHANGED, patch_checked, patch_resource, print_changed
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, named_targets, targets
-from rmctl.cli.client.targets import single_target as one_of
-from rmctl.cli.errors import ApiStatusError, BadEnvironment, BadManifest, CliError, Problem, UsageError
+from rmctl.cli.client.targets import Target, targets
+from rmctl.cli.errors import ApiStatusError, BadEnvironment, BadManifest, CliError, NameRequired, Problem, UsageError
 from rmctl.cli.manifests.files import Source, sources
 from rmctl.cli.output.terminal import out, print_info, safe
 from rmctl.cli.views.editable import as_yaml, editable, merge_patch
-from rmctl.cli.views.wire import Document, metadata
+from rmctl.cli.views.wire import Document, metadata, uid_of
 from rmctl.resources.documents.json import json_value
 from rmctl.resources.documents.text import Lines, Malformed
 
@@ -54,14 +55,22 @@ MetadataChanges = Mapping[str, str | None]
 """Labels or annotations to set. A value of None removes the key."""
 
 
+class ConcurrentEdit(ApiStatusError):
+    """Someone else has changed the editable fields since the editor was opened. `latest` is the stored version."""
+
+    def __init__(self, target: Target, latest: Document) -> None:
+        super().__init__(CONFLICT, "Conflict", f"{target} has been modified since you opened it")
+        self.latest = latest
+
+
 def edit(
     context: typer.Context,
-    what: Annotated[list[str], typer.Argument(metavar="KIND NAME", help="the resource, as KIND NAME or KIND/NAME")],
+    what: Annotated[list[str], typer.Argument(metavar="KIND NAME", help="KIND NAME, KIND/NAME or BUNDLE")],
 ) -> int:
     """Edit a resource in $RMCTL_EDITOR, $VISUAL, $EDITOR or vi."""
     session: Session = context.obj
     session.output()
-    target = one_of(what, session.kind)
+    target = find_target(session, what)
     live = fetch(session, target)
     editor = _editor_command()
     descriptor, name = tempfile.mkstemp(prefix=f"rmctl-{target.kind.name}-", suffix=".yaml")
@@ -86,17 +95,23 @@ def edit(
 def _edit_until_stored(session: Session, target: Target, live: Document, path: Path, editor: Sequence[str]) -> str:
     """Reopen the editor until the edit is stored, and return `edited` or `unchanged`.
 
-    Raises the last error if the user saves the rejected text unchanged. Without a terminal, only two attempts are made.
+    Raises the last error if the user saves the rejected text unchanged, unless that confirms it after a concurrent
+    edit. Without a terminal, nothing is confirmed, and only two attempts are made.
     """
     before = editable(live)
     text = as_yaml(before)
     problems: list[str] = []
     last_error: CliError | None = None
+    is_interactive = sys.stdin is not None and sys.stdin.isatty()
     while True:
         path.write_text(_editor_buffer(target, text, problems), encoding="utf-8")
         _run_editor(editor, path)
         edited = _without_comments(path.read_text(encoding="utf-8", errors="surrogateescape"))
-        if last_error is not None and edited == text:
+        if (
+            last_error is not None
+            and edited == text
+            and not (isinstance(last_error, ConcurrentEdit) and is_interactive)
+        ):
             raise last_error
         if not edited.strip():
             return "unchanged"
@@ -107,20 +122,21 @@ def _edit_until_stored(session: Session, target: Target, live: Document, path: P
             if not patch:
                 return "unchanged"
             _check_identity(before, after)
-            patch.setdefault("metadata", {})["resourceVersion"] = metadata(live).get("resourceVersion")
-            patch_resource(session, target, patch)
+            patch_checked(session, target, live, patch, partial(_refuse_other_edits, target, live))
         except CliError as error:
-            if last_error is not None and not sys.stdin.isatty():
+            if last_error is not None and not is_interactive:
                 raise
             problems, last_error = [*error.lines(), *([f"hint: {error.hint}"] if error.hint else [])], error
-            if isinstance(error, ApiStatusError) and error.code == CONFLICT:
-                live = fetch(session, target)
-                problems.append(
-                    "the resource has been modified; save again to apply your changes to the latest version"
-                )
-                before = editable(live)
+            if isinstance(error, ConcurrentEdit):
+                live = error.latest  # `before` stays, so that the patch does not revert the other change
+                problems.append("save again to apply your changes to the latest version; a list is replaced whole")
         else:
             return "edited"
+
+
+def _refuse_other_edits(target: Target, seen: Document, latest: Document) -> None:
+    if (uid_of(latest), editable(latest)) != (uid_of(seen), editable(seen)):
+        raise ConcurrentEdit(target, latest)
 
 
 def _editor_buffer(target: Target, text: str, problems: Sequence[str]) -> str:
@@ -179,7 +195,7 @@ def _run_editor(editor: Sequence[str], path: Path) -> None:
 
 def patch(
     context: typer.Context,
-    what: Annotated[list[str], typer.Argument(metavar="KIND NAME", help="the resource, as KIND NAME or KIND/NAME")],
+    what: Annotated[list[str], typer.Argument(metavar="KIND NAME", help="KIND NAME, KIND/NAME or BUNDLE")],
     text: Annotated[str, typer.Option("--patch", metavar="TEXT", help="the patch, as JSON or YAML")] = "",
     file: Annotated[
         str, typer.Option("--patch-file", metavar="FILE", help="file that contains the patch, or - for stdin")
@@ -197,7 +213,7 @@ def patch(
     body = _read_patch(text, file)
     if not isinstance(body, list if type_ == "json" else dict):
         raise UsageError(f"a {type_} patch must be {'a list of operations' if type_ == 'json' else 'an object'}")
-    selected = named_targets(what, session.kind)
+    selected = find_targets(session, what)
     query = {"fieldManager": MANAGER, **({"dryRun": "All"} if dry_run else {})}
     updated, unchanged = [], []
     for target in selected:
@@ -258,12 +274,12 @@ def _update_metadata(
     selected, documents = _find_resources(session, resource_args, selector)
     updated, unchanged = [], []
     for target, document in zip(selected, documents, strict=True):
-        current = metadata(document).get(field) or {}
-        _check_overwrites(target, field, current, changes, overwrite=overwrite)
-        body: dict[str, Any] = {"metadata": {field: dict(changes)}}
-        if not overwrite:
-            body["metadata"]["resourceVersion"] = metadata(document).get("resourceVersion")
-        updated.append(patch_resource(session, target, body, dry_run=dry_run))
+        body = {"metadata": {field: dict(changes)}}
+        if overwrite:
+            updated.append(patch_resource(session, target, body, dry_run=dry_run))
+        else:
+            check = partial(_refuse_overwrites, target, field, changes)
+            updated.append(patch_checked(session, target, document, body, check, dry_run=dry_run))
         if session.client.outcome == UNCHANGED:
             unchanged.append(target)
     done = {"labels": "labelled", "annotations": "annotated"}[field]
@@ -291,13 +307,15 @@ def _split_arguments(words: list[str]) -> tuple[list[str], MetadataChanges]:
 
 
 def _find_resources(session: Session, resource_args: list[str], selector: str) -> tuple[list[Target], list[Document]]:
-    requested = targets(resource_args, session.kind)
-    if all(target.name for target in requested):
-        if selector:
-            raise UsageError("a selector and a name cannot be combined")
-        return requested, [fetch(session, target) for target in requested]
     if not selector:
-        raise UsageError(f"{requested[0].kind.name}: a name or a selector (-l) is required")
+        try:
+            requested = find_targets(session, resource_args)
+        except NameRequired as error:
+            raise UsageError(f"{error.kind}: a name or a selector (-l) is required", hint=error.hint) from None
+        return requested, [fetch(session, target) for target in requested]
+    requested = targets(resource_args, session.kind)
+    if any(target.name for target in requested):
+        raise UsageError("a selector and a name cannot be combined")
     matches = [
         (Target(target.kind, str(metadata(item)["name"])), item)
         for target in requested
@@ -308,12 +326,10 @@ def _find_resources(session: Session, resource_args: list[str], selector: str) -
     return [target for target, _ in matches], [item for _, item in matches]
 
 
-def _check_overwrites(
-    target: Target, field: str, current: Mapping[str, str], changes: MetadataChanges, *, overwrite: bool
-) -> None:
-    """Unless `overwrite` is set, raise ApiStatusError if a key already has a different value."""
+def _refuse_overwrites(target: Target, field: str, changes: MetadataChanges, document: Document) -> None:
+    """Raise ApiStatusError if a key already has a different value."""
+    current = metadata(document).get(field) or {}
     for key, value in changes.items():
-        differs = value is not None and key in current and current[key] != value
-        if differs and not overwrite:
+        if value is not None and key in current and current[key] != value:
             text = f'{target}: {field[:-1]} {key} is already "{current[key]}"'
             raise ApiStatusError(CONFLICT, "Conflict", text, hint="use --overwrite to replace it")

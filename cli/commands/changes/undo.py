@@ -6,8 +6,9 @@ from typing import Annotated, Any
 
 import typer
 
+from rmctl.cli.client.name_lookup import find_targets
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, named_targets
+from rmctl.cli.client.targets import Target
 from rmctl.cli.client.undoing import planned_undo_lines, request_undo, undone_lines
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
 from rmctl.cli.commands.apply import fits, print_plan
@@ -20,7 +21,9 @@ from rmctl.cli.views.previews import launch_lines, refuse_incomplete
 
 def undo(
     context: typer.Context,
-    what: Annotated[list[str], typer.Argument(metavar="KIND NAME...", help="resources, as KIND NAME or KIND/NAME")],
+    what: Annotated[
+        list[str], typer.Argument(metavar="KIND NAME...", help="resources, as KIND NAME, KIND/NAME or BUNDLE")
+    ],
     to: Annotated[
         int | None,
         typer.Option("--to", metavar="GENERATION", min=1, help="generation to revert to, as listed by `rmctl history`"),
@@ -42,7 +45,7 @@ def undo(
     output_format = session.output("json", "yaml", "name")
     if dry_run not in ("", "server"):
         raise UsageError(f'--dry-run "{dry_run}": must be server')
-    targets = named_targets(what, session.kind)
+    targets = find_targets(session, what, may_be_absent=True)
     if to is not None and len(targets) != 1:
         raise UsageError("--to requires exactly one resource")
     response = request_undo(session, [_request_entry(session, target, to) for target in targets], dry_run=bool(dry_run))

@@ -124,7 +124,7 @@ def ready_condition(
     """Return the Ready condition. States that last until someone acts come before those that pass."""
     services = _services(jobs)
     exited = sum(_reason(job) == EXITED for job in services)
-    summary = _describe_counts(job_counts, exited) + describe_unready_entries(bundle, jobs)
+    summary = _describe_counts(job_counts, exited) + _stopped_but_running(jobs) + describe_unready_entries(bundle, jobs)
     if broken_by is not None:
         return condition("Ready", False, "Broken", _describe_breakage(broken_by))
     if problem:
@@ -349,6 +349,12 @@ def _describe_counts(job_counts: JobCounts, exited: int) -> str:
     return ", ".join(
         [*parts, *(f"{number} {word}" for number, word in other_counts if number), *filter(None, [cron_jobs])]
     )
+
+
+def _stopped_but_running(jobs: Sequence[Job]) -> str:
+    """Return a suffix that counts the jobs whose processes have outlasted `rmctl stop`."""
+    count = sum(job.document.get("active") is False and job.status.phase in ("starting", "running") for job in jobs)
+    return f", {count} still running after `rmctl stop`" if count else ""
 
 
 def _reason(job: Job) -> str:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.volumes import VolumeMove
-from rmctl.controllers.messages import node_lost_command
+from rmctl.controllers.messages import despite_protection, node_lost_command
 from rmctl.controllers.workloads import disruption
 from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
 from rmctl.controllers.workloads.maintenance_windows import next_opening
@@ -181,7 +181,7 @@ def _pinned_with_replica(job: Job, node: str) -> Obstacle | None:
 
 def _stop_remedy(job: Job) -> str:
     target = job.belongs_to if job.spec.shares_replica else job.ref
-    return f"run {quoted('stop', Name(target), '--now')} to stop it and keep the data"
+    return f"run {quoted('stop', Name(target), '--now')} to stop it and keep the data{despite_protection(job)}"
 
 
 def _missing_secret(observed: ObservedJob) -> Obstacle | None:

@@ -52,7 +52,7 @@ def test_capacity_may_exceed_the_hardware_and_is_rounded_down_for_cores(
 
 @pytest.mark.parametrize("capacity", [0, -1, 0.0001])
 def test_a_capacity_below_one_millicore_is_rejected(tmp_path: Path, capacity: float):
-    with pytest.raises(InvalidSettings, match=r"^--capacity: "):
+    with pytest.raises(InvalidSettings, match=r"^--cpu: "):
         read_inventory(settings(tmp_path, capacity=capacity))
 
 

@@ -243,9 +243,7 @@ async def test_probes_and_exec_run_on_the_jobs_cpus_even_after_an_agent_restart(
 async def test_an_overcommitted_node_runs_the_job_unpinned_and_reports_why(node: Node) -> None:
     async with node.supervisor(cores=len(ALLOWED) + 1) as supervisor:
         instance = await start(supervisor, sleeping(1, 1))
-        reason = (
-            f"the node offers {len(ALLOWED) + 1} cores, but its agent may use only {len(ALLOWED)}; lower --capacity"
-        )
+        reason = f"the node offers {len(ALLOWED) + 1} cores, but its agent may use only {len(ALLOWED)}; lower --cpu"
         assert (affinity(instance), instance.facts.cpus, instance.facts.unpinned_reason) == (ALLOWED, None, reason)
 
 

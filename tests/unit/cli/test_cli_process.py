@@ -19,7 +19,7 @@ import pytest
 from rmctl.cli import equivalents
 from rmctl.cli.client.kinds import find_kind
 from rmctl.cli.client.session import Session
-from rmctl.cli.command_table import VERBS, overview
+from rmctl.cli.command_table import SHORTCUTS, VERBS, overview
 from rmctl.cli.flags import split
 from rmctl.cli.main import main
 from rmctl.resources.names import LABEL_RULE
@@ -140,7 +140,17 @@ def test_top_level_help_prints_the_overview(capsys: pytest.CaptureFixture[str]) 
     assert capsys.readouterr().out == (overview() + "\n") * 3
 
 
-@pytest.mark.parametrize(("args", "same"), [("help", "--help"), ("help server stop", "server stop --help")])
+def test_the_help_fits_one_screen_and_help_all_has_the_rest(capsys: pytest.CaptureFixture[str]) -> None:
+    lines = overview().splitlines()
+    assert (len(lines) < 24, max(map(len, lines)) <= 80) == (True, True)
+    assert main(["help", "all"]) == 0
+    listed = {line.split("  ")[1] for line in capsys.readouterr().out.splitlines() if line.startswith("  ")}
+    assert listed == {*VERBS, *SHORTCUTS} - {"complete"}
+
+
+@pytest.mark.parametrize(
+    ("args", "same"), [("help", "--help"), ("help ps", "get --help"), ("help server stop", "server stop --help")]
+)
 def test_the_help_verb_matches_the_help_flag(args: str, same: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert (main(args.split()), main(same.split())) == (0, 0)
     text = capsys.readouterr().out
@@ -150,7 +160,7 @@ def test_the_help_verb_matches_the_help_flag(args: str, same: str, capsys: pytes
 @pytest.mark.parametrize(
     ("args", "hint"),
     [
-        ("status", "use `rmctl get resources` for the state of all resources, or `rmctl server status` for the server"),
+        ("state", "use `rmctl get resources` for the state of all resources, or `rmctl server status` for the server"),
         ("get pods", "use `rmctl get jobs` to list jobs"),
         ("why server", "`rmctl server status` describes the server"),
         ("ssh hello/web", equivalents.SHELL),
@@ -158,7 +168,11 @@ def test_the_help_verb_matches_the_help_flag(args: str, same: str, capsys: pytes
         ("secret set api token x", equivalents.OPTIONS["rmctl secret set"][equivalents.EXTRA_ARGUMENT]),
         ("secret frob", "rmctl secret --help"),
         ("get jobs --frob", "rmctl get --help"),
-        ("describe hello", "specify the kind before the name, such as bundle/hello"),
+        ("rollout status deployment/web -w", "use `rmctl wait bundle/web`"),
+        ("-n lab rollback shop", "use `rmctl -n lab undo shop`"),
+        ("plan a.yaml --trace", "files follow -f: `rmctl plan -f a.yaml --trace`"),
+        ("logs migration/run", 'if "migration" is a bundle, write migration/primary/run'),
+        ("delete hello", "specify the kind before the name, such as bundle/hello"),
     ],
 )
 def test_commands_from_other_tools_get_a_hint(api: FakeApi, rmctl: Rmctl, args: str, hint: str) -> None:
@@ -171,7 +185,7 @@ def test_every_equivalent_command_hint_names_an_existing_verb() -> None:
     hints = [*equivalents.VERBS.values(), *equivalents.KINDS.values()]
     commands = [command for hint in hints for command in hint.split("`rmctl ")[1:]]
     assert {command.partition("`")[0].split()[0] for command in commands} <= set(VERBS)
-    assert not set(equivalents.VERBS) & set(VERBS)
+    assert not set(equivalents.VERBS) & {*VERBS, *SHORTCUTS}
 
 
 def test_a_bundle_may_be_named_after_another_tools_kind(api: FakeApi, rmctl: Rmctl) -> None:
@@ -184,12 +198,12 @@ def test_a_bundle_may_be_named_after_another_tools_kind(api: FakeApi, rmctl: Rmc
     ("args", "line"),
     [
         ("git", 'unknown verb "git" (did you mean get?)'),
-        ("status", 'unknown verb "status"'),
+        ("state", 'unknown verb "state"'),
         ("help frob", 'unknown verb "frob"'),
         ("get --frobnicate jobs", "no such option: --frobnicate"),
         ("get events", "events are listed by a separate command"),
         ("get", "missing argument 'KIND [NAME]...'"),
-        ("get nosuchkind", 'unknown kind "nosuchkind"'),
+        ("get nosuchkind", 'no bundle or kind is named "nosuchkind" in project default'),
         ("get resources hello", "resources: does not accept names; use KIND NAME or KIND/NAME"),
         (
             "config frob",
@@ -248,8 +262,8 @@ def test_a_usage_error_prints_one_line_and_exits_with_2(api: FakeApi, rmctl: Rmc
         ("config frob", "rmctl config --help"),
         ("get --frob", "rmctl get --help"),
         ("get -A", "`rmctl get resources` lists all kinds; add -A to include all projects"),
-        ("get nosuchkind", "run rmctl api-resources to list the available kinds"),
-        ("wait shop", "specify the kind before the name, such as bundle/shop"),
+        ("get nosuchkind x", "run rmctl api-resources to list the available kinds"),
+        ("delete shop", "specify the kind before the name, such as bundle/shop"),
     ],
 )
 def test_the_hint_points_to_the_relevant_help(api: FakeApi, rmctl: Rmctl, args: str, hint: str) -> None:

@@ -276,9 +276,9 @@ def test_plan_shows_randomly_chosen_nodes_and_reservation_use(api: FakeApi, rmct
         (("--vcpu", "1", "--nvlink"), "--nvlink requires --gpus"),
         (("--gpu-units", "500", "--nvlink"), "--nvlink requires --gpus"),
         (("--gpus", "1", "--domain", "rack"), "--domain requires --gang"),
-        (("--vcpu", "nan"), "--vcpu nan: must be a positive multiple of 0.001"),
-        (("--vcpu", "inf"), "--vcpu inf: must be a positive multiple of 0.001"),
-        (("--vcpu", "0.0019"), "--vcpu 0.0019: must be a positive multiple of 0.001"),
+        (("--vcpu", "nan"), "--cpu nan: must be a positive multiple of 0.001"),
+        (("--vcpu", "inf"), "--cpu inf: must be a positive multiple of 0.001"),
+        (("--vcpu", "0.0019"), "--cpu 0.0019: must be a positive multiple of 0.001"),
         (("--vcpu", "1", "--for", "0.3s"), "--for 0.3s: must be a whole number of seconds"),
         (("--vcpu", "1", "--for", "1500ms"), "--for 1500ms: must be a whole number of seconds"),
     ],
@@ -591,9 +591,35 @@ def test_stop_reports_that_the_process_keeps_running(api: FakeApi, rmctl: Rmctl)
     api.on("PATCH jobs/a.primary.x", Response(a_running_job("a/primary/x", "node-a", 7)))
     result = rmctl("stop", "a/x")
     assert (result.out, result.err.splitlines()) == (
-        "job/a/primary/x stopped\n",
-        ["job/a/primary/x keeps running until its process exits; --now stops it", "Next: rmctl start a/primary/x"],
+        (
+            "1 job is still running. To end it now: rmctl stop a/x --now\n"
+            "job/a/primary/x keeps running until its process exits, and will not be restarted\n"
+        ),
+        ["Next: rmctl start a/primary/x"],
     )
+
+
+def test_stop_says_that_ending_a_job_overrides_its_protection(api: FakeApi, rmctl: Rmctl) -> None:
+    job = a_running_job("a/primary/x", "node-a", 7, protection={"until": "2096-01-01T00:00:00Z", "by": "ann"})
+    api.on("PATCH /apis/rmctl/v1/namespaces/lab/jobs/a.primary.x", Response(job))
+    first_line = rmctl("-n", "lab", "stop", "a/x").out.splitlines()[0]
+    assert first_line == "1 job is still running. To end it now, overriding a protection: rmctl -n lab stop a/x --now"
+
+
+@pytest.mark.parametrize(
+    ("ready", "phase", "outcome"),
+    [
+        (("True", "Running"), "running", "is stopping"),
+        (("False", "Paused"), "running", "is paused, and keeps running until it is resumed"),
+        (("Unknown", "NodeSilent"), "running", "will stop when node-a responds again"),
+        (("False", "CrashLooping"), "backoff", "stopped"),
+    ],
+)
+def test_stop_now_says_stopped_only_without_a_process(api: FakeApi, rmctl: Rmctl, ready, phase, outcome) -> None:
+    job = a_job("a/primary/x", ready, node="node-a", phase=phase)
+    job["metadata"]["generation"] += 1
+    api.on("PATCH jobs/a.primary.x", Response(job))
+    assert rmctl("stop", "a/x", "--now").out == f"job/a/primary/x {outcome}\n"
 
 
 @pytest.mark.parametrize(
@@ -606,7 +632,7 @@ def test_stop_reports_that_the_process_keeps_running(api: FakeApi, rmctl: Rmctl)
         ),
         (
             ("False", "PastPointOfNoReturn"),
-            "is moving to node-b and will run there until its process exits; --now stops it",
+            "is moving to node-b and will run there until its process exits",
         ),
     ],
     ids=["no move", "its move is aborted", "its move continues"],
@@ -624,7 +650,7 @@ def test_stop_explains_what_happens_to_a_job_on_a_draining_node(
         condition = {"type": "Abortable", "status": abortable[0], "reason": abortable[1]}
         move = {"metadata": {"name": "3f9c1e2a"}, "status": {"targetNode": "node-b", "conditions": [condition]}}
         api.on("GET migrations/3f9c1e2a", Response(move))
-    assert rmctl("stop", "a/x").err.splitlines()[0] == f"job/a/primary/x {end}"
+    assert rmctl("stop", "a/x").out.splitlines()[1] == f"job/a/primary/x {end}"
 
 
 def test_a_command_group_without_a_verb_lists_its_verbs(rmctl: Rmctl) -> None:
@@ -688,9 +714,9 @@ def test_a_token_for_an_existing_node_prints_a_warning(api: FakeApi, rmctl: Rmct
 @pytest.mark.parametrize(
     ("option", "value", "problem"),
     [
-        ("--capacity", "0", "--capacity 0: must be greater than 0 and at most 100000"),
-        ("--capacity", "nan", "--capacity nan: must be greater than 0 and at most 100000"),
-        ("--capacity", "four", "--capacity four: must be greater than 0 and at most 100000"),
+        ("--capacity", "0", "--cpu 0: must be greater than 0 and at most 100000"),
+        ("--capacity", "nan", "--cpu nan: must be greater than 0 and at most 100000"),
+        ("--capacity", "four", "--cpu four: must be greater than 0 and at most 100000"),
         ("--address", "foo bar", '--address "foo bar": expected an IP address or a host name'),
         ("--address", "10.0.0.300", '--address "10.0.0.300": expected an IP address or a host name'),
         ("--address", "http://box", '--address "http://box": expected an IP address or a host name'),
@@ -768,8 +794,8 @@ def test_start_and_stop_expand_a_bundle_to_its_jobs(api: FakeApi, rmctl: Rmctl) 
     api.lists("jobs", web, tidy)
     for job in (web, tidy):
         api.on(f"PATCH jobs/{job['metadata']['name']}", Response(job))
-    both = "job/hello/primary/web stopped\njob/hello/primary/tidy stopped\n"
-    assert rmctl("stop", "hello").out == rmctl("stop", "bundle/hello").out == both
+    both = "job/hello/primary/web is stopping\njob/hello/primary/tidy stopped\n"
+    assert rmctl("stop", "hello", "--now").out == rmctl("stop", "bundle/hello", "--now").out == both
     assert api.sent("GET", "jobs")[0].query == {"labelSelector": "rmctl/bundle=hello"}
     assert rmctl("start", "hello").out == "job/hello/primary/web started\n"
 

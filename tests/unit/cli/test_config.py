@@ -179,7 +179,7 @@ def test_an_empty_token_file_is_rejected(rmctl: Rmctl, tmp_path: Path) -> None:
 
 def test_open_rejects_an_invalid_target_or_port(api: FakeApi, rmctl: Rmctl) -> None:
     result = rmctl("open", "bundle")
-    assert (result.code, "expected KIND/NAME" in result.err) == (2, True)
+    assert (result.code, "a name is required" in result.err) == (2, True)
     result = rmctl("open", "--port", "99999")
     assert (result.code, api.sent("POST", "tokens/pages")) == (2, [])
 

@@ -44,6 +44,33 @@ def test_label_sends_the_observed_resource_version(api: FakeApi, rmctl: Rmctl) -
     assert (sent.content_type, sent.query) == (MERGE, {"fieldManager": "rmctl-verbs"})
 
 
+STALE = status(409, "Conflict", "has changed since you read it", hint="remove it from the document")
+
+
+@pytest.mark.parametrize("verb", ["label", "annotate"])
+def test_a_status_update_does_not_fail_a_metadata_change(api: FakeApi, rmctl: Rmctl, verb: str) -> None:
+    api.on("GET nodes/node-a", Response(stored_node()), Response(stored_node(resourceVersion="6")))
+    api.on("PATCH nodes/node-a", STALE, Response(stored_node()))
+    assert rmctl(verb, "node/node-a", "disk=ssd").code == 0
+    assert [sent.body["metadata"]["resourceVersion"] for sent in api.sent("PATCH", "nodes/node-a")] == ["5", "6"]
+
+
+def test_a_retry_does_not_overwrite_a_concurrent_label(api: FakeApi, rmctl: Rmctl) -> None:
+    labelled = stored_node(resourceVersion="6", labels={"disk": "hdd"})
+    api.on("GET nodes/node-a", Response(stored_node()), Response(labelled))
+    api.on("PATCH nodes/node-a", STALE)
+    result = rmctl("label", "node/node-a", "disk=ssd")
+    assert (result.code, "--overwrite" in result.err, len(api.sent("PATCH", "nodes/node-a"))) == (3, True, 1)
+
+
+def test_conflicts_are_retried_a_limited_number_of_times(api: FakeApi, rmctl: Rmctl) -> None:
+    api.on("GET nodes/node-a", lambda _: Response(stored_node(resourceVersion=str(len(api.requests)))))
+    api.on("PATCH nodes/node-a", STALE)
+    result = rmctl("label", "node/node-a", "disk=ssd")
+    hint = "hint: node/node-a keeps changing, so nothing was stored; try again"
+    assert (result.code, result.err.splitlines()[-1]) == (3, hint)
+
+
 def test_changing_an_existing_label_requires_overwrite(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET nodes/node-a", Response(stored_node(labels={"disk": "hdd"})))
     api.on("PATCH nodes/node-a", Response(stored_node()))
@@ -161,6 +188,26 @@ def test_edit_sends_only_the_changed_fields(api: FakeApi, rmctl: Rmctl, editor: 
     assert page.startswith("# bundle/hello. Save and close the file to apply it")
     assert "status" not in page
     assert "uid" not in page
+
+
+@pytest.mark.parametrize(
+    ("change", "is_terminal", "code", "versions"),
+    [({}, False, 0, ["5", "6"]), ({"pool": "other"}, False, 3, ["5"]), ({"pool": "other"}, True, 0, ["5", "6"])],
+    ids=["status update", "concurrent edit", "confirmed after a concurrent edit"],
+)
+def test_edit_retries_a_conflict_and_never_reverts_another_edit(
+    api, rmctl, editor, monkeypatch, change, is_terminal, code, versions
+) -> None:
+    monkeypatch.setattr("sys.stdin.isatty", lambda: is_terminal)
+    editor("sed -i 's/priority: 1/priority: 7/' \"$1\"")
+    latest = a_spec()
+    latest["metadata"]["resourceVersion"] = "6"
+    latest["spec"] |= change
+    api.on("GET bundles/hello", Response(a_spec()), Response(latest))
+    api.on("PATCH bundles/hello", STALE, Response(latest))
+    assert rmctl("edit", "bundle/hello").code == code
+    expected = [{"spec": {"priority": 7}, "metadata": {"resourceVersion": version}} for version in versions]
+    assert [sent.body for sent in api.sent("PATCH", "bundles/hello")] == expected
 
 
 def test_edit_reopens_the_editor_with_the_error_and_retries(

@@ -1,8 +1,10 @@
-"""Connecting to a server that is still starting."""
+"""Connecting to a server that is still starting, or has been killed."""
 
 from __future__ import annotations
 
 import os
+import socket
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -22,3 +24,10 @@ def test_the_hint_mentions_a_server_that_is_still_starting(tmp_path: Path, capsy
     lock.release()
     assert main(command) == 4
     assert "hint: start a server with" in capsys.readouterr().err
+
+
+def test_the_hint_for_a_killed_server_does_not_suggest_a_second_one(capsys: pytest.CaptureFixture[str]) -> None:
+    with tempfile.TemporaryDirectory(prefix="rmctl-") as directory, socket.socket(socket.AF_UNIX) as abandoned:
+        abandoned.bind(f"{directory}/rmctl.sock")
+        assert main(["--server", f"unix:{directory}/rmctl.sock", "get", "pools"]) == 4
+    assert "hint: the server at this address has exited without shutting down" in capsys.readouterr().err

@@ -126,7 +126,7 @@ def test_entry_separated_from_itself_separates_its_members() -> None:
     [
         (
             [a_job_entry(count=0)],
-            "spec.jobs[0].count: must be >= 1, got 0; use `rmctl stop` to stop jobs without deleting them",
+            "spec.jobs[0].count: must be >= 1, got 0; use `rmctl stop BUNDLE --now` to stop jobs without deleting them",
         ),
         ([a_job_entry(count=65)], "spec.jobs[0].count: must be <= 64, got 65"),
         (

@@ -162,6 +162,17 @@ def test_removing_a_bundle_volume_lists_it_and_undoing_that_warns_that_it_is_emp
     assert "bundle/home: will start with empty volumes: volume/home/primary/data" in warnings(response)
 
 
+def test_ending_a_protected_job_is_announced_in_hints_and_warnings(served: ApiServer) -> None:
+    settle(served, phase="running", node="n1", protection={"until": 4e9, "by": "bundle/home"})
+    path, headers = f"{API}/namespaces/default/jobs/home.primary.db", {"Content-Type": "application/merge-patch+json"}
+    hint = served.client.delete(path).json()["details"]["hint"]
+    assert hint.startswith("rmctl stop home/primary/db --now (this overrides its protection), or ")
+    warning = "home/primary/db is protected until 2096-10-02T07:06:40Z, but this stops it anyway"
+    stops = ({"active": False}, {"active": False, "restartedAt": "2026-01-01T00:00:00Z"})
+    responses = [served.client.patch(path, json={"spec": spec}, headers=headers) for spec in stops]
+    assert [warning in warnings(response) for response in responses] == [False, True]
+
+
 def test_removing_a_protected_job_gets_a_warning(served: ApiServer) -> None:
     settle(served, phase="running", node="n1", protection={"until": 4e9, "by": "bundle/home"})
     warning = "home/primary/db is protected until 2096-10-02T07:06:40Z, but removing it stops it now"

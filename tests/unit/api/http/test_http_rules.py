@@ -30,6 +30,16 @@ def test_snake_case_field_names_are_accepted_only_in_stored_resources():
     assert check_spec("bundle", spec, "Strict", new=False) == (spec, BundleSpec.model_validate(spec), [], [])
 
 
+def test_a_job_field_from_another_tool_gets_its_equivalent():
+    entry = {**a_job_entry(), "name": "web", "replicas": 2, "resources": {}}
+    errors = check_spec("bundle", a_bundle(entry), "Strict").errors
+    assert sorted(error.message for error in errors) == [
+        "unknown field spec.jobs[0].name (did you mean jobName?)",
+        "unknown field spec.jobs[0].replicas (did you mean count?)",
+        "unknown field spec.jobs[0].resources (did you mean requirements?)",
+    ]
+
+
 def test_a_null_field_is_neither_stored_nor_counted_as_set():
     checked = check_spec("bundle", {**a_bundle(), "restartedAt": None}, "Strict")
     assert checked.document == a_bundle()

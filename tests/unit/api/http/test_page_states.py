@@ -77,9 +77,10 @@ def test_a_dormant_job_can_be_started_but_not_restarted(served):
 
 
 def test_a_process_still_running_after_a_stop_can_be_stopped_immediately(served):
+    assert 'name="now" value="1" checked> End the process now<' in text(served, f"{WEB}/stop")
     assert "keep running until it exits" in act(served, f"{WEB}/stop")
     assert available_actions(served, WEB) == ["stop-now", "start", "reconcile"]
-    act(served, f"{WEB}/stop-now")
+    assert "job/ch-1/primary/web is stopping." in act(served, f"{WEB}/stop-now")
     spec = served.get("jobs/ch-1.primary.web")["spec"]
     assert (spec["active"], "restartedAt" in spec) == (False, True)
 
