@@ -44,10 +44,7 @@ def call(name: str, args: list[str], session: Session) -> int:
     except typer.Exit as exited:
         return exited.exit_code
     except typer.TyperException as error:
-        usage = _usage(error, name)
-        if _lacks_file_flag(command, words, usage.message):
-            usage.hint = f"files follow -f: `{session.command(name, '-f', shlex.join(words))}`"
-        raise usage from None
+        raise _usage(error, name, _suggest_file_flag(session, name, command, words)) from None
     except typer.Abort:
         raise KeyboardInterrupt from None
     return code if isinstance(code, int) else 0
@@ -85,11 +82,12 @@ def _accept_old_spellings(command: Any, path: str) -> None:
         command.params.append(hidden)
 
 
-def _lacks_file_flag(command: Any, args: Sequence[str], message: str) -> bool:
-    """Return True for a command line such as `apply FILE`, which would be valid with -f before its first argument."""
+def _suggest_file_flag(session: Session, name: str, command: Any, args: Sequence[str]) -> str:
+    """Return the command line with -f before its first argument, if that argument could be a file."""
     takes_files = any("--filename" in option.opts for option in command.params)
-    is_misplaced = "unexpected extra argument" in message or message.startswith("missing option '-f'")
-    return takes_files and is_misplaced and bool(args) and not args[0].startswith("-")
+    if not takes_files or not args or args[0].startswith("-"):
+        return ""
+    return session.command(name, "-f", shlex.join(args))
 
 
 def command_group() -> typer.Typer:
@@ -106,13 +104,15 @@ def required_options(command: Any) -> Iterator[str]:
             yield f"{option.opts[0]} {option.metavar}"
 
 
-def _usage(error: typer.TyperException, name: str) -> UsageError:
+def _usage(error: typer.TyperException, name: str, with_file_flag: str) -> UsageError:
     """Reword a Typer error. The hint points to the subcommand's help, if there is a subcommand."""
     message = " ".join(error.format_message().split()).rstrip(".")
     message = message.replace("is not a valid int range", "is not a whole number")
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else f"rmctl {name}"
     hint = _hint(path, message)
+    if with_file_flag and ("unexpected extra argument" in message or message.startswith("Missing option '-f'")):
+        hint = f"files follow -f: `{with_file_flag}`"
     unknown = re.fullmatch(r"No such command '(.*?)'.*", message)
     if unknown and context is not None:
         message = f'{name}: "{unknown[1]}": must be one of {", ".join(getattr(context.command, "commands", ()))}'

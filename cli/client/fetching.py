@@ -124,6 +124,17 @@ def select_jobs(session: Session, selector: str) -> list[JobKey]:
     return sorted(key for item in items if (key := job_key(item["metadata"]["name"])) is not None)
 
 
+def select_jobs_by_bundle(
+    session: Session, what: list[str], selector: str, *, all_projects: bool
+) -> tuple[list[str], str]:
+    """Rewrite `jobs BUNDLE…` as `jobs` with a label selector. Other arguments are returned unchanged."""
+    kind, *names = what
+    if all_projects or not names or find_kind(kind) != JOB or not all(has_bundle(session, word) for word in names):
+        return what, selector
+    bundles = f"rmctl/bundle in ({','.join(names)})"
+    return [kind], f"{bundles},{selector}" if selector else bundles
+
+
 def _select(session: Session, kind: KindName, selector: str) -> list[Document]:
     if not selector.strip():
         raise UsageError("-l: the selector is empty; specify a selector such as team=web")

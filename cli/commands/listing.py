@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.cli.client.fetching import fetch, fetch_all, fetch_summaries, has_bundle, mention_bundle, served_kinds
+from rmctl.cli.client.fetching import (
+    fetch,
+    fetch_all,
+    fetch_summaries,
+    mention_bundle,
+    select_jobs_by_bundle,
+    served_kinds,
+)
 from rmctl.cli.client.incidents import Explained, explain_problems
-from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, JOB, find_kind
+from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, find_kind
 from rmctl.cli.client.projects import all_projects_with_name_error, other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, targets
@@ -55,7 +62,7 @@ def list_resources(
         if watch or selector or fields or sort_by or problems:
             raise UsageError("servers are not resources: only -o and --no-headers apply to them")
         return list_servers(session, what[1:], output_format, headers=not no_headers)
-    what, selector = _select_jobs_by_bundle(session, what, selector, all_projects=all_projects)
+    what, selector = select_jobs_by_bundle(session, what, selector, all_projects=all_projects)
     requested = _targets(session, what)
     query = {name: text for name, text in (("labelSelector", selector), ("fieldSelector", fields)) if text}
     named = any(target.name for target in requested)
@@ -128,17 +135,6 @@ def _mention_namesake(session: Session, what: list[str], *, all_projects: bool) 
     is_list = word in (*RECORDS, *SERVERS, *ALL_KINDS_ALIASES)
     if is_list or find_kind(word) or find_kind(word, served_kinds(session)):
         mention_bundle(session, word)
-
-
-def _select_jobs_by_bundle(
-    session: Session, what: list[str], selector: str, *, all_projects: bool
-) -> tuple[list[str], str]:
-    """Rewrite `jobs BUNDLE…` as `jobs` with a label selector. Other arguments are returned unchanged."""
-    kind, *names = what
-    if all_projects or not names or find_kind(kind) != JOB or not all(has_bundle(session, name) for name in names):
-        return what, selector
-    bundles = f"rmctl/bundle in ({','.join(names)})"
-    return [kind], f"{bundles},{selector}" if selector else bundles
 
 
 def _targets(session: Session, what: list[str]) -> list[Target]:
