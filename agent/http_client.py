@@ -6,12 +6,13 @@ Every container's runner process loads this module, so it uses only the standard
 from __future__ import annotations
 
 import socket
+import ssl
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
-from http.client import HTTPConnection
+from http.client import HTTPS_PORT, HTTPConnection
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 
 class Deadline:
@@ -80,6 +81,31 @@ class _Socket(socket.socket):
     def sendall(self, *arguments: Any) -> None:
         self.settimeout(self._deadline.next_timeout())
         super().sendall(*arguments)
+
+
+class TlsConnection(Connection):
+    """A connection that accepts any certificate. `server_name` selects one on a server that has several."""
+
+    def __init__(self, address: tuple[str, int], deadline: Deadline, server_name: str) -> None:
+        self.default_port = HTTPS_PORT
+        super().__init__(address, deadline)
+        self._server_name = server_name
+
+    def connect(self) -> None:
+        super().connect()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode, context.sslsocket_class = False, ssl.CERT_NONE, _TlsSocket
+        self.sock.settimeout(self._deadline.next_timeout())
+        secured = cast("_TlsSocket", context.wrap_socket(self.sock, server_hostname=self._server_name))
+        secured.deadline, self.sock = self._deadline, secured
+
+
+class _TlsSocket(ssl.SSLSocket):
+    deadline: Deadline
+
+    def recv_into(self, *arguments: Any, **options: Any) -> int:
+        self.settimeout(self.deadline.next_timeout())
+        return super().recv_into(*arguments, **options)
 
 
 def fetch(

@@ -20,6 +20,7 @@ from rmctl.api.proto.translate import (
     TOO_OLD_FOR_CONTAINER_OPTIONS,
     TOO_OLD_FOR_FILES,
     TOO_OLD_FOR_HANDOVER,
+    TOO_OLD_FOR_HTTP_PROBES,
     WRITABLE_DIRECTORY,
 )
 from rmctl.resources.canonical_json import Document
@@ -52,6 +53,7 @@ class Probe:
     grace_seconds: float = 60
     failures: int = 3
     timeout_seconds: float = 5
+    headers: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -216,6 +218,7 @@ def _without_unused(value: Probe | Container) -> Document:
         "loopback_ports",
         "bundle_volumes",
         "timeout_seconds",
+        "headers",
         "mounts",
         "keep_image_volumes",
         "floating_ip",
@@ -352,6 +355,7 @@ def _environment(start: wire.Start) -> dict[str, str]:
         TOO_OLD_FOR_FILES: bool(start.files),
         TOO_OLD_FOR_BATCH: True,
         TOO_OLD_FOR_CONTAINER_OPTIONS: True,
+        TOO_OLD_FOR_HTTP_PROBES: True,
         INTERACTIVE: True,
         WRITABLE_DIRECTORY: True,
     }
@@ -433,9 +437,9 @@ def _probe(message: wire.Probe) -> Probe:
             return replace(probe, exec=tuple(message.exec.argv))
         case "tcp" if 1 <= message.tcp <= 65535:
             return replace(probe, tcp=message.tcp)
-        case "http" if message.http.startswith(("http://", "/")):
-            return replace(probe, http=message.http)
-    raise InvalidSpec("probe: expected one of exec, tcp (a port), http (an http:// address or a path)")
+        case "http" if message.http.startswith(("http://", "https://", "/")):
+            return replace(probe, http=message.http, headers=dict(message.headers))
+    raise InvalidSpec("probe: expected one of exec, tcp (a port), http (a URL or a path)")
 
 
 @dataclass(frozen=True)

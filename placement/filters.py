@@ -131,6 +131,9 @@ def labels(request: Request, node: NodeView, context: PlanContext) -> str | None
         actual = node.label(key)
         if actual is None or value not in (ANY_VALUE, actual):
             return f"lacks {label_text(key, value)}"
+    for expression in request.selector_in_force:
+        if not node.satisfies(expression):
+            return wording.unselected(expression)
     return None
 
 

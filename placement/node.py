@@ -12,6 +12,7 @@ from rmctl.placement.request import SYSTEM_PREFIX, Request
 from rmctl.resources.intervals import Hold, effective_end, overlap, peak
 from rmctl.resources.ports import find_conflict
 from rmctl.resources.records.allocation import DRAINING
+from rmctl.resources.selectors import Expression
 
 NO_SCHEDULE_ORDER = (
     "unreachable",
@@ -222,6 +223,9 @@ class NodeView:
         if entry is None or (key.startswith(SYSTEM_PREFIX) and entry[1] != "system"):
             return None
         return entry[0]
+
+    def satisfies(self, expression: Expression) -> bool:
+        return expression.holds(self.label(expression.key))
 
     def without_awaited(self) -> NodeView:
         """Return the node as seen by a node service, with no capacity set aside for pending services."""

@@ -14,7 +14,7 @@ from rmctl.placement.node import NodeView
 from rmctl.placement.policy import PoolPolicy, Shape
 from rmctl.placement.request import ANY_VALUE, CONTAINER, PERMISSION_PREFIX, PROCESS, Request, driver_label, label_text
 from rmctl.placement.services import Service, expected_service_claims
-from rmctl.placement.wording import pinned, port_in_use, shortage
+from rmctl.placement.wording import pinned, port_in_use, shortage, unselected
 from rmctl.resources.ports import find_conflict
 
 MAX_NAMED_TYPES = 4
@@ -107,6 +107,9 @@ def shape_rejection(request: Request, shape: Shape, tier: str, services: tuple[S
         actual = shape.labels.get(key)
         if actual is None or value not in (ANY_VALUE, actual):
             return f"{shape.instance_type} lacks {_missing_label_text(key, value)}"
+    for expression in request.selector:
+        if not empty.satisfies(expression):
+            return f"{shape.instance_type} {unselected(expression)} (see machine.labels)"
     return shape.closed or None
 
 

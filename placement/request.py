@@ -12,6 +12,7 @@ from rmctl.placement.errors import InvalidRequest
 from rmctl.resources.ports import is_host_port
 from rmctl.resources.records.floating import ADDRESS_DRIVER_PREFIX
 from rmctl.resources.records.permissions import EDGE
+from rmctl.resources.selectors import Expression
 
 ANY_VALUE = "*"
 CAPABILITY_PREFIX = "rmctl/cap."
@@ -66,6 +67,8 @@ class Request:
     """The ports of the whole co-located group. Set only for the group's first job."""
     labels: Mapping[str, str] = field(default_factory=dict)
     """Required labels and their values; "*" matches any value. The first missing label is reported."""
+    selector: tuple[Expression, ...] = ()
+    """The requirements of the job's `nodeSelector`, and of its group's."""
     pin: str | None = None
     """The only node that may be used."""
     may_run_elsewhere: bool = field(default=False, compare=False)
@@ -143,6 +146,11 @@ class Request:
         return tuple(dict.fromkeys(self.ports + self.group_ports))
 
     @property
+    def selector_in_force(self) -> tuple[Expression, ...]:
+        """A job that was only paused returns to its node, even if the labels have changed since it was placed."""
+        return () if self.resumes else self.selector
+
+    @property
     def allies(self) -> frozenset[str]:
         """Owners that may share an exclusive node with this job: the job itself and its co-located group."""
         return self.together | {self.owner}
@@ -175,8 +183,20 @@ CONTAINER_OPTIONS = "container-options"
 """The driver that marks agents with support for container options, private networks and probe timeouts."""
 ENV_REFERENCES = "env-references"
 """The driver that marks agents that substitute secrets in a job's `env`."""
+HTTP_PROBES = "http-probes"
+"""The driver that marks agents with support for HTTPS and headers in probes."""
 STREAMS = "streams"
 """The driver that marks agents with support for interactive jobs, file copies and tunnels."""
+NEWER_FEATURES = {
+    BATCH: "batch jobs",
+    CONTROL: "warning signals",
+    CONTAINER_OPTIONS: "container options",
+    ENV_REFERENCES: "secret references in env",
+    HTTP_PROBES: "HTTPS and headers in probes",
+    STREAMS: "interactive jobs and file copies",
+    TRAFFIC: "port ranges, ${replica.state} and reloaded secrets",
+}
+"""What a node without one of these drivers lacks, because its agent is too old."""
 
 
 def driver_label(driver: str) -> str:
@@ -200,18 +220,8 @@ def label_text(key: str, value: str) -> str:
     if key.startswith(PERMISSION_PREFIX):
         name = key.removeprefix(PERMISSION_PREFIX)
         return f"permission {name} (start its agent with --allow {name})"
-    if key == driver_label(BATCH):
-        return "support for batch jobs (upgrade its agent)"
-    if key == driver_label(CONTROL):
-        return "support for warning signals (upgrade its agent)"
-    if key == driver_label(CONTAINER_OPTIONS):
-        return "support for container options (upgrade its agent)"
-    if key == driver_label(ENV_REFERENCES):
-        return "support for secret references in env (upgrade its agent)"
-    if key == driver_label(STREAMS):
-        return "support for interactive jobs and file copies (upgrade its agent)"
-    if key == driver_label(TRAFFIC):
-        return "support for port ranges, ${replica.state} and reloaded secrets (upgrade its agent)"
+    if key.startswith(DRIVER_PREFIX) and (feature := NEWER_FEATURES.get(key.removeprefix(DRIVER_PREFIX))):
+        return f"support for {feature} (upgrade its agent)"
     if key == driver_label(EDGE):
         return "support for the edge (upgrade its agent; with --containers-only, add --allow edge)"
     if key.startswith(prefix := driver_label(ADDRESS_DRIVER_PREFIX)):

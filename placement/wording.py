@@ -12,6 +12,7 @@ from functools import lru_cache
 from rmctl.placement.amounts import Amounts
 from rmctl.resources.ports import is_range
 from rmctl.resources.quantities import format_milli
+from rmctl.resources.selectors import Expression, Selector, format_selector
 
 MAX_LISTED_REASONS = 5
 PLURAL_VERBS = {"has": "have", "is": "are", "lacks": "lack"}
@@ -94,6 +95,15 @@ def pinned(node: str, *, by_choice: bool) -> str:
 def excluded(reason: str) -> str:
     """Describe a node that has capacity but is ruled out for this job."""
     return f"is excluded: {reason}"
+
+
+def unselected(expression: Expression) -> str:
+    return f'is excluded by nodeSelector "{expression_text(expression)}"'
+
+
+def expression_text(expression: Expression) -> str:
+    """Format one requirement of a `nodeSelector`: `disk=ssd`, `rack in (a, b)`."""
+    return format_selector(Selector((expression,))).replace(" = ", "=").replace(" != ", "!=")
 
 
 def outside_tiers(tier: str) -> str:

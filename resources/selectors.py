@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import lru_cache
 from typing import Any, Literal
 
 from rmctl.resources.canonical_json import Document
@@ -217,9 +218,18 @@ def _quoted(value: str | float) -> str:
     return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
+@lru_cache(1024)
 def parse(text: str) -> Selector:
     """Parse a label selector. A blank string selects everything. Raises SelectorError."""
     return _parse(text, "labels")
+
+
+def valid_selector(value: str) -> str:
+    try:
+        parse(value)
+    except SelectorError as error:
+        raise ValueError(error.problem) from None
+    return value
 
 
 def parse_devices(text: str) -> Selector:

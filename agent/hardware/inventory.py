@@ -63,6 +63,7 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
             wire.Driver(id="control", version=VERSION),
             wire.Driver(id="container-options", version=VERSION),
             wire.Driver(id="env-references", version=VERSION),
+            wire.Driver(id="http-probes", version=VERSION),
             wire.Driver(id="streams", version=VERSION),
             wire.Driver(id="traffic", version=VERSION),
             wire.Driver(id="volumes", version=VERSION),

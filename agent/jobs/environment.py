@@ -70,9 +70,8 @@ def resolve_references(request: StartRequest, address: str) -> StartRequest:
         return replace(request, env=env, task_env=task_env)
     probes = [probe for probe in (request.readiness, request.liveness) if probe is not None]
     deferred = {name: text for name, text in request.env.items() if referenced_variables([text])}
-    secrets = referenced_variables(
-        [*request.command, *deferred.values(), *(text for probe in probes for text in (*probe.exec, probe.http))]
-    )
+    probe_texts = (text for probe in probes for text in (*probe.exec, probe.http, *probe.headers.values()))
+    secrets = referenced_variables([*request.command, *deferred.values(), *probe_texts])
     env = {name: fill(text, values, f"env.{name}") for name, text in request.env.items() if name not in deferred}
     request = replace(request, env=env, deferred_env=deferred, referenced_secrets=secrets)
     return request if secrets else _resolve_commands(request, values)
@@ -137,7 +136,8 @@ def resolve_probe(probe: Probe, values: Mapping[str, str], where: str) -> Probe:
     argv = tuple(fill(text, values, f"{where}.exec[{index}]") for index, text in enumerate(probe.exec))
     in_url = {**values, NODE_ADDRESS: url_host(values[NODE_ADDRESS])}
     in_url |= {name: quote(value, safe="") for name, value in values.items() if name.startswith(SECRET_VARIABLE)}
-    return replace(probe, exec=argv, http=fill(probe.http, in_url, f"{where}.http"))
+    headers = {name: fill(text, values, f"{where}.headers.{name}") for name, text in probe.headers.items()}
+    return replace(probe, exec=argv, http=fill(probe.http, in_url, f"{where}.http"), headers=headers)
 
 
 def url_host(address: str) -> str:

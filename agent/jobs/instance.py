@@ -59,7 +59,8 @@ POLL_SECONDS = 0.2
 CONTAINER_POLL_SECONDS = 0.05
 REMOVE_RETRY_SECONDS = 1.0
 SLOW_START_SECONDS = 10.0
-"""If an instance is not ready after this long, the reason is reported."""
+"""If an instance is not ready after this long, the reason is reported. It is also the minimum interval between
+two such reports, because the body of an HTTP response may differ every time."""
 WRITE_RETRY_SECONDS = 1.0
 """The delay before retrying a failed write of the exit record."""
 
@@ -128,6 +129,7 @@ class JobInstance:
         self.owner = "" if (directory.path / DISOWNED_FILE).exists() else request.job_uid
         """The UID of the job that owns the data in the job directory and volumes; empty after `disown`."""
         self._inconclusive = ""
+        self._detail_age = 0.0
         self._watches_exit = False
 
     @property
@@ -422,7 +424,8 @@ class JobInstance:
             if self.facts.state == "running":  # a stop may have arrived in the meantime
                 await self.change(state="ready", ready=True, ready_at=now, not_ready_detail="", image_digest=digest)
         elif self.facts.state == "running" and health.detail != self.facts.not_ready_detail:
-            if self._age() >= SLOW_START_SECONDS:
+            if (age := self._age()) >= self._detail_age + SLOW_START_SECONDS:
+                self._detail_age = age
                 await self.change(not_ready_detail=health.detail)
         elif self.facts.state == "ready" and health.not_ready == self.facts.ready:
             ready, detail = not health.not_ready, health.detail if health.not_ready else ""

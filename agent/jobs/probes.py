@@ -9,25 +9,28 @@ import signal
 import subprocess
 import uuid
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
-from http.client import HTTPException
+from http.client import HTTP_PORT, HTTPS_PORT, HTTPException, HTTPResponse
 from ipaddress import IPv4Address
 from pathlib import Path
-from urllib.parse import urlsplit
+from ssl import SSLError
+from urllib.parse import SplitResult, quote, urlsplit
 
 import anyio
 from anyio import to_thread
 
 from rmctl.agent.containers.addresses import is_routed
 from rmctl.agent.errors import InvalidSpec
-from rmctl.agent.http_client import fetch
+from rmctl.agent.http_client import Connection, Deadline, TlsConnection
 from rmctl.agent.jobs.environment import resolve_probe, url_host
+from rmctl.agent.jobs.masking import EMPTY_MASK, Mask
 from rmctl.agent.jobs.pinning import inherited_affinity
 from rmctl.agent.shim.processes import find_job_processes, never_ready, not_alive, signal_each
 from rmctl.agent.start_request import LOOPBACK, Probe
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.resources.ports import find_overlap
+from rmctl.resources.substitution import SECRET_VARIABLE
 
 PROBE_ID = "RM_PROBE"
 """The environment variable that identifies the processes of an exec probe."""
@@ -39,6 +42,8 @@ DEFAULT_READY_DELAY_SECONDS = 1.0
 """A job without a readiness probe becomes ready after this long."""
 STARTUP_PROBE_INTERVAL_SECONDS = 1.0
 """The maximum interval between readiness probes until the job is ready, regardless of the configured period."""
+BODY_BYTES = 200
+"""How much of a failing HTTP probe's response is reported."""
 EXHAUSTION_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.ENOBUFS)
 """Errors indicating that the agent has run out of file descriptors, memory or processes."""
 
@@ -88,6 +93,7 @@ class ProbeTarget:
     host_ports: tuple[str, ...] = ()
     loopback_ports: tuple[str, ...] = ()
     entry: tuple[str, ...] = ()
+    mask: Mask = EMPTY_MASK
 
     @property
     def cwd(self) -> Path:
@@ -114,7 +120,7 @@ async def run_probe(probe: Probe, target: ProbeTarget) -> ProbeResult:
         )
     if probe.tcp:
         return await _tcp(probe.tcp, target, probe.timeout_seconds)
-    return await wait_in_thread(_http, probe.http, shown_url, target, probe.timeout_seconds)
+    return await wait_in_thread(_http, probe, shown_url, target)
 
 
 def _host_for(port: int, host: str, target: ProbeTarget) -> str:
@@ -142,25 +148,65 @@ async def _tcp(port: int, target: ProbeTarget, timeout_seconds: float) -> ProbeR
     return None
 
 
-def _http(url: str, shown_url: str, target: ProbeTarget, timeout_seconds: float) -> ProbeResult:
-    """Request `url`. Messages quote `shown_url`, which contains no secrets."""
+def _http(probe: Probe, shown_url: str, target: ProbeTarget) -> ProbeResult:
+    """Request the probe's URL. Messages quote `shown_url`, which contains no secrets."""
+    url = probe.http
     if url.startswith("/"):
         host = LOOPBACK if find_overlap(f"{target.port}/tcp", target.loopback_ports) else target.address
         origin = f"http://{url_host(host)}:{target.port}"
         url, shown_url = origin + url, origin + shown_url
     try:
         parts = urlsplit(url)
-        port = parts.port or 80
-        address = (_host_for(port, parts.hostname or target.address, target), port)
         path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
-        status, _ = fetch(address, "GET", path, {}, timeout_seconds=timeout_seconds, max_bytes=0)
+        headers = {name: text.strip() for name, text in probe.headers.items()}  # a secret often ends in a newline
+        with closing(_connection(parts, probe, target)) as connection:
+            connection.request("GET", path, headers=headers)
+            with connection.getresponse() as response:
+                if 200 <= response.status < 400:
+                    return None
+                body = _excerpt(response, target) if _may_show_body(parts, connection.port, target) else ""
+                return f"{shown_url} returned HTTP {response.status}" + (f': "{body}"' if body else "")
     except NoRoute:
         return NO_ROUTE
     except TimeoutError:
         return f"{shown_url} timed out"
+    except SSLError as error:
+        return f"request to {shown_url} failed: TLS error {error.reason or 'without a reason'}"
     except (OSError, HTTPException, ValueError) as error:
         return _exhausted(error) or f"request to {shown_url} failed"
-    return None if 200 <= status < 400 else f"{shown_url} returned HTTP {status}"
+
+
+def _connection(url: SplitResult, probe: Probe, target: ProbeTarget) -> Connection:
+    """The timeout covers the whole call, but cannot interrupt name resolution."""
+    deadline, host = Deadline(), url.hostname or target.address
+    deadline.start(probe.timeout_seconds)
+    port = url.port or (HTTPS_PORT if url.scheme == "https" else HTTP_PORT)
+    address = (_host_for(port, host, target), port)
+    if url.scheme != "https":
+        return Connection(address, deadline)
+    names = (urlsplit(f"//{text.strip()}").hostname for name, text in probe.headers.items() if name.lower() == "host")
+    return TlsConnection(address, deadline, next(names, None) or host)
+
+
+def _may_show_body(url: SplitResult, port: int, target: ProbeTarget) -> bool:
+    """The agent reaches more than a container does, whose owner must not read the node's other services through it."""
+    if not target.wrapper:
+        return True
+    is_own_port = target.private_address is not None or bool(find_overlap(f"{port}/tcp", target.host_ports))
+    return is_own_port and url.username is None and url.hostname in (target.address, LOOPBACK, "localhost")
+
+
+def _excerpt(response: HTTPResponse, target: ProbeTarget) -> str:
+    """Return the beginning of the body as one masked line. More is read, to mask a secret on the boundary too."""
+    secrets = (value for name, value in target.references.items() if name.startswith(SECRET_VARIABLE))
+    encoded = Mask(quote(value, safe="") for value in secrets)  # an error page may repeat the URL
+    try:
+        data = response.read(BODY_BYTES + max(target.mask.longest, encoded.longest))
+    except (OSError, HTTPException):
+        return ""
+    text = encoded.apply(target.mask.apply(data))[:BODY_BYTES].decode(errors="replace")
+    printable = "".join(character if character.isprintable() else " " for character in text)
+    return " ".join(printable.replace("`", "'").split())  # in messages, backticks mark a suggested command
 
 
 async def _exec(argv: tuple[str, ...], target: ProbeTarget, timeout_seconds: float) -> ProbeResult:

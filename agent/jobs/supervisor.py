@@ -766,7 +766,8 @@ class Supervisor:
             )
         else:
             target = ProbeTarget(job_directory, context.env, self._address, tcp, missing=context.missing)
-        target = replace(target, references=environment.deferred_values(request, context.env, self._address))
+        references = environment.deferred_values(request, context.env, self._address)
+        target = replace(target, references=references, mask=context.mask)
         engine = self._images if request.image else None
         slot = partial(
             SlotInstance, log_directory=self.logs / request.directory_name, send=self._send, list_gpus=self._list_gpus

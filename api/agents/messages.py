@@ -19,6 +19,7 @@ from rmctl.api.proto.translate import (
     TOO_OLD_FOR_CONTAINER_OPTIONS,
     TOO_OLD_FOR_FILES,
     TOO_OLD_FOR_HANDOVER,
+    TOO_OLD_FOR_HTTP_PROBES,
     WRITABLE_DIRECTORY,
     instance_from_wire,
     inventory_from_wire,
@@ -373,6 +374,7 @@ def _start(command: StartJob) -> wire.Start:
             **({TOO_OLD_FOR_FILES: ""} if command.files else {}),
             **({TOO_OLD_FOR_BATCH: ""} if spec.needs_batch_agent else {}),
             **({TOO_OLD_FOR_CONTAINER_OPTIONS: ""} if spec.needs_container_options else {}),
+            **({TOO_OLD_FOR_HTTP_PROBES: ""} if spec.needs_http_probes else {}),
             **({INTERACTIVE: ""} if spec.interactive else {}),
             **({WRITABLE_DIRECTORY: ""} if spec.writable_directory else {}),
         },
@@ -517,4 +519,5 @@ def _probe(probe: Probe) -> wire.Probe:
         message.tcp = probe.tcp
     else:
         message.http = probe.http or ""
+        message.headers.update(probe.headers)
     return message

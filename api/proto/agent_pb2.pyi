@@ -1328,6 +1328,26 @@ Global___Command: _TypeAlias = Command  # noqa: Y015
 class Probe(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class HeadersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     EXEC_FIELD_NUMBER: _builtins.int
     TCP_FIELD_NUMBER: _builtins.int
     HTTP_FIELD_NUMBER: _builtins.int
@@ -1335,9 +1355,10 @@ class Probe(_message.Message):
     GRACE_SECONDS_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
     TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
     tcp: _builtins.int
     http: _builtins.str
-    """An http:// address, or a path on the first declared TCP port."""
+    """An http:// address, or a path on the first declared TCP port. https:// requires the driver `http-probes`."""
     period_seconds: _builtins.float
     grace_seconds: _builtins.float
     failures: _builtins.int
@@ -1345,6 +1366,10 @@ class Probe(_message.Message):
     """Requires the driver `container-options`. 0 selects the agent's default."""
     @_builtins.property
     def exec(self) -> Global___Argv: ...
+    @_builtins.property
+    def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """For `http`. Requires the driver `http-probes`."""
+
     def __init__(
         self,
         *,
@@ -1355,10 +1380,11 @@ class Probe(_message.Message):
         grace_seconds: _builtins.float = ...,
         failures: _builtins.int = ...,
         timeout_seconds: _builtins.float = ...,
+        headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "exec", b"exec", "http", b"http", "tcp", b"tcp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "exec", b"exec", "failures", b"failures", "grace_seconds", b"grace_seconds", "http", b"http", "period_seconds", b"period_seconds", "tcp", b"tcp", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "exec", b"exec", "failures", b"failures", "grace_seconds", b"grace_seconds", "headers", b"headers", "http", b"http", "period_seconds", b"period_seconds", "tcp", b"tcp", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_check: _TypeAlias = _typing.Literal["exec", "tcp", "http"]  # noqa: Y015
     _WhichOneofArgType_check: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015

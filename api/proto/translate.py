@@ -44,6 +44,8 @@ A job can be assigned to a cloud instance before its agent has connected and rep
 """
 TOO_OLD_FOR_CONTAINER_OPTIONS = "RM_AGENT_TOO_OLD_FOR_CONTAINER_OPTIONS"
 """Like `TOO_OLD_FOR_BATCH`, but for the `container-options` driver."""
+TOO_OLD_FOR_HTTP_PROBES = "RM_AGENT_TOO_OLD_FOR_HTTP_PROBES"
+"""Like `TOO_OLD_FOR_BATCH`, but for the `http-probes` driver."""
 INTERACTIVE = "RM_AGENT_TOO_OLD_FOR_INTERACTIVE_JOBS"
 WRITABLE_DIRECTORY = "RM_AGENT_TOO_OLD_FOR_WRITABLE_DIRECTORIES"
 """Like `TOO_OLD_FOR_BATCH`. For an agent that knows them, these two variables also turn the feature on."""

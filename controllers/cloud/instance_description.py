@@ -26,7 +26,7 @@ from rmctl.placement import (
     node_devices,
     permission_label,
 )
-from rmctl.placement.request import CONTROL, TRAFFIC
+from rmctl.placement.request import CONTROL, HTTP_PROBES, TRAFFIC
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import InstanceDescription, Node, NodeSpec
 from rmctl.resources.kinds.oci_shapes import FlexibleSize, flexible_size, is_flexible
@@ -75,6 +75,7 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
         CONTROL: True,
         CONTAINER_OPTIONS: True,
         ENV_REFERENCES: True,
+        HTTP_PROBES: True,
         STREAMS: True,
         VOLUMES_DRIVER: True,
         TRAFFIC: True,

@@ -465,6 +465,7 @@ def shape_of(
     shape = (
         state,
         (request.amounts, request.ports, request.devices, frozenset(request.labels.items()), request.pin),
+        request.selector,
         (job.spec.max_run_seconds, job.spec.stopped_by, job.spec.gang_size, job.spec.launch_tier),
         (request.exclusive, request.template, request.override_reservation, request.service, reservations),
         (status.excluded_node, status.excluded_reason, status.refusals, status.launches, status.instance_id),

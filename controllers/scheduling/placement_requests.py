@@ -31,7 +31,7 @@ from rmctl.placement import (
     driver_label,
     permission_label,
 )
-from rmctl.placement.request import ANY_VALUE, CONTROL, NO_FORBID, OWNER, TRAFFIC, SparePreference
+from rmctl.placement.request import ANY_VALUE, CONTROL, HTTP_PROBES, NO_FORBID, OWNER, TRAFFIC, SparePreference
 from rmctl.resources.counted import counts_of
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.instants import earliest, next_after, rfc3339
@@ -45,7 +45,7 @@ from rmctl.resources.records.copies import VOLUMES_DRIVER
 from rmctl.resources.records.floating import address_driver
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.records.permissions import EDGE
-from rmctl.resources.selectors import ANYTHING, Expression, Selector
+from rmctl.resources.selectors import ANYTHING, Expression, Selector, parse
 from rmctl.resources.values import cache_last
 
 MODEL = "gpuModel"
@@ -102,7 +102,7 @@ def request_for(
     `pin` is the node that holds the job's data. A co-located job may also be pinned to a node. No node fits a job whose
     own data and replica's data are on different nodes, because one of them would be empty.
 
-    The first job of a co-located group to be placed requests capacity, ports and capabilities for the whole group.
+    The first job of a co-located group to be placed requests capacity, ports and labels for the whole group.
     """
     replica, entry = [sibling for sibling in siblings if sibling.spec.role == spec.role], spec.entry
     group = [sibling for sibling in replica if spec.is_colocated_with(sibling.spec)] if spec.co_locate_with else []
@@ -145,6 +145,7 @@ def request_for(
         group_ports=tuple(port for member in unplaced for port in member.spec.requirements.host_ports),
         labels=capability_labels(tuple(dict.fromkeys(capabilities)))
         | _agent_labels(spec, *(member.spec for member in group)),
+        selector=_selector(spec, *(member.spec for member in group if first)),
         excluded=dict(excluded or {}),
         second_chance=second_chance,
         exclusive=exclusive(spec, group),
@@ -165,6 +166,10 @@ def request_for(
         service=spec.node_service,
         holders=frozenset({f"{ref.project}/{spec.bundle}", owner_of(ref)}),
     )
+
+
+def _selector(*group: JobSpec) -> tuple[Expression, ...]:
+    return tuple(dict.fromkeys(expression for spec in group for expression in parse(spec.node_selector).expressions))
 
 
 def reservation_request(resource: Reservation, now: float, excluded: Mapping[str, str] | None = None) -> Request:
@@ -211,6 +216,7 @@ def _agent_labels(*group: JobSpec) -> dict[str, str]:
     labels |= {driver_label(CONTROL): ANY_VALUE for spec in group if spec.warning is not None}
     labels |= {driver_label(CONTAINER_OPTIONS): ANY_VALUE for spec in group if spec.needs_container_options}
     labels |= {driver_label(ENV_REFERENCES): ANY_VALUE for spec in group if spec.has_secrets_in_env}
+    labels |= {driver_label(HTTP_PROBES): ANY_VALUE for spec in group if spec.needs_http_probes}
     labels |= {driver_label(STREAMS): ANY_VALUE for spec in group if spec.interactive or spec.writable_directory}
     labels |= {driver_label(VOLUMES_DRIVER): ANY_VALUE for spec in group if spec.used_volumes}
     containers = (spec.container for spec in group if spec.container is not None)

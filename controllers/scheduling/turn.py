@@ -292,6 +292,7 @@ def family_of(project: str, spec: JobSpec) -> Hashable:
         project,
         spec.requirements,
         spec.node,
+        spec.node_selector,
         spec.exclusive,
         spec.image is None,
         spec.max_run_seconds,

@@ -13,7 +13,7 @@ PORTS = "requiredHostPorts"
 PORT_SUBSTITUTION_FIELDS = ("command", "env", "readiness", "liveness")
 """The fields in which `${port}` is substituted."""
 PROBES = ("readiness", "liveness")
-PORT_OF_URL = re.compile(r"http://[^/]*:([0-9]+)(?:/|$)", re.ASCII)
+PORT_OF_URL = re.compile(r"https?://[^/]*:([0-9]+)(?:/|$)", re.ASCII)
 
 
 def member_document(entry: JobEntry, merged: Document, member: int) -> Document:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from itertools import chain, count, islice
@@ -37,20 +37,29 @@ from rmctl.placement.request import (
 )
 from rmctl.placement.result import Placed, Unschedulable
 from rmctl.placement.search.search import place
-from rmctl.placement.wording import amount
+from rmctl.placement.wording import amount, expression_text
 from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.resources.ports import find_conflict
 from rmctl.resources.quantities import format_milli
 from rmctl.resources.records.floating import ADDRESS_DRIVER_PREFIX
-from rmctl.resources.selectors import ANYTHING, Selector
+from rmctl.resources.selectors import ANYTHING, Expression, Selector
 
 MAX_SUGGESTIONS = 5
 MAX_TRIALS_PER_KIND = 8
 """Maximum number of trials for each kind of change."""
 DEFAULT_POOL = "default"
-DEFAULT_DRIVERS = ("process", "batch", "control", "container-options", "env-references", "streams", "traffic")
+DEFAULT_DRIVERS = (
+    "process",
+    "batch",
+    "control",
+    "container-options",
+    "env-references",
+    "http-probes",
+    "streams",
+    "traffic",
+)
 DEFAULT_LABELS = (*map(driver_label, DEFAULT_DRIVERS), permission_label("host"))
 """The labels that a node has without any agent option, so suggestions do not mention them."""
 
@@ -162,6 +171,26 @@ def uncordon_node(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
         if node.no_schedule == ("cordoned",) and [rejection.filter for rejection in rejections] == ["schedulable"]:
             fleet = diagnosis.fleet.with_node(replace(node, no_schedule=()))
             yield diagnosis.trial(f"{node.name} was not cordoned", f"rmctl uncordon {node.name}", fleet=fleet)
+
+
+def label_node(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
+    """Propose labeling a node that only the job's `nodeSelector` excludes."""
+    for node, rejections in diagnosis.nodes:
+        labels = _labels_for(expression for expression in diagnosis.request.selector if not node.satisfies(expression))
+        if labels and [rejection.filter for rejection in rejections] == ["labels"]:
+            pairs = [f"{key}={value}" for key, (value, _) in labels.items()]
+            overwrite = ("--overwrite",) if labels.keys() & node.labels.keys() else ()
+            yield diagnosis.trial(
+                f"{node.name} had the label {' and '.join(pairs)}",
+                command("label", Ref("node", node.name), *pairs, *overwrite),
+                fleet=diagnosis.fleet.with_node(replace(node, labels={**node.labels, **labels})),
+            )
+
+
+def _labels_for(expressions: Iterable[Expression]) -> dict[str, tuple[str, str]]:
+    """Return labels that satisfy the expressions that list values. For the others, no value is the obvious one."""
+    listing = (each for each in expressions if each.operator == "In" and not each.key.startswith(SYSTEM_PREFIX))
+    return {expression.key: (str(expression.values[0]), "person") for expression in listing}
 
 
 def request_less(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
@@ -289,7 +318,8 @@ def node_to_add(request: Request, fleet: FleetView, tier: TierPolicy) -> NodeVie
         cloud=tier.kind,
         zone=peer_zones[0] if peer_zones and request.same_zone == "hard" else "",
         capacity=Amounts(size * 1000, size, requested.memory_mib, requested.counted),
-        labels={key: ("" if value == ANY_VALUE else value, "system") for key, value in request.labels.items()},
+        labels={key: ("" if value == ANY_VALUE else value, "system") for key, value in request.labels.items()}
+        | _labels_for(request.selector),
     )
 
 
@@ -416,14 +446,20 @@ def relax_constraint(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
             yield diagnosis.trial(
                 f"the job did not need {requirement}", diagnosis.edit_command(), request=replace(request, labels=labels)
             )
-    for rule, others in (("fits", _without_conditions(request)), ("topology", _without_links(request))):
-        for text, other in others if rule in failed_filters else ():
+    for rule, relax in (("labels", _without_selector), ("fits", _without_conditions), ("topology", _without_links)):
+        for text, other in relax(request) if rule in failed_filters else ():
             yield diagnosis.trial(text, diagnosis.edit_command(), request=other)
     if "pin" in failed_filters and not request.service:
         yield diagnosis.trial(f"it was not pinned to {request.pin}", request=replace(request, pin=None))
     if "reserved" in failed_filters:
         override = replace(request, override_reservation=True)
         yield diagnosis.trial("it could use a reserved spare", diagnosis.edit_command(), request=override)
+
+
+def _without_selector(request: Request) -> Iterator[tuple[str, Request]]:
+    for expression in request.selector:
+        rest = tuple(other for other in request.selector if other != expression)
+        yield f'its nodeSelector did not require "{expression_text(expression)}"', replace(request, selector=rest)
 
 
 def _without_conditions(request: Request) -> Iterator[tuple[str, Request]]:
@@ -467,6 +503,7 @@ def _amounts_text(amounts: Amounts, *, differing_from: Amounts) -> str:
 PROPOSALS: tuple[tuple[Callable[[Diagnosis], Iterator[SuggestionTrial]], int], ...] = (
     (wait_for_reservation, 1),
     (uncordon_node, 1),
+    (label_node, 1),
     (request_less, 1),
     (request_fewer_devices, 1),
     (remove_other_job, 1),

@@ -6,7 +6,10 @@ from enum import Enum
 
 from rmctl.placement.amounts import ResourceVector
 from rmctl.placement.node import NodeView
+from rmctl.resources.selectors import Expression
 
+LabelRequirement = tuple[str, str] | Expression
+"""A required label and its value, or one requirement of a selector."""
 BucketKey = tuple[str, ResourceVector, ResourceVector, int]
 """Identifies a bucket within a node class, as (rejection reason, capacity, usage, topology score).
 
@@ -33,7 +36,7 @@ class NodeClass:
 
     __slots__ = ("exemplar", "matched", "state")
 
-    def __init__(self, exemplar: NodeView, matched: frozenset[tuple[str, str]], state: Occupancy) -> None:
+    def __init__(self, exemplar: NodeView, matched: frozenset[LabelRequirement], state: Occupancy) -> None:
         self.exemplar = exemplar
         self.matched = matched
         self.state = state

@@ -14,10 +14,11 @@ from typing import Any
 
 from rmctl.placement.devices.matching import DeviceRequest
 from rmctl.placement.index.buckets import BucketIndex
-from rmctl.placement.index.classes import NodeClass, Occupancy
+from rmctl.placement.index.classes import LabelRequirement, NodeClass, Occupancy
 from rmctl.placement.node import NodeView
 from rmctl.placement.request import ANY_VALUE, Request
 from rmctl.resources.ports import is_range, overlaps
+from rmctl.resources.selectors import Expression
 
 MAX_BUCKET_INDEXES = 16
 MAX_CLASSES = 1024
@@ -46,7 +47,7 @@ class PoolIndex:
         self._ports: dict[str, frozenset[str]] = {}
         for name, node in members.items():
             self._set_ports(name, node.taken_ports)
-        self._labels: frozenset[tuple[str, str]] = frozenset()
+        self._labels: frozenset[LabelRequirement] = frozenset()
         self._images: frozenset[str] = frozenset()
         self._classes: dict[Hashable, NodeClass] = {}
         self._class_cache: dict[str, tuple[object, dict[Occupancy, NodeClass]]] = {}
@@ -142,7 +143,7 @@ class PoolIndex:
 
     def _classify(self, node: NodeView, state: Occupancy) -> NodeClass:
         spare = node.spare if node.unconsumed_spare else None
-        matched = frozenset(pair for pair in self._labels if has_label(node, *pair))
+        matched = frozenset(requirement for requirement in self._labels if _meets(node, requirement))
         images = node.images & self._images
         key = (node.tier, node.zone, node.cloud, node.booted, node.no_schedule, matched, images, spare, state)
         node_class = self._classes.get(key)
@@ -157,14 +158,15 @@ class PoolIndex:
 
         To keep the number of classes small, nodes are distinguished only by labels and images that have been requested.
         """
-        labels = request.labels.items() - self._labels
+        required: set[LabelRequirement] = {*request.labels.items(), *request.selector}
+        labels = required - self._labels
         images = request.images - self._images
         if not labels and not images:
             return
         self._labels |= labels
         self._images |= images
         for node in self.members.values():
-            if node.images & images or any(has_label(node, *pair) for pair in labels):
+            if node.images & images or any(_meets(node, requirement) for requirement in labels):
                 self._class_cache.pop(node.name, None)
                 group = self.class_of(node)
                 for bucket_index in self._bucket_indexes.values():
@@ -178,6 +180,9 @@ class PoolIndex:
         self._labels, self._images = frozenset(), frozenset()
 
 
-def has_label(node: NodeView, key: str, wanted: str) -> bool:
+def _meets(node: NodeView, requirement: LabelRequirement) -> bool:
+    if isinstance(requirement, Expression):
+        return node.satisfies(requirement)
+    key, wanted = requirement
     actual = node.label(key)
     return actual is not None and wanted in (ANY_VALUE, actual)

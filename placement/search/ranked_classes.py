@@ -15,6 +15,7 @@ from rmctl.placement.node import NodeView
 from rmctl.placement.policy import Ranking
 from rmctl.placement.reason_codes import coded
 from rmctl.placement.request import Request, label_text
+from rmctl.placement.wording import unselected
 
 MAX_CACHED_RANKINGS = 512
 
@@ -60,6 +61,7 @@ def ranked_classes(request: Request, context: PlanContext, ranking: Ranking, ind
         context.tier.name,
         ranking,
         tuple(request.labels.items()),
+        request.selector_in_force,
         request.tenant,
         request.template,
         request.override_reservation,
@@ -113,7 +115,10 @@ def class_rejection(request: Request, context: PlanContext, group: NodeClass) ->
         if reason is not None:
             return coded(reason, rule.__name__)
     missing = next((pair for pair in request.labels.items() if pair not in group.matched), None)
-    return None if missing is None else coded(f"lacks {label_text(*missing)}", "labels")
+    if missing is not None:
+        return coded(f"lacks {label_text(*missing)}", "labels")
+    unmet = next((expression for expression in request.selector_in_force if expression not in group.matched), None)
+    return None if unmet is None else coded(unselected(unmet), "labels")
 
 
 def _fixed_key(ranking: Ranking, request: Request, node: NodeView, context: PlanContext) -> tuple[int, ...]:

@@ -44,6 +44,7 @@ class BucketReasons:
             request.asked,
             project_of(request.owner),
             tuple(request.labels.items()),
+            request.selector_in_force,
             (request.tenant, request.template, request.override_reservation, request.lease, request.exclusive),
             context.zones if request.same_zone == "hard" else None,
             None if context.group is None else context.group_reason,

@@ -13,7 +13,7 @@ from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.model import Bool, BrokenRule, Frozen, Instant, Int, Number, Text
 from rmctl.resources.quoting import quoted
 from rmctl.resources.resource import Resource, Spec, Status
-from rmctl.resources.selectors import SelectorError, parse
+from rmctl.resources.selectors import valid_selector
 
 DEFAULT_DELAYS: dict[str, float] = {
     "Available": 30,
@@ -69,14 +69,6 @@ def _is_plausible(address: str) -> bool:
 def _address(value: str) -> str:
     if not _is_plausible(value):
         raise ValueError(f'"{value}" is not a valid email address; expected NAME@DOMAIN')
-    return value
-
-
-def valid_selector(value: str) -> str:
-    try:
-        parse(value)
-    except SelectorError as error:
-        raise ValueError(error.problem) from None
     return value
 
 

@@ -7,11 +7,11 @@ from typing import Annotated
 from pydantic import AfterValidator, Field, model_validator
 
 from rmctl.resources.errors import InvalidField
-from rmctl.resources.kinds.alert import valid_selector
 from rmctl.resources.kinds.route import HTTP, LISTEN, Name, PortNumber, check_host, check_listen, route_name
 from rmctl.resources.model import Bool, Frozen, Text
 from rmctl.resources.quoting import quoted
 from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.selectors import valid_selector
 
 SERVICE = "rmctl-edge"
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"

@@ -39,6 +39,7 @@ from rmctl.resources.quantities import milli
 from rmctl.resources.records.container_options import mount_point
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY, split_mode
 from rmctl.resources.records.permissions import required_permissions
+from rmctl.resources.selectors import valid_selector
 from rmctl.resources.substitution import referenced_variables
 
 NUMBERS = r"[0-9]{1,5}(?:-[0-9]{1,5})?"
@@ -56,13 +57,15 @@ CONTAINER_ENV_NAME = re.compile(r"[A-Za-z_][-.A-Za-z0-9_]*", re.ASCII)
 RESERVED_ENV = ("RM_", "NORSK_")
 EXPECTED_ENV_NAME = 'expected letters, digits and _, not starting with a digit; a container also accepts "." and "-"'
 MAX_COMMAND_BYTES = 128 * 1024
+HEADER_NAME = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+", re.ASCII)
+MAX_HEADER_BYTES = 8192
 MAX_MEMORY_MIB = 1024**3
 MAX_LATE_SECONDS = 31 * 86_400
 MAX_TIME_LIMIT_SECONDS = 365 * 86_400
 WHOLE_GPU = "norsk.io/nvidia-gpu"
 """The capability that requests a whole GPU."""
 PROBE_URL = re.compile(
-    r"/.*|http://(localhost|127(\.[0-9]{1,3}){3}|\$\{node\.address\})(:([0-9]{1,5}|\$\{[^}]+\}))?(/.*)?", re.ASCII
+    r"/.*|https?://(localhost|127(\.[0-9]{1,3}){3}|\$\{node\.address\})(:([0-9]{1,5}|\$\{[^}]+\}))?(/.*)?", re.ASCII
 )
 """The URLs that an HTTP probe may request, which are restricted to the job's own node."""
 
@@ -188,6 +191,19 @@ def _environment(value: dict[str, Any]) -> dict[str, Any]:
     return value
 
 
+def _headers(value: dict[str, str]) -> dict[str, str]:
+    for name, text in value.items():
+        if not HEADER_NAME.fullmatch(name):
+            raise ValueError(f'"{name}" is not a header name: expected letters, digits and -, as in X-Forwarded-Proto')
+        if not (text.isascii() and text.isprintable()):
+            raise ValueError(f'"{name}": the value must be printable ASCII on one line')
+    if duplicate := next(iter(duplicates(map(str.lower, value))), None):
+        raise ValueError(f'duplicate header "{duplicate}"')
+    if sum(len(name) + len(text) for name, text in value.items()) > MAX_HEADER_BYTES:
+        raise ValueError(f"must be at most {MAX_HEADER_BYTES} bytes")
+    return value
+
+
 def _within_job_directory(value: str) -> str:
     if value.startswith("~") or ".." in value.split("/") or "\0" in value:
         raise ValueError("must stay inside the job directory")
@@ -282,8 +298,11 @@ class Probe(Frozen):
     """A port on the job's node that accepts connections while the job is healthy. On a private network, a port that
     is not one of the job's host ports is a port of the container."""
     http: Text | None = None
-    """A path such as `/healthz`, requested on the job's first TCP host port, or an `http://` URL whose host is
-    `localhost`, a loopback address or `${node.address}`. A 2xx or 3xx response is a success."""
+    """A path such as `/healthz`, requested on the job's first TCP host port, or an `http://` or `https://` URL whose
+    host is `localhost`, a loopback address or `${node.address}`. A 2xx or 3xx response is a success. The certificate is
+    not verified."""
+    headers: Annotated[dict[Text, Text], AfterValidator(_headers)] = Field(default_factory=dict)
+    """Request headers for `http`, such as `Host`. A value may reference a secret as `${env.NAME}`."""
     period_seconds: Annotated[Number, Field(gt=0, le=3600)] = 5
     """The interval between checks."""
     timeout_seconds: Annotated[Number, Field(gt=0, le=3600)] = DEFAULT_PROBE_TIMEOUT_SECONDS
@@ -299,9 +318,17 @@ class Probe(Frozen):
             raise ValueError("expected exactly one of exec, tcp and http")
         if self.http is not None and not PROBE_URL.fullmatch(self.http):
             raise InvalidField(
-                "http", "scheme or host not allowed: use a path, or http:// with localhost or ${node.address}"
+                "http",
+                "scheme or host not allowed: use a path, or http:// or https:// with localhost or ${node.address}",
             )
+        if self.headers and self.http is None:
+            raise InvalidField("headers", "requires http")
         return self
+
+    @property
+    def has_http_options(self) -> bool:
+        """Whether the probe needs an agent with the `http-probes` driver."""
+        return bool(self.headers) or (self.http or "").startswith("https://")
 
     @property
     def has_timeout(self) -> bool:
@@ -431,6 +458,15 @@ def _schedule(value: object) -> object:
     if isinstance(value, str):
         raise ValueError(f'expected an object; use {{cron: "{value}"}}')
     return value
+
+
+def _selector_text(value: object) -> object:
+    if isinstance(value, dict):
+        raise ValueError('expected a string, such as "disk=ssd" or "disk=ssd, rack in (a, b)"')
+    return value
+
+
+NodeSelector = Annotated[Text, BeforeValidator(_selector_text), AfterValidator(valid_selector)]
 
 
 class PartialRequirements(Declared):
@@ -631,6 +667,7 @@ class Work(Declared):
             if probe is not None:
                 yield from ((f"{field}.exec[{index}]", part) for index, part in enumerate(probe.exec or ()))
                 yield f"{field}.http", probe.http or ""
+                yield from ((f"{field}.headers.{name}", text) for name, text in probe.headers.items())
 
 
 class GivenWork(Work):
@@ -657,6 +694,9 @@ class GivenWork(Work):
 class EntryFields(Declared):
     """The fields that a job shares with its entry, and that a template cannot set."""
 
+    node_selector: Annotated[NodeSelector, Use("restart", "revert")] = ""
+    """A label selector that the job's node must match, such as `disk=ssd`. It applies to the jobs co-located with it
+    too. It is checked when the job is placed, so a changed label moves no running job."""
     exclusive: Annotated[Bool, Use("nextStart", "revert", copied=False)] = False
     """Reserve a whole node for this job and the jobs co-located with it."""
     single_use: Annotated[Bool, Use("nextStart", "revert", copied=False)] = False

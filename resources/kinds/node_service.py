@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import Annotated, ClassVar, Literal
 
 from pydantic import AfterValidator, Field, model_validator
@@ -11,13 +10,12 @@ from pydantic import AfterValidator, Field, model_validator
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.field_uses import Declared, Use
-from rmctl.resources.kinds.alert import valid_selector
 from rmctl.resources.kinds.job_entry import REFUSED_FIELDS, JobEntry, PartialRequirements, Work
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
 from rmctl.resources.model import Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.resource import Resource, Spec, Status
-from rmctl.resources.selectors import Selector, parse
+from rmctl.resources.selectors import parse, valid_selector
 
 PROJECT = "default"
 """The project that holds the jobs, templates and secrets of all node services."""
@@ -73,7 +71,7 @@ class NodeServiceSpec(Declared, Spec):
         "files": "a node service gets its files from a template; move the field there, and set job.template",
         "count": "a node service runs exactly one job per node; remove the field",
         "jobname": "a node service's jobs are named after their nodes; remove the field",
-        "node": 'use spec.nodes to select nodes by label, as in nodes: "disk=ssd"',
+        **dict.fromkeys(("node", "nodeselector"), 'use spec.nodes to select nodes by label, as in nodes: "disk=ssd"'),
         **dict.fromkeys(("colocatewith", "separatefrom", "exclusive", "singleuse"), SINGLE_JOB_PER_NODE),
     }
     pools: Annotated[Literal["all"] | None, Use("live", "revert")] = None
@@ -114,9 +112,7 @@ class NodeServiceSpec(Declared, Spec):
     def selects(self, pool: str, tier: str, labels: Mapping[str, str]) -> bool:
         """Return True if the service runs on the node. For a node without a tier, pass the pool's fixed tier."""
         return (
-            self.pool in (None, pool)
-            and (not self.tiers or tier in self.tiers)
-            and _selector(self.nodes).matches(labels)
+            self.pool in (None, pool) and (not self.tiers or tier in self.tiers) and parse(self.nodes).matches(labels)
         )
 
 
@@ -184,11 +180,6 @@ class NodeServiceStatus(Status):
 
 class NodeService(Resource[NodeServiceSpec, NodeServiceStatus]):
     """A node service resource."""
-
-
-@lru_cache(256)
-def _selector(text: str) -> Selector:
-    return parse(text)
 
 
 def job_name_on(service: str, node: str) -> str:

@@ -59,6 +59,7 @@ async def test_the_hello_that_redeems_the_token_creates_the_node(world: World):
         "rmctl/driver.control": VERSION,
         "rmctl/driver.edge": VERSION,
         "rmctl/driver.env-references": VERSION,
+        "rmctl/driver.http-probes": VERSION,
         "rmctl/driver.streams": VERSION,
         "rmctl/driver.traffic": VERSION,
         "rmctl/driver.volumes": VERSION,

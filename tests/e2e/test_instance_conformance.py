@@ -138,6 +138,7 @@ def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
                     "rmctl/driver.control",
                     "rmctl/driver.edge",
                     "rmctl/driver.env-references",
+                    "rmctl/driver.http-probes",
                     "rmctl/driver.process",
                     "rmctl/driver.streams",
                     "rmctl/driver.traffic",

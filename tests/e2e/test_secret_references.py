@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import secrets
+import socket
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from tests.support import container_engine
 from tests.support.cli_runs import CliResult
 from tests.support.container_engine import CONTAINER_PROGRAMS, Site
 from tests.support.fleet import Fleet, a_fleet
+from tests.support.lan import a_certificate
 from tests.support.waiting import until
 
 site = container_engine.site
@@ -189,3 +192,41 @@ def test_a_container_gets_the_value_and_an_engine_error_does_not_quote_it(site: 
         until(lambda: "***" in fleet.rmctl(*reason).out)
         await_probe_of_restarted_agent(fleet, *engine)
         assert files_with_password(fleet) == [fleet.directory / "secrets" / "default" / "shop.json"]
+
+
+HTTPS_SERVER = """\
+import http.server, os, ssl, sys
+
+class Page(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        is_known = (self.headers["Host"], self.headers["X-Key"]) == ("shop.test", os.environ["PASSWORD"])
+        self.send_response(200 if is_known and not os.path.exists(sys.argv[2]) else 503)
+        self.end_headers()
+        self.wfile.write(f"the database refused {self.headers['X-Key']}".encode())
+
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain("pem")
+server = http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), Page)
+server.socket = context.wrap_socket(server.socket, server_side=True)
+server.serve_forever()
+"""
+
+
+def test_an_https_probe_sends_a_secret_and_why_shows_its_masked_response(shop: Fleet, tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+    headers = {"Host": "shop.test", "X-Key": "${env.PASSWORD}"}
+    job = {
+        "jobName": "api",
+        "command": [sys.executable, "-I", "server.py", str(port), str(tmp_path / "down")],
+        "files": {"server.py": HTTPS_SERVER, "pem": "".join(a_certificate("shop.test"))},
+        "secretEnv": {"PASSWORD": {"secret": "shop", "key": "password"}},
+        "readiness": {"http": f"https://127.0.0.1:{port}/", "headers": headers, "periodSeconds": 0.2},
+    }
+    bundle = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "tls"}, "spec": {"jobs": [job]}}
+    assert shop.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(bundle)).code == 0
+    (tmp_path / "down").touch()
+    shown = 'returned HTTP 503: "the database refused ***"'
+    until(lambda: " ".join(shop.rmctl("why", "job/tls/primary/api").out.split()), lambda text: shown in text)
+    assert files_with_password(shop) == [shop.directory / "secrets" / "default" / "shop.json"]
+    assert shop.rmctl("delete", "bundle/tls").code == 0

@@ -109,8 +109,8 @@ def test_names_stay_sorted(source):
 
 
 VARIED = (
-    "exclusive forbid images labels members override_reservation peers role same_zone spare template tenant excluded "
-    "separate devices start end at_once holders"
+    "exclusive forbid images labels members override_reservation peers role same_zone selector spare template "
+    "tenant excluded separate devices start end at_once holders"
 ).split()
 
 

@@ -111,6 +111,7 @@ def boot(request: MachineRequest, address: str) -> BootedAgent | None:
                     "container-options",
                     "edge",
                     "env-references",
+                    "http-probes",
                     "streams",
                     "traffic",
                     "control",

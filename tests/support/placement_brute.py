@@ -9,6 +9,14 @@ from tests.support.placement_windows import ALL, overlapping_claims, peak_usage,
 
 SCALE = 1 << 20
 
+SELECTOR_TEXTS = {
+    "NotIn": "disk!=hdd",
+    "DoesNotExist": "!disk",
+    "In": "disk in (ssd, hdd)",
+    "Lt": "rmctl/cap.gpu < 2",
+}
+"""The random requests have one expression per operator."""
+
 
 def reference_place(world, request):
     """Return the result as a plain tuple, and the node count per reason if no node fits."""
@@ -179,6 +187,10 @@ def rejection_reason(world, request, node, scope=ALL):  # noqa: C901  mirrors th
         if label is None or (value != "*" and label[0] != value):
             named = wanted if value == "*" else f"{wanted}={value}"
             return f"lacks label {named}".replace("label rmctl/cap.", "capability ")
+    trusted = {key: value for key, (value, by) in node.labels.items() if by == "system" or not key.startswith("rmctl/")}
+    for expression in request.selector:
+        if not expression.matches(trusted):
+            return f'is excluded by nodeSelector "{SELECTOR_TEXTS[expression.operator]}"'
     needed = request.room or request.amounts
     for at, (name, unit) in enumerate((("vCPU", 1000), ("cores", 1), ("MiB of memory", 1))):
         free = effective_capacity(world, request, node, at, scope) - used(world, request, node, at, scope)
@@ -283,6 +295,8 @@ def machine_of(world, request, nodes, tier, compliant):
         ):
             continue
         if any(shape.labels.get(k) is None or v not in ("*", shape.labels[k]) for k, v in request.labels.items()):
+            continue
+        if not all(expression.matches(shape.labels) for expression in request.selector):
             continue
         violations = ()
         if request.forbid.zones or request.forbid.clouds:

@@ -31,7 +31,7 @@ from rmctl.placement import (
     TierPolicy,
     node_devices,
 )
-from rmctl.resources.selectors import parse_devices
+from rmctl.resources.selectors import parse, parse_devices
 
 NAMES = tuple("abcdefghij")
 ALLOCATIONS = tuple(str(number) for number in range(12))
@@ -203,6 +203,7 @@ class Source:
             ports=self.biased((), ("80/tcp",), ("81/tcp", "79-80/tcp"), odd=0.4),
             group_ports=self.biased((), ("80/udp",)),
             labels=self.biased({}, {SYSTEM_LABEL: "*"}, {"disk": "ssd"}, {"disk": "*", SYSTEM_LABEL: "1"}, odd=0.4),
+            selector=parse(self.biased("", "disk!=hdd", "!disk", f"disk in (ssd, hdd), {SYSTEM_LABEL}<2")).expressions,
             pin=self.biased(None, "a", odd=0.05),
             excluded=excluded,
             second_chance=self.any(frozenset(), frozenset(excluded)),

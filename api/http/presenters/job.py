@@ -104,6 +104,8 @@ class JobPresenter(Presenter[Job]):
         yield from _instance_facts(job)
         yield from _container_facts(job)
         yield Fact("Requests", format_requirements(requirements.model_dump(by_alias=True)))
+        if spec.node_selector:
+            yield Fact("Node selector", spec.node_selector)
         essential = "essential" if requirements.essential else "not essential"
         yield Fact("On failure", f"{requirements.on_runtime_failure}, {essential}")
         yield from batch.facts(job)

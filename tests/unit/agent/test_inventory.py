@@ -153,6 +153,7 @@ def test_the_inventory_is_stored_and_shown_in_the_node_status(tmp_path: Path):
         ("control", VERSION, []),
         ("container-options", VERSION, []),
         ("env-references", VERSION, []),
+        ("http-probes", VERSION, []),
         ("streams", VERSION, []),
         ("traffic", VERSION, []),
         ("volumes", VERSION, []),

@@ -6,7 +6,8 @@ import os
 import resource
 import select
 import socket
-from contextlib import suppress
+import ssl
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -15,9 +16,11 @@ from threading import Thread
 import anyio
 import pytest
 
+from rmctl.agent.jobs.masking import Mask
 from rmctl.agent.jobs.probes import Inconclusive, ProbeTarget, run_probe
 from rmctl.agent.start_request import Probe
 from tests.support.agent_world import gone
+from tests.support.lan import a_certificate
 
 pytestmark = pytest.mark.anyio
 
@@ -117,3 +120,79 @@ async def test_a_probe_is_inconclusive_if_the_agent_is_out_of_descriptors(tmp_pa
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     assert result == Inconclusive("the agent cannot run the probe: Too many open files")
+
+
+class HostCheck(Page):
+    def do_GET(self) -> None:
+        self.send_response(200 if (self.headers["Host"], self.headers["X-Key"]) == ("shop.test", "hunter22") else 400)
+        self.end_headers()
+
+
+def failing_with(body: bytes) -> type[Page]:
+    class Failing(Page):
+        def do_GET(self) -> None:
+            self.send_response(503)
+            self.end_headers()
+            self.wfile.write(body.replace(b"PATH", self.path.encode()))
+
+    return Failing
+
+
+@contextmanager
+def one_request(page: type[Page], context: ssl.SSLContext | None = None):
+    with HTTPServer(("127.0.0.1", 0), page) as pages:
+        if context is not None:
+            pages.socket = context.wrap_socket(pages.socket, server_side=True)
+        Thread(target=pages.handle_request, daemon=True).start()
+        yield pages.server_port
+
+
+@pytest.fixture
+def tls(tmp_path: Path) -> ssl.SSLContext:
+    (tmp_path / "pem").write_text("".join(a_certificate("other.test")))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "pem")
+    return context
+
+
+async def test_an_https_probe_sends_its_headers_and_accepts_any_certificate(tmp_path: Path, tls) -> None:
+    names = []
+    tls.sni_callback = lambda _socket, name, _context: names.append(name)
+    references = {"node.address": "127.0.0.1", "env.KEY": "hunter22\n"}
+    with one_request(HostCheck, tls) as port:
+        probe = Probe(http=f"https://${{node.address}}:{port}/", headers={"Host": "shop.test", "X-Key": "${env.KEY}"})
+        result = await run_probe(probe, ProbeTarget(tmp_path, {}, "127.0.0.1", 0, references=references))
+    assert (result, names) == (None, ["shop.test"])
+
+
+async def test_the_timeout_covers_the_whole_https_response(tmp_path: Path, tls) -> None:
+    with one_request(EndlessHeader, tls) as port, anyio.fail_after(60):
+        probe = Probe(http=f"https://127.0.0.1:{port}/", timeout_seconds=0.2)
+        assert await run_probe(probe, ProbeTarget(tmp_path, {}, "127.0.0.1", 0)) == f"{probe.http} timed out"
+
+
+@pytest.mark.parametrize(
+    ("body", "shown"),
+    [
+        (b"no\r\n\x1b[2J `database`\xff\n", "no [2J 'database'\ufffd"),
+        (b"x" * 300, "x" * 200),
+        (b"x" * 195 + b"pass word/1 and more", "x" * 195 + "*** a"),
+        (b"cannot GET PATH", "cannot GET /?key=***"),
+    ],
+    ids=["one line", "200 bytes", "a secret on the boundary", "a secret in the URL"],
+)
+async def test_a_failure_shows_the_beginning_of_the_body(tmp_path: Path, body: bytes, shown: str) -> None:
+    references = {"node.address": "127.0.0.1", "env.KEY": "pass word/1"}
+    with one_request(failing_with(body)) as port:
+        target = ProbeTarget(tmp_path, {}, "127.0.0.1", port, references=references, mask=Mask(["pass word/1"]))
+        result = await run_probe(Probe(http="/?key=${env.KEY}"), target)
+    assert result == f'http://127.0.0.1:{port}/?key=${{env.KEY}} returned HTTP 503: "{shown}"'
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+async def test_a_container_is_shown_only_the_responses_from_its_own_ports(tmp_path: Path, is_own: bool) -> None:
+    with one_request(failing_with(b"details")) as port:
+        ports = (f"{port}/tcp",) if is_own else ()
+        target = ProbeTarget(tmp_path, {}, "127.0.0.1", 0, wrapper=("runner",), host_ports=ports)
+        result = await run_probe(Probe(http=f"http://127.0.0.1:{port}/"), target)
+    assert result.endswith('503: "details"' if is_own else "503")

@@ -17,6 +17,7 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.controllers.scheduling.placement_requests import _agent_labels
 from rmctl.controllers.workloads.expansion import expand, run_fingerprint
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.validation import Invalid, parse
@@ -245,3 +246,39 @@ def test_a_read_only_file_is_mounted_read_only_and_a_reload_cannot_change_that(t
     files = [JobFile("/a", "x", read_only=True), JobFile("/b", "x", secret=True, read_only=True), JobFile("/c", "x")]
     locations = job_files.FileLocations(tmp_path, "job", tmp_path / "mounts", tmp_path / "record")
     assert list(job_files.write(files, locations, lambda: tmp_path, user="")) == ["/a:ro", "/b:ro", "/c"]
+
+
+@pytest.mark.parametrize("probe", [{"http": "https://localhost:8443/"}, {"http": "/", "headers": {"Host": "a.test"}}])
+def test_https_and_headers_reach_a_new_agent_and_no_old_one(probe: Document) -> None:
+    spec = spec_of(liveness=probe)
+    assert "rmctl/driver.http-probes" in _agent_labels(spec)
+    assert "RM_AGENT_TOO_OLD_FOR_HTTP_PROBES" in start_of(spec).env
+    request = from_wire(start_of(spec))
+    assert (request.liveness.http, request.liveness.headers, request.env) == (
+        probe["http"],
+        probe.get("headers", {}),
+        {},
+    )
+
+
+def test_a_plain_http_probe_needs_no_new_agent() -> None:
+    spec = spec_of(liveness={"http": "/", "headers": {}})
+    assert "rmctl/driver.http-probes" not in _agent_labels(spec)
+    assert "headers" not in from_wire(start_of(spec)).to_document()["liveness"]
+
+
+@pytest.mark.parametrize(
+    ("probe", "problem"),
+    [
+        ({"tcp": 80, "headers": {"Host": "a"}}, "headers: requires http"),
+        ({"http": "/", "headers": {"Host:": "a"}}, 'headers: "Host:" is not a header name'),
+        ({"http": "/", "headers": {"Host": "a\r\nB: c"}}, 'headers: "Host": the value must be printable ASCII'),
+        ({"http": "/", "headers": {"Host": "a", "host": "b"}}, 'headers: duplicate header "host"'),
+        ({"http": "https://shop.example/"}, "http: scheme or host not allowed"),
+    ],
+)
+def test_a_bad_http_probe_is_rejected(probe: Document, problem: str) -> None:
+    with pytest.raises(Invalid) as raised:
+        spec_of(readiness=probe)
+    (error,) = raised.value.errors
+    assert str(error).startswith(f"spec.jobs[0].readiness.{problem}")

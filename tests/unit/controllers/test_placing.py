@@ -190,6 +190,7 @@ def test_a_pool_becomes_a_policy_tier_by_tier() -> None:
             "rmctl/driver.container-options": "1",
             "rmctl/driver.edge": "1",
             "rmctl/driver.env-references": "1",
+            "rmctl/driver.http-probes": "1",
             "rmctl/driver.streams": "1",
             "rmctl/driver.traffic": "1",
             "rmctl/driver.volumes": "1",

@@ -45,7 +45,8 @@ class ArrayState:
         self.is_explained = False
         """True once the job's conditions say why it has no slot."""
         self._start = effects.start(job, InstanceId(job.uid, 0, 0), "", key=SLOT_KEY).request
-        self.spec_version = fingerprint([self._start, job.spec.restarted_at, job.spec.node, job.spec.exclusive])[:16]
+        placement = [job.spec.node, job.spec.exclusive, *filter(None, [job.spec.node_selector])]
+        self.spec_version = fingerprint([self._start, job.spec.restarted_at, *placement])[:16]
         self.version = self.spec_version + (fingerprint(list(view.secret_digests))[:8] if view.secret_digests else "")
         """Identifies what a slot receives only at its start. A slot with another version gets no more tasks."""
         self._commands: defaultdict[tuple[str, str], list[SlotCommand]] = defaultdict(list)
