@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
@@ -12,7 +12,7 @@ from rmctl.controllers.admission.bundle import validate_bundle
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.validation import FieldError
-from tests.simulation import common_features
+from tests.simulation import common_features, later_features
 from tests.simulation.advice_mix import TEMPLATE
 from tests.simulation.features import Feature
 from tests.simulation.groups import CONFLICTS, GROUPS, Group
@@ -39,7 +39,12 @@ class EverythingMix(Mix):
         self.features = SimpleNamespace(TRAITS=_traits_of(world.groups), ACTIONS=_unique(actions))
         self.template: Document | None = None
         self._is_admitted = False
+        self.openings: list[Callable[[], None]] = []
+        """Run in turn once the bundle has started, after the groups' own."""
         super().__init__(world)
+        for trait in later_features.draw(world.seed):
+            self.traits.add(trait.name)
+            self.use(trait)
         self.planned = super().draw_actions()
         """Drawn with the traits, so that a seed's scenario can be read without running it."""
         for group in world.groups:
@@ -61,6 +66,8 @@ class EverythingMix(Mix):
             self.world.counts[f"with the group {group.name}"] += 1
             if group.opening is not None:
                 group.opening(self)
+        for opening in self.openings:
+            opening()
 
     def apply(self) -> None:
         if not self._is_admitted:

@@ -39,6 +39,7 @@ from tests.simulation.end_time_laws import EndTimeLaws
 from tests.simulation.failover_laws import FailoverLaws
 from tests.simulation.features import Feature, Step
 from tests.simulation.improvement_laws import ImprovementLaws
+from tests.simulation.later_laws import RetryLaws, SelectorLaws
 from tests.simulation.laws import Laws
 from tests.simulation.mix import Mix
 from tests.simulation.preemption_laws import MakingWayLaws, PreemptionLaws
@@ -53,7 +54,15 @@ from tests.simulation.truth_laws import TruthLaws
 SIZES = (3, 4, 5, 5, 5)
 """How many groups a seed draws."""
 MIN_MEETINGS_PER_1000 = 20
-COMMON_LAWS: tuple[type[Laws], ...] = (StopLaws, ServingLaws, EndTimeLaws, TruthLaws, AdviceLaws)
+COMMON_LAWS: tuple[type[Laws], ...] = (
+    StopLaws,
+    ServingLaws,
+    EndTimeLaws,
+    TruthLaws,
+    AdviceLaws,
+    SelectorLaws,
+    RetryLaws,
+)
 
 
 @dataclass(frozen=True)

@@ -151,6 +151,8 @@ class Machine:
         self.read_config(process)
         if process.image_digest in self.world.registry.broken or command.spec.env.get("RELEASE", "").startswith(BROKEN):
             self._clock.later(BAD_TEXT_SECONDS, lambda: self.end(process, "exited", code=1))
+        if (seconds := self.world.outages.get(command.spec.entry)) is not None:
+            self._clock.later(seconds, lambda: self.end(process, "exited", code=1))
         if "exits" in script:
             code = int(script.get("code", 1))
             self._clock.later(float(script["exits"]), lambda: self.end(process, "exited", code=code))

@@ -190,7 +190,7 @@ class Mix:
 
     def fit_elsewhere(self, _jobs: list[Job]) -> bool:
         """Whether the jobs are guaranteed to fit elsewhere when any one of their nodes is drained."""
-        if not all(node.has_driver("process") for node in self.world.nodes):
+        if "node_selector" in self.traits or not all(node.has_driver("process") for node in self.world.nodes):
             return False
         claimed = sum(claim.capacity_milli for claim in self.world.watcher.allocations.values())
         return claimed <= self.world.profile.capacity_milli

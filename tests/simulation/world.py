@@ -101,6 +101,8 @@ class World:
         self.outside = Simulated(self.scheduler, "outside")
         self.machines = Machines(self, self.profile.cloud(self.random) if self.profile.cloud else None)
         self.registry = Registry()
+        self.outages: dict[str, float] = {}
+        """The entries whose dependency is down, each with the seconds after which a new process exits."""
         self.lan, self.authority, self.secrets = Lan(self), SimAuthority(self), MemorySecrets()
         self.storage = Storage(lambda name: self.node(name).machine.volumes if self.node(name).session else None)
         self.data_laws = DataLaws(self)

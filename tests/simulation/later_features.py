@@ -1,0 +1,73 @@
+"""Traits of `everything` that are newer than its pinned seeds.
+
+They are drawn from a random stream of their own, and only from `FIRST_SEED` on, so the pinned seeds keep their meaning.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING
+
+from rmctl.resources.kinds.node import Node
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+from tests.simulation import stories
+from tests.simulation.features import Feature, register
+
+if TYPE_CHECKING:
+    from tests.simulation.everything_mix import EverythingMix
+
+FIRST_SEED = 10_000
+TRAITS: list[Feature] = []
+SLOW = "slow"
+"""The label of the nodes that `node_selector` excludes."""
+READY_SECONDS = 70.0
+RETRY_SECONDS = 300.0
+RESTART_LIMIT_SECONDS = 225.0
+"""Six backoffs, and the short runs between them."""
+
+
+def draw(seed: int) -> list[Feature]:
+    return [trait for trait in TRAITS if seed >= FIRST_SEED and Random(f"{trait.name} {seed}").random() < trait.weight]
+
+
+@register(TRAITS, 0.2)
+def node_selector(mix: EverythingMix) -> None:
+    """The node of a running `web` stops matching its selector, and may match again later."""
+    mix.web["nodeSelector"] = mix.pick(f"!{SLOW}", f"{SLOW}!=yes")
+
+    def label(name: str, labels: dict[str, str]) -> None:
+        def write(tx: Tx) -> None:
+            if (node := resources.by_name(tx, Node, name)) is not None:
+                others = {key: value for key, value in node.labels.items() if key != SLOW}
+                resources.replace(tx, node, labels=others | labels)
+
+        stories.write(mix.world, write)
+
+    def opening() -> None:
+        if (running := mix.pick_process(entry="web")) is not None:
+            label(running[0].name, {SLOW: "yes"})
+            if mix.pick(True, False):
+                mix.later(lambda: label(running[0].name, {}), seconds=mix.pick(10.0, 40.0))
+
+    mix.openings.append(opening)
+
+
+@register(TRAITS, 0.04)
+def dependency_outage(mix: EverythingMix) -> None:
+    """`web` sets no limit, and exits for longer than the default one allows. The actions begin around its next try."""
+    world, requirements = mix.world, mix.web["requirements"]
+    del requirements["maxRestartsPerHour"], requirements["onRuntimeFailure"]
+    requirements["essential"] = mix.pick(True, False)
+
+    def opening() -> None:
+        world.scheduler.sleep(READY_SECONDS)
+        world.outages["web"] = mix.pick(0.5, 2.0)
+        for node in world.nodes:
+            for process in [each for each in node.machine.alive() if each.command.spec.entry == "web"]:
+                node.machine.end(process, "exited", code=1)
+        world.scheduler.sleep(RESTART_LIMIT_SECONDS + mix.pick(0.0, RETRY_SECONDS))
+        world.outages.clear()
+        world.scheduler.sleep(RETRY_SECONDS + mix.pick(-30.0, -10.0, 20.0))  # the next apply clears the failure
+
+    mix.openings.append(opening)

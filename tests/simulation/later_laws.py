@@ -1,0 +1,101 @@
+"""Invariants of node selectors, and of services that keep trying."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
+from rmctl.store.db.transaction import Tx
+from rmctl.store.notifications import Reserved, ResourceWritten
+from tests.simulation.later_features import RETRY_SECONDS, SLOW
+from tests.simulation.laws import Grace, Laws
+from tests.simulation.machine import Process, always_exits
+
+if TYPE_CHECKING:
+    from rmctl.controllers.providers.agent_commands import StartJob
+    from tests.simulation.agent import SimAgent
+    from tests.simulation.world import World
+
+PROOF_SECONDS = 60.0
+
+
+class SelectorLaws(Laws):
+    """A job is not placed on an excluded node, unless it was only paused there."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._excluded: set[str] = set()
+        self._seen: set[str] = set()
+        self._paused: set[str] = set()
+
+    def notified(self, note: object) -> None:
+        match note:
+            case ResourceWritten(resource=Node() as node):
+                (self._excluded.add if SLOW in node.labels else self._excluded.discard)(node.name)
+            case ResourceWritten(resource=Job() as job) if job.status.resuming:
+                self._paused.add(job.uid)
+            case Reserved(allocation=allocation) if allocation.id not in self._seen:
+                self._seen.add(allocation.id)
+                job = self.world.watcher.jobs.get(allocation.uid)
+                if job is not None and job.spec.node_selector and self._excluded:
+                    self.world.counts["placements beside an excluded node"] += 1
+                    if allocation.node in self._excluded and job.uid not in self._paused:
+                        self.world.fail(f"{job.ref} is placed on {allocation.node}, which its selector excludes")
+            case _:
+                pass
+
+
+class RetryLaws(Laws):
+    """A version that a machine has kept ready for a minute is not left down, unless the job sets a limit."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._down = Grace(world, RETRY_SECONDS + 5)
+        self._ready_since: dict[str, float] = {}
+        self._proven: dict[str, str] = {}
+        """The run fingerprint with which each job has been ready for a minute, by UID."""
+
+    def check(self) -> None:
+        if "dependency_outage" not in self.world.mix.traits:
+            return
+        now = self.world.scheduler.monotonic
+        self._down.observe(self._list_unrecovered())
+        ready = [process for process in self.world.processes() if process.is_known_ready and self._is_heard(process)]
+        self._ready_since = {process.facts.id: self._ready_since.get(process.facts.id, now) for process in ready}
+        for process in ready:
+            job = self.world.watcher.jobs.get(process.facts.uid)
+            if job is not None and now - self._ready_since[process.facts.id] > PROOF_SECONDS:
+                self._proven[job.uid] = job.status.run_fingerprint
+
+    def _is_heard(self, process: Process) -> bool:
+        node = self.world.node(process.facts.node)
+        return node.link.open and node.connected_at is not None
+
+    def forking(self, agent: SimAgent, command: StartJob) -> None:
+        job = self.world.watcher.jobs.get(command.job_uid)
+        if job is None or job.status.verdict is None or job.status.retry is None:
+            return
+        self.world.counts["tries"] += 1
+        if not self._sets_no_limit(job):
+            self.world.fail(f"{job.ref} sets a limit, but is tried again")
+
+    def _sets_no_limit(self, job: Job) -> bool:
+        return job.spec.entry == "web" and "dependency_outage" in self.world.mix.traits
+
+    def _list_unrecovered(self) -> Iterator[str]:
+        for job in self.world.watcher.jobs.values():
+            status = job.status
+            is_at_limit = status.verdict is not None and status.verdict.reason == "RestartCeiling"
+            if not (is_at_limit and self._sets_no_limit(job) and job.spec.active) or status.ended:
+                continue
+            is_proven = self._proven.get(job.uid) == status.run_fingerprint and not always_exits(job.spec)
+            has_process = any(process.facts.uid == job.uid for process in self.world.processes())
+            if is_proven and has_process:
+                yield f"{job.ref} runs, but is still marked as failed"
+            elif is_proven and status.phase == "dropped":
+                yield f"{job.ref} has not been tried again after attempt {status.attempt - 1}"
+
+    def leftovers(self, tx: Tx) -> Iterator[str]:
+        return self._list_unrecovered()
