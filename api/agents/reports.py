@@ -22,6 +22,7 @@ from rmctl.controllers.providers.instance_reports import check_ownership, owners
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.route import HTTP
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, LogTail
 from rmctl.resources.records.copies import CopyReport
@@ -29,6 +30,7 @@ from rmctl.resources.records.event import AUDIT, Event
 from rmctl.resources.records.floating import Rank
 from rmctl.resources.records.images import digest_of, short_reference
 from rmctl.resources.records.messages import abridged
+from rmctl.resources.records.requests import without_requests
 from rmctl.resources.records.task_report import SlotProgress, TaskOutput
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, job_usage, nodes, pauses, queue, resources
@@ -182,9 +184,7 @@ class AgentFacts:
 
     def log_tail(self, node: str, tail: LogTail) -> None:
         """Store an instance's log tail. It is ignored unless the instance belongs to the node."""
-        self._store.write(
-            lambda tx: nodes.put_log_tail(tx, tail) if check_ownership(tx, node, tail.uid, tail.instance).ours else None
-        )
+        self._store.write(lambda tx: _store_log_tail(tx, node, tail))
 
     def notice(self, node: str, document: Document) -> None:
         """Record that the node's machine is about to be reclaimed, and cordon the node. Idempotent."""
@@ -296,6 +296,16 @@ def _store_images(tx: Tx, node: str, references: tuple[str, ...]) -> None:
         )
     effects.make_due(tx, node)
     _enqueue_node(tx, node)
+
+
+def _store_log_tail(tx: Tx, node: str, tail: LogTail) -> None:
+    """Reports and pages quote the stored tail, so a proxy's must not contain other projects' requests."""
+    if not check_ownership(tx, node, tail.uid, tail.instance).ours:
+        return
+    job = resources.by_uid(tx, tail.uid)
+    if isinstance(job, Job) and job.spec.proxy == HTTP:
+        tail = replace(tail, text=without_requests(tail.text, is_truncated=tail.truncated))
+    nodes.put_log_tail(tx, tail)
 
 
 def _store_notice(tx: Tx, node: str, document: Document) -> None:

@@ -77,6 +77,13 @@ def check_may_enter(caller: Caller, job: object) -> None:
         raise Denied(f"{job.ref} belongs to the edge, so entering it requires a token that is not limited to projects")
 
 
+def check_may_read_output(caller: Caller, job: object) -> None:
+    """The edge's output holds the requests of every project."""
+    if caller.is_limited and isinstance(job, Job) and job.spec.proxy is not None:
+        message = f"{job.ref} belongs to the edge, so its output requires a token that is not limited to projects"
+        raise Denied(message, hint="to read the requests of your own route, run `rmctl logs route/NAME`")
+
+
 def check_project(caller: Caller, project: str) -> None:
     """Raise a 403 problem if the caller cannot access the project, without revealing whether it has resources."""
     if not caller.can_access(project):

@@ -13,7 +13,7 @@ from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_references import first_port
 from rmctl.resources.kinds.route import CHAIN_KEY, HTTP, PRIVATE_KEY, Route, RouteSpec
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, job_ref, to_wire_name
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.floating import Rank, unit_name
 from rmctl.resources.records.messages import abridged
@@ -128,7 +128,21 @@ def read_table(job: JobSpec, reader: Reader) -> Document:
     }
     if limits := _hold_limits(routes):
         table["holdLimits"] = limits
+    if edge is not None and job.proxy == HTTP:
+        table["log"] = _log_settings(edge, routes)
     return table | {"revision": revision_of(table)}
+
+
+def _log_settings(edge: Edge, routes: Sequence[Route]) -> Document:
+    """A request is logged under its route's UID, so that the host's next owner cannot read it."""
+    return {
+        "showsClients": edge.spec.request_log,
+        "routes": {route.name: {"uid": route.uid, "jobs": _jobs_by_endpoint(route.spec)} for route in routes},
+    }
+
+
+def _jobs_by_endpoint(route: RouteSpec) -> dict[str, str]:
+    return {str(place): to_wire_name(job_ref(place.job).name) for place in route.backends}
 
 
 def _hold_limits(routes: Sequence[Route]) -> dict[str, int]:

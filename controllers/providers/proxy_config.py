@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from rmctl.controllers.providers import proxy_hold
+from rmctl.controllers.providers import proxy_hold, proxy_log
 from rmctl.controllers.providers.agent_commands import File
 from rmctl.controllers.providers.volume_commands import Secrets
 from rmctl.resources.canonical_json import Document
@@ -44,6 +44,7 @@ frontend revision
 frontend outer
     bind :{http}
     bind :{https} ssl strict-sni alpn h2,http/1.1 crt-list {certificates}
+{log}
     http-request del-header Forwarded
     http-request set-header X-Forwarded-For %[src]
     http-request set-header X-Real-IP %[src]
@@ -62,6 +63,7 @@ backend hop
 
 frontend inner
     bind unix@inner.sock mode 600
+{log}
 {routing}
 
 backend unknown
@@ -77,6 +79,7 @@ CHALLENGE = """\
 # A stop waits for the job's open connections, so the short purge delay closes the idle ones promptly.
 BACKEND = """
 backend host_{host}
+{log}
     acl plain req.hdr(X-Forwarded-Proto) -m str http
     http-request {plain} if plain
     balance roundrobin
@@ -122,6 +125,7 @@ def proxy_files(table: Document, secrets: Secrets) -> tuple[File, ...]:
         certificates=listing.path,
         routing=ROUTING,
         hold=proxy_hold.global_lines(table),
+        log=proxy_log.frontend_lines(table),
         challenge=CHALLENGE.format(thumbprint=table["thumbprint"]) if table["thumbprint"] else "",
         backends="".join(_backend(table, check_host(host), has_certificate=host in pems) for host in table["routes"]),
     )
@@ -132,9 +136,13 @@ def proxy_files(table: Document, secrets: Secrets) -> tuple[File, ...]:
 def _backend(table: Document, host: str, *, has_certificate: bool) -> str:
     port = "" if table["ports"][1] == 443 else f":{table['ports'][1]}"
     unavailable = 'return status 503 content-type text/plain string "this host has no certificate yet\\n"'
-    servers = (f"    server s{n} {endpoint}" for n, endpoint in enumerate(_endpoints(table["routes"][host])))
+    servers = (
+        f"    server {proxy_log.server_name(table, host, endpoint, n)} {endpoint}"
+        for n, endpoint in enumerate(_endpoints(table["routes"][host]))
+    )
     return BACKEND.format(
         host=host,
+        log=proxy_log.backend_lines(table, host),
         plain=f"redirect prefix https://{host}{port} code 308" if has_certificate else unavailable,
         servers=proxy_hold.backend_lines(table, host) or "\n".join(servers),
     )

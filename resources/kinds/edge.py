@@ -68,6 +68,8 @@ class EdgeSpec(Spec):
     allow: dict[Name, tuple[Annotated[Text, AfterValidator(_pattern)], ...]] | None = None
     """What each project may claim: host names, `*.example.com` for all names below a domain, ports such as `9000/udp`,
     or `*` for anything. If unset, the first project to ask for a host or port gets it."""
+    request_log: Bool = True
+    """Whether the request log includes the client's address and the path. The rest is logged either way."""
 
     @model_validator(mode="after")
     def _ports(self) -> EdgeSpec:

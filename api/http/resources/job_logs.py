@@ -15,7 +15,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import keepalive, queries
+from rmctl.api.http import keepalive, messages, projects, queries
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources import log_cursors
@@ -109,6 +109,8 @@ class LogRoutes:
         """Serve a job's log, or with `task` that of one of its tasks. See `read_query` for the other parameters."""
         ref, options = job_in_path(request), read_query(request.query_params, self._now())
         interval = keepalive.requested_interval(request) if options.follow else None
+        if (caller := messages.caller(request)).is_limited:
+            projects.check_may_read_output(caller, await self._threads.read(lambda tx: resources.find(tx, ref)))
 
         def respond(parts: AsyncGenerator[Part, None], headers: Mapping[str, str]) -> Response:
             if options.cursor_mark:

@@ -1,0 +1,51 @@
+"""The part of HAProxy's configuration that logs requests, in the format that `records/requests.py` parses.
+
+HAProxy's own counters restart at every reload, so the log is the only source of the request metrics too.
+"""
+
+from __future__ import annotations
+
+from rmctl.resources.canonical_json import Document
+
+SAMPLED_LINES_PER_SECOND = 100
+
+# Only a route's backend raises a request to the level `notice`. That leaves out probes, failed handshakes and unknown
+# hosts, and a request that an old worker passes on, which the newest worker logs. The client's own text comes last.
+FRONTEND = """\
+    log stdout len 1024 format raw local0 notice
+    log-format "rq %[date(0,ms)] %[var(txn.route)] %s %[var(txn.weight)] %ST %Ta %B %tsc {request}\""""
+FULL_REQUEST = "%[var(txn.client)] %HM %{+Q,+E}HPO"
+ANONYMOUS_REQUEST = "- %HM -"
+
+# A busy route logs a random sample of its responses below 500. Each line's weight is the number of such responses since
+# the previous line, so the total is exact, and only its split between jobs, statuses and durations is an estimate.
+BACKEND = """\
+    stick-table type integer size 16 store gpc0
+    http-request set-log-level notice
+    http-request set-var(txn.route) str({uid})
+    http-request set-var(txn.client) req.hdr_ip(X-Real-IP)
+    http-response track-sc0 int(0) if {{ status lt 500 }}
+    http-response sc-inc-gpc0(0)
+    http-response set-var(txn.stride) be_sess_rate,div({lines}),add(1)
+    http-response set-var(txn.weight) sc0_clr_gpc0 if {{ rand,mod(txn.stride) eq 0 }}
+    http-response set-log-level silent if {{ status lt 500 }} !{{ var(txn.weight) -m found }}"""
+
+
+def frontend_lines(table: Document) -> str:
+    if "log" not in table:
+        return ""
+    return FRONTEND.format(request=FULL_REQUEST if table["log"]["showsClients"] else ANONYMOUS_REQUEST)
+
+
+def backend_lines(table: Document, route: str) -> str:
+    """Return the lines that must come first in the route's backend, before any rule that responds by itself."""
+    if "log" not in table:
+        return ""
+    return BACKEND.format(uid=table["log"]["routes"][route]["uid"], lines=SAMPLED_LINES_PER_SECOND)
+
+
+def server_name(table: Document, route: str, endpoint: str, number: int) -> str:
+    """Name a server after its job. The number keeps the name unique within the backend."""
+    if "log" not in table:
+        return f"s{number}"
+    return f"{table['log']['routes'][route]['jobs'][endpoint]}_{number}"
