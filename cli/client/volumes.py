@@ -188,6 +188,8 @@ def finish_together(session: Session, bundle: Target, members: Sequence[Target],
         warn(warning)
     for member, (document, operation) in ended.items():
         _print_outcome(session, member, document, operation)
+    stop = session.command("stop", bundle.name, "--now")
+    print_info(f"If you go back, run `{stop}` first, so that its jobs do not run on a mix of old and new data.")
 
 
 def _print_outcome(session: Session, volume: Target, document: Document, operation: Document) -> None:

@@ -127,9 +127,8 @@ def restore_bundle(
         snapshots = {volume.name: "latest" for volume in stored if volume and volume.spec.backup}
     chosen = {volume_name(name) or name: snapshot for name, snapshot in snapshots.items()}
     if unknown := sorted(chosen.keys() - mounted):
-        raise VolumeRefused(
-            bundle, f"mounts no volume {quoted(unknown[0])}", command("get volumes", project=bundle.project)
-        )
+        hint = command("get volumes", project=bundle.project)
+        raise VolumeRefused(bundle, f"mounts no volume {quoted(unknown[0])}", hint)
     if not chosen:
         raise VolumeRefused(bundle, "has no volume to restore: set spec.backup", "rmctl explain volume.spec.backup")
     _check_node(tx, bundle, node)

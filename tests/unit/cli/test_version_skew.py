@@ -124,3 +124,16 @@ def test_a_manifests_persistent_volumes_is_omitted_only_if_it_has_no_volumes(
     document = a_document(spec={"persistentVolumes": True, "jobs": [job]})
     result, (spec,) = apply(old_server, rmctl, tmp_path / "bundle.yaml", json.dumps(document))
     assert ("persistentVolumes" in spec, "warning" in result.err) == (is_sent, warns)
+
+
+def test_a_server_that_cannot_retire_data_deletes_it_only_with_delete_volumes(api, rmctl, tmp_path) -> None:
+    volume = {"apiVersion": "rmctl/v1", "kind": "volume", "metadata": {"name": "pg"}, "spec": {}}
+    (manifest := tmp_path / "pg.json").write_text(json.dumps(volume))
+    stored = volume | {"status": {"copies": [{"id": "1", "node": "a", "state": "current"}]}}
+    api.on("GET volumes/pg", of_version("0.3.0", Response(stored)))
+    api.on("POST volumes/pg/operation", of_version("0.3.0", Response({}, 202)))
+    delete = ("delete", "-f", str(manifest), "--yes", "--no-wait")
+    refused = rmctl(*delete)
+    assert (refused.code, "the server is too old to retire the data in volume/pg" in refused.err) == (2, True)
+    assert rmctl(*delete, "--delete-volumes").code == 0
+    assert [request.body for request in api.sent("POST", "volumes/pg/operation")] == [{"action": "delete"}]

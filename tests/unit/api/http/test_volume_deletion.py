@@ -1,20 +1,24 @@
-"""What `rmctl delete` says about volumes and does to them, with the real API and controllers."""
+"""What `rmctl delete` and `volume adopt --all` say and do to volumes, with the real API and controllers."""
 # ruff: noqa: F811
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from rmctl.api.http.services import Caller
 from rmctl.cli.main import main
+from rmctl.resources.records.copies import CopyRef
 from tests.support.builders import a_pool
 from tests.support.cli_runs import CliResult
+from tests.support.copies import FakeCopy
 from tests.support.elastic_fleet import ElasticFleet, a_tier
 from tests.support.http_serving import serving
+from tests.support.waiting import until
 from tests.unit.controllers.test_replicas import DB, delay_stops, running, service
 from tests.unit.controllers.test_volume_controller import (  # noqa: F401
     BACKUP,
@@ -46,11 +50,11 @@ def rmctl(fleet: ElasticFleet, capsys, monkeypatch, tmp_path: Path) -> Iterator[
         (tmp_path / f"site/{kind}.json").write_text(json.dumps(document))
     with serving(store=fleet.store, now=lambda: fleet.clock.time, tokens={"admin": Caller("ada")}) as served:
 
-        def run_command(*args: str) -> CliResult:
+        def run_command(*args: str, advance: bool = True) -> CliResult:
             capsys.readouterr()
             code = main(["--server", f"http://127.0.0.1:{served.port}", *args])
             output = capsys.readouterr()
-            fleet.advance(2)
+            fleet.advance(2 if advance else 0)
             return CliResult(code, output.out, output.err)
 
         yield run_command
@@ -156,3 +160,19 @@ def test_retired_data_keeps_no_cloud_instance_even_if_the_volume_is_applied_agai
     rmctl("apply", "-f", "site/volume.json")
     fleet.advance(60, step=5)
     assert not fleet.cloud.live_instances
+
+
+def test_adopting_all_volumes_goes_on_after_one_that_needs_a_choice(fleet, rmctl) -> None:
+    disk = fleet.agents["a"].copies.by_name
+    for number, volume in enumerate(("doubtful", "doubtful", "plain")):
+        disk[f"copy-{number}"] = FakeCopy(
+            CopyRef(f"copy-{number}", "default", volume, f"{number:016x}"), "current", True
+        )
+    fleet.agents["a"].report_copies()
+    fleet.advance(1)
+    with ThreadPoolExecutor(1) as thread:
+        adopting = thread.submit(rmctl, "volume", "adopt", "--all", advance=False)
+        until(lambda: fleet.advance(1) or adopting.done())
+    result = adopting.result()
+    assert (result.code, "volume/doubtful has 2 copies that were in use" in result.err) == (3, True)
+    assert [volume.status.state for volume in fleet.list("volume")] == ["Unclaimed", "Unused"]
