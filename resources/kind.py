@@ -86,7 +86,10 @@ class Kind:
     Such a resource is enqueued when its agent loses its server, and is never restored.
     """
     unique_generations: bool = False
-    """Whether generation numbers are used in external IDs, and therefore must not be reused after a restore."""
+    """Whether generation numbers are used in external IDs, and therefore must not be reused after a restore.
+
+    The status must then have the field `restored_generation`, which a restore sets to the new generation.
+    """
     owner_of: Callable[[Ref], Ref] | None = None
     """Derives the owner from the resource's name, so it works even before the resource exists."""
     references: Callable[[Ref, Document], Iterable[Ref]] | None = None

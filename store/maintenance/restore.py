@@ -110,8 +110,7 @@ def _advance_generations(connection: sqlite3.Connection, now: float) -> None:
         for part in (status, *status.get("conditions", ())):
             if part.get("observedGeneration") == row["generation"]:
                 part["observedGeneration"] = generation
-        if row["kind"] == "job":
-            status["restoredGeneration"] = generation
+        status["restoredGeneration"] = generation
         new = {**dict(row), "generation": generation, "status": canonical(status)}
         connection.execute(
             "UPDATE resources SET generation = ?, status = ?, checksum = ? WHERE uid = ?",

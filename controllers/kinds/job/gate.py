@@ -50,6 +50,15 @@ def end_instance(
     return builder.with_status(**status).adding(events=() if event is None else (event,))
 
 
+def skip_restored_ids(builder: DecisionBuilder) -> DecisionBuilder:
+    """Give the desired instance, which must have no allocation yet, an ID that a lost database cannot have used.
+
+    An agent acknowledges the start of an instance that it has already run, but does not run it again.
+    """
+    generation = builder.status.restored_generation
+    return builder.with_status(run_generation=generation) if builder.status.run_generation < generation else builder
+
+
 def attempt_of(builder: DecisionBuilder, number: int) -> InstanceId:
     """Return the instance with this attempt number in the current run."""
     return InstanceId(builder.job.uid, builder.status.run_generation, number)

@@ -26,6 +26,7 @@ from rmctl.controllers.kinds.job.conversions import (
 )
 from rmctl.controllers.kinds.job.decision import LARGE_BACKLOG, DecisionBuilder
 from rmctl.controllers.kinds.job.exits import find_breaking_job, with_last_exit
+from rmctl.controllers.kinds.job.gate import skip_restored_ids
 from rmctl.controllers.kinds.job.idle import decide_if_idle
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, RESTART_BACKOFF_SECONDS, known_refusals
@@ -390,9 +391,7 @@ def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView,
 def _placed(builder: DecisionBuilder, granted: Granted, payload: Mapping[str, object]) -> DecisionBuilder:
     """Allocate the capacity and issue the start command in one decision."""
     placement, request, builder = granted.placed, granted.request, launches.record(builder, granted.assignments[0])
-    if builder.status.run_generation < builder.status.restored_generation:
-        # The lost database may have used this attempt, and an agent does not start an instance that it knows again.
-        builder = builder.with_status(run_generation=builder.status.restored_generation)
+    builder = skip_restored_ids(builder)
     job, status = builder.job, builder.status
     instance = instances.InstanceId(job.uid, status.run_generation, status.attempt)
     allocation, event = allocation_for(builder, placement, str(instance)), placement_event(placement, payload)
