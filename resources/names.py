@@ -119,6 +119,19 @@ def volume_name(name: str) -> str | None:
     return ".".join((*owner, last)) if is_valid and (not owner or (len(owner) <= 3 and owner[1] in ROLES)) else None
 
 
+def route_name(claim: str) -> str:
+    """Return the name of the route for a host, a port, a wildcard, or a host with a path.
+
+    Only a host's name has a dot, so it cannot clash with `9000-udp` or `shop-example-com-api-5d41402a`.
+    """
+    if re.fullmatch(r"[0-9]+/(tcp|udp)", claim):
+        return claim.replace("/", "-")
+    if "/" not in claim and "*" not in claim:
+        return claim
+    words = "-".join(re.findall(r"[a-z0-9]+", claim.lower().replace("*", "any")))
+    return f"{words[: MAX_LABEL - 9].rstrip('-')}-{to_wire_name(claim)[2:10]}"
+
+
 def key_problem(key: str) -> str | None:
     """Return why the string is not a valid key for a custom resource, or None if it is valid."""
     if not 0 < len(key) <= MAX_KEY:
@@ -159,9 +172,11 @@ def to_display_name(kind: str, name: str) -> str:
 
 
 def from_display_name(kind: str, name: str) -> str:
-    """Return the stored form of a name. Only the display names of jobs and volumes differ from it."""
+    """Return the stored form of a name. It differs only for jobs, volumes, and routes given by their claim."""
     if kind == "volume":
         return volume_name(name) or name
+    if kind == "route":
+        return route_name(name)
     key = job_key(name) if kind == "job" else None
     return key.wire if key else name
 

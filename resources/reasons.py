@@ -166,7 +166,7 @@ AddressReason = (
 RouteReason = (
     Annotated[Literal["Serving"], HEALTHY]
     | Annotated[Literal["Reloading", "Holding"], CHANGING]
-    | Annotated[Literal["NoEdge", "Unreachable", "NoCertificate", "NotRenewed", "NoBackend"], BLOCKED]
+    | Annotated[Literal["NoEdge", "Unreachable", "NoCertificate", "NotRenewed", "NoUsers", "NoBackend"], BLOCKED]
     | Annotated[Literal["NotAllowed"], NEEDS_OPERATOR]
     | Annotated[Literal["Ended"], ENDED]
 )

@@ -18,6 +18,7 @@ from rmctl.resources.names import (
     job_key,
     key_problem,
     label_problem,
+    route_name,
     to_wire_name,
     volume_name,
 )
@@ -146,6 +147,8 @@ def wire_name(kind: KindName, name: str) -> str:
         return stored
     if kind not in KINDS and key_problem(name) is None:
         return to_wire_name(name)
+    if kind.name == "route" and re.match(r"[a-z0-9*]", name):
+        name = route_name(name)
     problem = None
     if "." not in name or not re.fullmatch(SUBDOMAIN, name, re.ASCII) or ".." in name:
         problem = label_problem(name)

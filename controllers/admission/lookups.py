@@ -7,6 +7,7 @@ from typing import Protocol
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Claim
+from rmctl.resources.kinds.route import RouteEntry
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Spec
 from rmctl.resources.validation import FieldError
@@ -44,6 +45,10 @@ class Lookups(Protocol):
         """Return True if the secret exists and contains the key."""
         ...
 
+    def secret_keys(self, project: str, name: str) -> Collection[str]:
+        """Return the secret's keys. Empty if it does not exist."""
+        ...
+
     def blob(self, project: str, digest: str) -> bool:
         """Return True if the blob has been uploaded to the project."""
         ...
@@ -68,8 +73,8 @@ class Lookups(Protocol):
         """Return the bundles that name this host, port or address."""
         ...
 
-    def routes_except(self, bundle: Ref) -> frozenset[str]:
-        """Return the hosts and ports that other bundles claim."""
+    def routes_except(self, bundle: Ref) -> Sequence[tuple[Ref, RouteEntry]]:
+        """Return the routes of all other bundles, each with its bundle."""
         ...
 
     def fenced_jobs(self, pool: str) -> Iterable[str]:

@@ -2,70 +2,144 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_secret, not_found
+from rmctl.resources.commands import set_secret
 from rmctl.resources.kinds.address import AddressSpec
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.edge import SERVICE, EdgeSpec
 from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.kinds.node_service import PROJECT
-from rmctl.resources.kinds.route import CHAIN_KEY, MAX_HOSTS, PRIVATE_KEY
+from rmctl.resources.kinds.route import CHAIN_KEY, MAX_HOSTS, PRIVATE_KEY, RouteEntry, users_problem
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import CLAIMED, FieldError, Invalid, parse
 
+MAX_FLEET_ERROR_PAGE_BYTES = 1024 * 1024
+"""All of a proxy's files are sent to its agent in one message, which is limited to 4 MiB."""
+SEE_OWNER = "an administrator sees which with: rmctl get routes -A"
+BundleRoutes = Sequence[tuple[Ref, RouteEntry]]
+
 
 def check_claims(ref: Ref, spec: BundleSpec, lookups: Lookups) -> Iterator[FieldError | str]:
-    """Only new claims are checked against `allow` and the limit, so that neither blocks an unrelated change."""
+    """Only new claims are checked against `allow`, other projects and the limits, so that a deploy is not blocked."""
     if not any(spec.claims()):
         return
-    edge, stored = _find_edge(lookups), lookups.stored(ref)
-    known = {claim for _, claim in stored.claims()} if isinstance(stored, BundleSpec) else set()
+    edge, stored, others = _find_edge(lookups), lookups.stored(ref), lookups.routes_except(ref)
+    before = stored if isinstance(stored, BundleSpec) else None
+    known = {claim for _, claim in before.claims()} if before else set()
     for field, claim in spec.claims():
-        (kind, name), path = claim, f"spec.{field}"
-        if claim in known:
-            continue
-        rival = next((other for other in lookups.claimants(claim) if other != ref), None)
-        if kind == "address" and (error := _check_address(path, name, ref.project, edge, lookups)):
+        if claim[0] == "address" and claim not in known:
+            yield from _check_address(f"spec.{field}", claim[1], ref, edge, lookups)
+    previous = {route.claim: route for _, route in before.routes()} if before else {}
+    neighbors = [*others, *((ref, route) for _, route in spec.routes())]
+    for field, route in spec.routes():
+        path, old = f"spec.{field}", previous.get(route.claim)
+        error = _check_allowed(path, ref, route, old, edge)
+        if error is None and old is None:
+            error = _check_unclaimed(path, ref, route, others)
+        if error := error or _check_agreement(path, ref, route, neighbors):
             yield error
-        elif kind == "route" and edge is not None and (refusal := edge.refusal(ref.project, name)):
-            yield FieldError(path, f'"{name}" cannot be claimed: {refusal}')
-        elif rival is not None and rival.project == ref.project:
-            hint = "remove it there, in the same apply or before"
-            yield FieldError(path, f'"{name}" is already used by {rival}', hint, code=CLAIMED)
-        elif rival is not None:
-            hint = "an administrator sees which with: rmctl get routes -A"
-            yield FieldError(path, f'"{name}" is already used by another project', hint, code=CLAIMED)
-    routes = {name for _, (kind, name) in spec.claims() if kind == "route"}
-    has_new_route = any(("route", name) not in known for name in routes)
-    if has_new_route and (total := len(routes | lookups.routes_except(ref))) > MAX_HOSTS:
-        yield FieldError("spec.jobs", f"the fleet would have {total} routes; the limit is {MAX_HOSTS}")
-    yield from _check_certificates(ref, spec, edge, lookups)
+        yield from _check_secrets(path, ref, route, lookups)
+        yield from _route_warnings(path, route, edge)
+    yield from _check_limits([route for _, route in neighbors], [*(route for _, route in others), *previous.values()])
 
 
-def _check_address(path: str, name: str, project: str, edge: EdgeSpec | None, lookups: Lookups) -> FieldError | None:
+def _check_address(path: str, name: str, ref: Ref, edge: EdgeSpec | None, lookups: Lookups) -> Iterator[FieldError]:
+    project = ref.project
     owned = [each for each, spec in lookups.specs("address").items() if spec.get("project", "default") == project]
     if name not in owned:
         others = f"; it has {', '.join(owned)}" if owned else ""
-        return FieldError(path, f'project {project} has no address "{name}"{others}', "see `rmctl explain address`")
-    return FieldError(path, f'"{name}" is already used by the edge') if edge and edge.address == name else None
+        yield FieldError(path, f'project {project} has no address "{name}"{others}', "see `rmctl explain address`")
+    elif edge is not None and edge.address == name:
+        yield FieldError(path, f'"{name}" is already used by the edge')
+    elif rival := next((other for other in lookups.claimants(("address", name)) if other != ref), None):
+        yield _already_used(path, name, ref, rival)
 
 
-def _check_certificates(
-    ref: Ref, spec: BundleSpec, edge: EdgeSpec | None, lookups: Lookups
-) -> Iterator[FieldError | str]:
-    for index, entry in enumerate(spec.jobs):
-        for number, route in enumerate(entry.routes):
-            path = f"spec.jobs[{index}].routes[{number}]"
-            if own := route.certificate:
-                for key in (CHAIN_KEY, PRIVATE_KEY):
-                    yield from check_secret(ref, f"{path}.certificate", SecretKey(secret=own.secret, key=key), lookups)
-            if edge is None:
-                yield f"{path}: {route.claim} will not be served until the fleet has an edge; see `rmctl explain edge`"
-            elif route.host and route.certificate is None and edge.acme is None:
-                yield f"{path}: {route.host} will have no certificate; set `certificate` here, or `acme` in the edge"
+def _already_used(path: str, name: str, ref: Ref, rival: Ref) -> FieldError:
+    if rival.project == ref.project:
+        hint = "remove it there, in the same apply or before"
+        return FieldError(path, f'"{name}" is already used by {rival}', hint, code=CLAIMED)
+    return FieldError(path, f'"{name}" is already used by another project', SEE_OWNER, code=CLAIMED)
+
+
+def _check_allowed(
+    path: str, ref: Ref, route: RouteEntry, old: RouteEntry | None, edge: EdgeSpec | None
+) -> FieldError | None:
+    if edge is None or (old is not None and edge.refusal(ref.project, old)):
+        return None
+    if refusal := edge.refusal(ref.project, route):
+        return FieldError(f"{path}.{route.claim_field}", f'"{route.entrance}" cannot be claimed: {refusal}')
+    return None
+
+
+def _check_unclaimed(path: str, ref: Ref, route: RouteEntry, others: BundleRoutes) -> FieldError | None:
+    """The error never names another project's bundles, hosts or paths."""
+    path = f"{path}.{route.claim_field}"
+    for rival, other in others:
+        if rival.project == ref.project:
+            if other.claim == route.claim:
+                return _already_used(path, route.claim, ref, rival)
+        elif other.entrance == route.entrance:
+            return _already_used(path, route.entrance, ref, rival)
+        elif route.overlaps(other):
+            problem = (
+                "covers another project's host" if route.is_wildcard else "is covered by another project's wildcard"
+            )
+            return FieldError(path, f'"{route.host}" {problem}', SEE_OWNER, code=CLAIMED)
+    return None
+
+
+def _check_agreement(path: str, ref: Ref, route: RouteEntry, neighbors: BundleRoutes) -> FieldError | None:
+    """A path is no security boundary: `//admin` and `/%61dmin` both miss the route for `/admin`."""
+    for bundle, other in neighbors:
+        if bundle == ref and other is route:
+            break  # a disagreement within the bundle is reported once, for the later route
+        if bundle.project != ref.project or other.entrance != route.entrance:
+            continue
+        agrees = {
+            "tls": other.has_tls == route.has_tls,
+            "certificate": other.certificate == route.certificate,
+            "basicAuth": other.basic_auth == route.basic_auth,
+        }
+        if field := next((field for field, is_same in agrees.items() if not is_same), None):
+            problem = f'must be the same for all routes of "{route.host}", but differs from {other.claim} in {bundle}'
+            return FieldError(f"{path}.{field}", problem, "change all of them in the same apply")
+    return None
+
+
+def _check_secrets(path: str, ref: Ref, route: RouteEntry, lookups: Lookups) -> Iterator[FieldError]:
+    if own := route.certificate:
+        for key in (CHAIN_KEY, PRIVATE_KEY):
+            yield from check_secret(ref, f"{path}.certificate", SecretKey(secret=own.secret, key=key), lookups)
+    if auth := route.basic_auth:
+        count = len(lookups.secret_keys(ref.project, auth.secret))
+        if problem := users_problem(auth.secret, count):
+            yield FieldError(
+                f"{path}.basicAuth", problem, "" if count else set_secret(ref.project, auth.secret, "USER")
+            )
+
+
+def _route_warnings(path: str, route: RouteEntry, edge: EdgeSpec | None) -> Iterator[str]:
+    if edge is None:
+        yield f"{path}: {route.claim} will not be served until the fleet has an edge; see `rmctl explain edge`"
+    elif route.has_tls and route.certificate is None and edge.acme is None:
+        yield f"{path}: {route.host} will have no certificate; set `certificate` here, or `acme` in the edge"
+
+
+def _check_limits(after: Sequence[RouteEntry], before: Sequence[RouteEntry]) -> Iterator[FieldError]:
+    """Check the fleet's routes with and without this write."""
+    claims = {route.claim for route in after}
+    if len(claims) > MAX_HOSTS and not claims <= {route.claim for route in before}:
+        yield FieldError("spec.jobs", f"the fleet would have {len(claims)} routes; the limit is {MAX_HOSTS}")
+    pages = {route.error_page for route in after if route.error_page}
+    total = sum(len(page.encode()) for page in pages)
+    if total > MAX_FLEET_ERROR_PAGE_BYTES and not pages <= {route.error_page for route in before}:
+        problem = f"the fleet's error pages would have {total} bytes; the limit is {MAX_FLEET_ERROR_PAGE_BYTES}"
+        yield FieldError("spec.jobs", problem, "identical pages count once")
 
 
 def _find_edge(lookups: Lookups) -> EdgeSpec | None:

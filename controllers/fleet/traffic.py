@@ -6,13 +6,14 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from rmctl.controllers.runtime.reader import Reader
-from rmctl.resources.canonical_json import Document, fingerprint
+from rmctl.resources.canonical_json import Document, digest_of, fingerprint
 from rmctl.resources.kinds.address import Address, AddressObstacle, AddressSpec
-from rmctl.resources.kinds.bundle import Bundle, Claim
+from rmctl.resources.kinds.bundle import Bundle, BundleSpec, Claim
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_references import first_port
-from rmctl.resources.kinds.route import CHAIN_KEY, HTTP, PRIVATE_KEY, Route, RouteSpec
+from rmctl.resources.kinds.route import HTTP, Route, RouteEntry, RouteSpec, Users, wildcard_of
+from rmctl.resources.labels import ROUTE_LABEL
 from rmctl.resources.names import Ref, job_ref, to_wire_name
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.floating import Rank, unit_name
@@ -26,12 +27,22 @@ CHALLENGES = "acme"
 """The key under which a proxy confirms the thumbprint that it answers challenges with."""
 
 
+def list_claiming_bundles(tx: Tx) -> dict[Ref, BundleSpec]:
+    """Return the bundles that may have a route or an address. This scans the stored specs."""
+    bundles = resources.list_with_fields(tx, "bundle", "routes", "address")
+    return {bundle.ref: bundle.spec for bundle in bundles if isinstance(bundle, Bundle) and not bundle.deleting}
+
+
 def list_claims(tx: Tx) -> Mapping[Claim, Sequence[Ref]]:
-    """Return the bundles whose specs name each host, port or address. This scans the stored specs."""
+    return claims_of(list_claiming_bundles(tx))
+
+
+def claims_of(bundles: Mapping[Ref, BundleSpec]) -> Mapping[Claim, Sequence[Ref]]:
+    """Return the bundles whose specs name each host, port or address."""
     claims = defaultdict(list)
-    for bundle in resources.list_with_fields(tx, "bundle", "routes", "address"):
-        for _, claim in bundle.spec.claims() if isinstance(bundle, Bundle) and not bundle.deleting else ():
-            claims[claim].append(bundle.ref)
+    for ref, spec in bundles.items():
+        for _, claim in spec.claims():
+            claims[claim].append(ref)
     return claims
 
 
@@ -86,30 +97,75 @@ def _describe_obstacle(ip: str | None, obstacle: AddressObstacle, nodes: Sequenc
             return f"{names} {is_} drained: run `rmctl uncordon {nodes[0]}`"
 
 
-def refusal_of(route: Route, edge: Edge, rivals: Iterable[Route]) -> str:
+def entrance_label(entrance: str) -> str:
+    """Return the value of ROUTE_LABEL for the routes of a host, wildcard or port."""
+    return digest_of(entrance)[:32]
+
+
+def list_overlapping(reader: Reader, route: RouteEntry) -> list[Route]:
+    """Return the routes of all projects that overlap with this one, including itself."""
+    if route.is_wildcard:
+        return [other for other in reader.list_all(Route) if route.overlaps(other.spec)]
+    labels = map(entrance_label, _entrances_covering(route))
+    return [other for label in labels for other in reader.by_label(Route, ROUTE_LABEL, label)]
+
+
+def _entrances_covering(route: RouteEntry) -> tuple[str, ...]:
+    return (route.host, wildcard_of(route.host)) if route.host else (route.entrance,)
+
+
+def seniority(route: Route) -> tuple[float, str]:
+    return route.created_at, route.uid
+
+
+def refusal_of(route: Route, edge: Edge, overlapping: Iterable[Route]) -> str:
     """Return why the edge does not serve the route. Admission prevents this, but `allow` can change afterwards."""
-    allowed = (
-        other for other in rivals if not other.deleting and not edge.spec.refusal(other.project, other.spec.claim)
-    )
-    is_second = any((other.created_at, other.uid) < (route.created_at, route.uid) for other in allowed)
-    return edge.spec.refusal(route.project, route.spec.claim) or ("another project claimed it first" * is_second)
+    if refusal := edge.spec.refusal(route.project, route.spec):
+        return refusal
+    rivals = (other for other in overlapping if other.project != route.project and not other.deleting)
+    allowed = (other for other in rivals if not edge.spec.refusal(other.project, other.spec))
+    return "another project claimed it first" if any(seniority(other) < seniority(route) for other in allowed) else ""
 
 
 def served_routes(reader: Reader, edge: Edge) -> list[Route]:
-    by_name = defaultdict(list)
-    for route in reader.list_all(Route):
-        by_name[route.name].append(route)
-    routes = (route for name in sorted(by_name) for route in by_name[name] if not route.deleting)
-    return [route for route in routes if not refusal_of(route, edge, by_name[route.name])]
+    """Return the routes in the routing table, sorted by name. If two claims hash to one name, the older route wins."""
+    routes = sorted((route for route in reader.list_all(Route) if not route.deleting), key=seniority)
+    by_entrance = defaultdict(list)
+    for route in routes:
+        by_entrance[route.spec.entrance].append(route)
+    served: dict[str, Route] = {}
+    for route in routes:
+        if route.spec.is_wildcard:
+            overlapping = [other for other in routes if route.spec.overlaps(other.spec)]
+        else:
+            overlapping = [other for entrance in _entrances_covering(route.spec) for other in by_entrance[entrance]]
+        if not refusal_of(route, edge, overlapping):
+            served.setdefault(route.name, route)
+    return [served[name] for name in sorted(served)]
 
 
-def table_entry(route: RouteSpec, certificate: StoredCertificate | None) -> Document:
-    entry: Document = {"backends": list(map(str, route.backends))}
+def table_entry(route: Route, certificate: StoredCertificate | None, users: Users | None) -> Document:
+    """Leave out whatever has its default, so that a new setting does not change the revision of existing routes."""
+    spec = route.spec
+    entry: Document = {"backends": [] if spec.redirect else list(map(str, spec.backends))}
     if certificate is not None:
         entry["certificate"] = {"id": certificate.id, "digest": certificate.digest}
-    if route.hold_until is not None:
-        entry["holdSeconds"] = route.max_hold_seconds
-    return entry | ({"cuts": True} if route.has_standby and route.listen else {})
+    if spec.hold_until is not None:
+        entry["holdSeconds"] = spec.max_hold_seconds
+    if spec.basic_auth is not None:
+        entry["basicAuth"] = {"project": route.project, "secret": spec.basic_auth.secret, "users": []}
+        if users is not None:
+            entry["basicAuth"] |= {"users": list(users.names), "revision": users.revision}
+    settings = {
+        "cuts": spec.has_standby and spec.listen is not None,
+        "host": None if spec.host == route.name else spec.host,
+        "path": spec.prefix,
+        "redirect": None if spec.has_ended else spec.redirect,
+        "plain": spec.tls is False,
+        "http2": spec.http2,
+        "errorPage": spec.error_page,
+    }
+    return entry | {name: value for name, value in settings.items() if value}
 
 
 def revision_of(document: Document) -> str:
@@ -123,9 +179,13 @@ def read_table(job: JobSpec, reader: Reader) -> Document:
     table: Document = {
         "proxy": job.proxy,
         "ports": [first_port([port]) for port in job.requirements.host_ports],
-        "routes": {route.name: table_entry(route.spec, route.status.certificate) for route in routes},
+        "routes": {route.name: table_entry(route, route.status.certificate, route.status.users) for route in routes},
         "thumbprint": edge.status.thumbprint if edge and job.proxy == HTTP else "",
     }
+    if edge and edge.spec.ipv6:
+        table["ipv6"] = True
+    if edge and edge.spec.trusted_proxies and job.proxy == HTTP:
+        table["trustedProxies"] = list(edge.spec.trusted_proxies)
     if limits := _hold_limits(routes):
         table["holdLimits"] = limits
     if edge is not None and job.proxy == HTTP:
@@ -157,8 +217,9 @@ def revisions_in(table: Document) -> dict[str, str]:
     return revisions | ({CHALLENGES: table["thumbprint"]} if table["thumbprint"] else {})
 
 
-def secret_written(tx: Tx, project: str, key: str) -> None:
-    """Enqueue the routes that may take their certificate from a secret with this key."""
-    for route in listing.list_refs(tx, "route") if key in (CHAIN_KEY, PRIVATE_KEY) else ():
-        if route.project == project:
-            queue.enqueue(tx, route)
+def secret_changed(tx: Tx, project: str, name: str) -> None:
+    """Enqueue the routes that take their certificate or their users from this secret."""
+    for route in resources.list_all(tx, "route"):
+        sources = filter(None, (route.spec.certificate, route.spec.basic_auth))
+        if route.project == project and any(source.secret == name for source in sources):
+            queue.enqueue(tx, route.ref)

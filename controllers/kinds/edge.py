@@ -121,7 +121,7 @@ def _service(edge: EdgeSpec, proxy: str) -> Document:
         "stopGraceSeconds": 5,
         "requirements": {
             "requiredCapacity": PROXY_VCPU,
-            "requiredHostPorts": [*edge.own_ports] if proxy == HTTP else [proxy],
+            "requiredHostPorts": list(edge.ports_of(proxy)),
         },
     }
     probe = {"readiness": {"tcp": edge.http_port, "periodSeconds": 1}} if proxy == HTTP else {}

@@ -1,23 +1,22 @@
 """Renders the edge's routing table as a configuration for HAProxy or nginx.
 
-Host names and ports were validated when they were applied. An address comes from an agent, and is checked here.
+Host names, paths and ports were validated when they were applied. An address comes from an agent, and is checked here.
+Free text, such as an error page or a password, never enters the configuration: it goes into a file of its own.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from rmctl.controllers.providers import proxy_hold, proxy_log
 from rmctl.controllers.providers.agent_commands import File
+from rmctl.controllers.providers.proxy_backends import HostRoute, backend_section, endpoints
 from rmctl.controllers.providers.volume_commands import Secrets
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.route import HTTP, check_host, check_listen
+from rmctl.resources.kinds.route import HTTP, WILDCARD, check_listen
 from rmctl.resources.records.proxies import CONFIG, REVISION_SOCKET
-from rmctl.store.auth.certificates import KEY, PROJECT
 
-ENDPOINT = re.compile(r"([A-Za-z0-9][-A-Za-z0-9.]*|\[[0-9a-fA-F:.]+\]):[0-9]+", re.ASCII)
-CERTIFICATES = "certificates"
+CERTIFICATE_LIST, HOSTS, TRUSTED_PROXIES = "certificates.list", "hosts.list", "trusted-proxies.list"
 
 # An old worker would send an idle client's next request to the old backends. It passes the request through a socket
 # instead, without connection reuse, so that it reaches the newest worker.
@@ -42,15 +41,16 @@ frontend revision
     http-request return hdr revision {revision} content-type text/plain lf-string "backends{counts}"
 
 frontend outer
-    bind :{http}
-    bind :{https} ssl strict-sni alpn h2,http/1.1 crt-list {certificates}
+{binds}
 {log}
+{forwarded}
     http-request del-header Forwarded
     http-request set-header X-Forwarded-For %[src]
     http-request set-header X-Real-IP %[src]
     http-request set-header X-Forwarded-Host %[req.hdr(host)]
     http-request set-header X-Forwarded-Port %[dst_port]
     http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]
+{trust}
 {challenge}
     use_backend hop if {{ stopping }}
 {routing}
@@ -69,25 +69,23 @@ frontend inner
 backend unknown
     http-request return status 404 content-type text/plain string "no route for this host\\n"
 {backends}"""
-ROUTING = """\
-    use_backend host_%[req.hdr(host),field(1,:),lower,rtrim(.)]
-    default_backend unknown"""
+BINDS = """\
+    bind {address}:{http}{option}
+    bind {address}:{https}{option} ssl strict-sni alpn h2,http/1.1 crt-list {certificates}"""
+# `set-src` would be shorter, but before HAProxy 2.5 it changes the source of the connection's later requests too.
+READ_FORWARDED = f"""\
+    acl trusted src -f {TRUSTED_PROXIES}
+    http-request set-var(txn.origin) req.hdr_ip(X-Forwarded-For,-1) if trusted
+    http-request set-var(txn.https) bool(true) if trusted {{ req.hdr(X-Forwarded-Proto,-1) -m str -i https }}"""
+KEEP_FORWARDED = """\
+    http-request set-header X-Forwarded-For %[var(txn.origin)] if { var(txn.origin) -m found }
+    http-request set-header X-Real-IP %[var(txn.origin)] if { var(txn.origin) -m found }
+    http-request set-header X-Forwarded-Proto https if { var(txn.https) -m found }
+    http-request set-header X-Forwarded-Port 443 if { var(txn.https) -m found } !{ ssl_fc }"""
 CHALLENGE = """\
     acl challenge path_reg ^/\\.well-known/acme-challenge/[-_A-Za-z0-9]+$
     acl secure ssl_fc
     http-request return content-type text/plain lf-string "%[path,field(-1,/)].{thumbprint}" if challenge !secure"""
-# A stop waits for the job's open connections, so the short purge delay closes the idle ones promptly.
-BACKEND = """
-backend host_{host}
-{log}
-    acl plain req.hdr(X-Forwarded-Proto) -m str http
-    http-request {plain} if plain
-    balance roundrobin
-    option redispatch 1
-    retries 3
-    default-server check inter 1s fall 2 rise 1 init-addr libc,none pool-purge-delay 250ms
-{servers}
-"""
 NGINX = """\
 include /etc/nginx/modules-enabled/*-stream.conf;
 include /usr/share/nginx/modules/mod-stream.con[f];
@@ -101,67 +99,83 @@ stream {{
     upstream backends {{
 {servers}
     }}
-    server {{ listen {listen}; proxy_connect_timeout 2s; proxy_timeout {idle}; proxy_pass backends; }}
+    server {{ {listen} proxy_connect_timeout 2s; proxy_timeout {idle}; proxy_pass backends; }}
 }}
 """
 
 
 def proxy_files(table: Document, secrets: Secrets) -> tuple[File, ...]:
-    """Return a proxy's configuration and certificates. A certificate that is no longer stored is left out."""
+    """Return a proxy's configuration and the files that it refers to."""
     if table["proxy"] != HTTP:
         return (File(CONFIG, _nginx(table)),)
-    stored = {
-        check_host(host): route["certificate"] for host, route in table["routes"].items() if "certificate" in route
-    }
-    pems = {host: pem for host, each in stored.items() if (pem := secrets(PROJECT, each["id"], KEY))}
-    paths = {host: f"{CERTIFICATES}/{stored[host]['id']}.pem" for host in pems}
-    listing = File(f"{CERTIFICATES}.list", "".join(f"{path} {host}\n" for host, path in paths.items()))
+    routes = [HostRoute.load(name, table, secrets) for name in table["routes"]]
+    trusted = table.get("trustedProxies", ())
     config = HAPROXY.format(
         socket=REVISION_SOCKET,
         revision=table["revision"],
-        counts="".join(f" {host}=%[nbsrv(host_{host})]" for host in map(check_host, table["routes"])),
-        http=table["ports"][0],
-        https=table["ports"][1],
-        certificates=listing.path,
-        routing=ROUTING,
+        counts="".join(f" {route.name}=%[nbsrv({route.backend})]" for route in routes if route.redirect is None),
+        binds=_binds(table),
+        forwarded=READ_FORWARDED if trusted else "",
+        trust=KEEP_FORWARDED if trusted else "",
+        routing="\n".join(_routing(routes)),
         hold=proxy_hold.global_lines(table),
         log=proxy_log.frontend_lines(table),
         challenge=CHALLENGE.format(thumbprint=table["thumbprint"]) if table["thumbprint"] else "",
-        backends="".join(_backend(table, check_host(host), has_certificate=host in pems) for host in table["routes"]),
+        backends="".join(backend_section(route, table) for route in routes),
     )
-    keys = (File(paths[host], pem, secret=True, mask=False) for host, pem in pems.items())
-    return (File(CONFIG, config), listing, *keys, *proxy_hold.files(table))
+    certificates = {route.host: route.certificate.path for route in routes if route.certificate}
+    lists = {
+        CERTIFICATE_LIST: [f"{path} {host}" for host, path in certificates.items()],
+        HOSTS: sorted({route.host for route in routes if not route.is_wildcard}),
+        TRUSTED_PROXIES: trusted,
+    }
+    return (
+        File(CONFIG, config),
+        *(File(path, "".join(f"{line}\n" for line in lines)) for path, lines in lists.items()),
+        *{file.path: file for route in routes for file in route.files}.values(),
+        *proxy_hold.files(table),
+    )
 
 
-def _backend(table: Document, host: str, *, has_certificate: bool) -> str:
-    port = "" if table["ports"][1] == 443 else f":{table['ports'][1]}"
-    unavailable = 'return status 503 content-type text/plain string "this host has no certificate yet\\n"'
-    servers = (
-        f"    server {proxy_log.server_name(table, host, endpoint, n)} {endpoint}"
-        for n, endpoint in enumerate(_endpoints(table["routes"][host]))
+def _binds(table: Document) -> str:
+    http, https = table["ports"]
+    families = [("", ""), ("[::]", " v6only")] if table.get("ipv6") else [("", "")]
+    return "\n".join(
+        BINDS.format(address=address, option=option, http=http, https=https, certificates=CERTIFICATE_LIST)
+        for address, option in families
     )
-    return BACKEND.format(
-        host=host,
-        log=proxy_log.backend_lines(table, host),
-        plain=f"redirect prefix https://{host}{port} code 308" if has_certificate else unavailable,
-        servers=proxy_hold.backend_lines(table, host) or "\n".join(servers),
-    )
+
+
+def _routing(routes: Sequence[HostRoute]) -> Iterator[str]:
+    """Try a host's paths, longest first, and then the host itself. Only a host without any route tries the wildcards.
+
+    A backend is named after its route, so the dynamic rule finds a whole host's. Otherwise it selects the default.
+    """
+    yield "    http-request set-var(txn.host) req.hdr(host),field(1,:),lower,rtrim(.)"
+    longest_first = sorted(routes, key=lambda route: -len(route.path))
+    yield from (_rule(route) for route in longest_first if route.path and not route.is_wildcard)
+    yield f"    use_backend host_%[var(txn.host)] if {{ var(txn.host) -m str -f {HOSTS} }}"
+    yield from (_rule(route) for route in longest_first if route.is_wildcard)
+    yield "    default_backend unknown"
+
+
+def _rule(route: HostRoute) -> str:
+    host = f"var(txn.host) -m str {route.host}"
+    if route.is_wildcard:
+        host = f"var(txn.host),field(2,.,0) -m str {route.host.removeprefix(WILDCARD)}"
+    path = f" {{ path,concat(/) -m beg {route.path}/ }}" if route.path else ""
+    return f"    use_backend {route.backend} if {{ {host} }}{path}"
 
 
 def _nginx(table: Document) -> str:
     port, protocol = check_listen(table["proxy"]).split("/")
     route = next(iter(table["routes"].values()), {"backends": ()})
+    addresses = (port, f"[::]:{port}") if table.get("ipv6") else (port,)
     return NGINX.format(
         socket=REVISION_SOCKET,
         revision=table["revision"],
         shutdown="1s" if route.get("cuts") else "24h",
-        servers="\n".join(
-            f"        server {each} max_fails=0;" for each in [*_endpoints(route)] or ["127.0.0.1:1 down"]
-        ),
-        listen=f"{port} udp" if protocol == "udp" else port,
+        servers="\n".join(f"        server {each} max_fails=0;" for each in endpoints(route) or ["127.0.0.1:1 down"]),
+        listen=" ".join(f"listen {each} udp;" if protocol == "udp" else f"listen {each};" for each in addresses),
         idle="1m" if protocol == "udp" else "24h",
     )
-
-
-def _endpoints(route: Document) -> Iterator[str]:
-    return filter(ENDPOINT.fullmatch, route["backends"])

@@ -62,6 +62,10 @@ class Reader:
         """Return a keyed digest that changes with the secret's value, or None if the key does not exist."""
         return secrets.find_digest(self._tx, project, name, key)
 
+    def secret_digests(self, project: str, name: str) -> dict[str, str]:
+        """Return the `secret_digest` of each of the secret's keys."""
+        return {each.key: each.digest for each in secrets.list_all(self._tx, project) if each.name == name}
+
 
 def _only(kind: type[R], candidates: Iterable[object]) -> list[R]:
     return [resource for resource in candidates if isinstance(resource, kind)]

@@ -23,6 +23,7 @@ from rmctl.resources.kinds.job_entry import (
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
 from rmctl.resources.kinds.replica_data import ReplicaData
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
+from rmctl.resources.kinds.route import RouteEntry
 from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, duplicates, merged_by
 from rmctl.resources.names import VOLUME_RULE, volume_name
 from rmctl.resources.quoting import quoted
@@ -215,9 +216,15 @@ class BundleSpec(Declared, Spec):
         """Yield each host, port and address that the bundle uses, with its field."""
         for index, entry in enumerate(self.jobs):
             for number, route in enumerate(entry.routes):
-                yield f"jobs[{index}].routes[{number}].{'host' if route.host else 'listen'}", ("route", route.claim)
+                yield f"jobs[{index}].routes[{number}].{route.claim_field}", ("route", route.claim)
             if entry.address is not None:
                 yield f"jobs[{index}].address", ("address", entry.address)
+
+    def routes(self) -> Iterator[tuple[str, RouteEntry]]:
+        """Yield each entry's routes, with their fields."""
+        for index, entry in enumerate(self.jobs):
+            for number, route in enumerate(entry.routes):
+                yield f"jobs[{index}].routes[{number}]", route
 
     def end_of(self, name: str) -> str | None:
         """Return the named entry's `endDateTime`, which defaults to the bundle's."""

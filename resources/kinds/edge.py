@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from ipaddress import ip_network
 from typing import Annotated
 
 from pydantic import AfterValidator, Field, model_validator
 
 from rmctl.resources.errors import InvalidField
-from rmctl.resources.kinds.route import HTTP, LISTEN, Name, PortNumber, check_host, check_listen, route_name
+from rmctl.resources.kinds.route import HTTP, Name, PortNumber, RouteEntry, check_host, check_listen
 from rmctl.resources.model import Bool, Frozen, Text
+from rmctl.resources.names import route_name
 from rmctl.resources.quoting import quoted
 from rmctl.resources.resource import Resource, Spec, Status
 from rmctl.resources.selectors import valid_selector
@@ -31,6 +33,15 @@ def _pattern(value: str) -> str:
     except ValueError:
         raise ValueError(f"{quoted(value)} must be a host name, *.DOMAIN, PORT/tcp, PORT/udp or *") from None
     return value.lower()
+
+
+def _network(value: str) -> str:
+    try:
+        if "%" not in value:  # an IPv6 zone may be any text
+            return str(ip_network(value))
+    except ValueError:
+        pass
+    raise ValueError(f"{quoted(value)} must be an IP address, or a network such as 10.0.0.0/8 without host bits")
 
 
 class Acme(Frozen):
@@ -61,6 +72,11 @@ class EdgeSpec(Spec):
     """The port for redirects and ACME challenges. A public authority connects to port 80."""
     https_port: PortNumber = 443
     """The port on which host names are served."""
+    ipv6: Bool = False
+    """Whether the proxies also listen on IPv6. Check first that the nodes' firewall rules cover it."""
+    trusted_proxies: Annotated[tuple[Annotated[Text, AfterValidator(_network)], ...], Field(max_length=1000)] = ()
+    """The addresses or networks of the load balancers or CDN in front of the edge. For their requests, the last address
+    in `X-Forwarded-For` is the client's, and `X-Forwarded-Proto: https` counts as HTTPS."""
     acme: Acme | None = None
     """If set, each host without its own certificate gets one automatically."""
     address: Name | None = None
@@ -81,13 +97,19 @@ class EdgeSpec(Spec):
     def own_ports(self) -> tuple[str, str]:
         return f"{self.http_port}/tcp", f"{self.https_port}/tcp"
 
-    def refusal(self, project: str, claim: str) -> str:
-        """Return why the project may not claim a host or port, or an empty string."""
-        if claim in self.own_ports:
-            return f"the edge uses {claim} for host names"
+    def ports_of(self, proxy: str) -> tuple[str, ...]:
+        """Return the host ports that a proxy needs on every edge node."""
+        return self.own_ports if proxy == HTTP else (proxy,)
+
+    def refusal(self, project: str, route: RouteEntry) -> str:
+        """Return why the project may not have the route's host or port, or an empty string."""
+        if route.listen in self.own_ports:
+            return f"the edge uses {route.listen} for host names"
+        if self.allow is None and route.is_wildcard and route.certificate is None:
+            return "a wildcard needs its own certificate, or an entry in the edge's `allow`"
         patterns = ("*",) if self.allow is None else self.allow.get(project, ())
-        is_host = LISTEN.fullmatch(claim) is None
-        if any(each in ("*", claim) or (is_host and each[0] == "*" and claim.endswith(each[1:])) for each in patterns):
+        is_below = any(each[0] == "*" and (route.host or "").endswith(each[1:]) for each in patterns)
+        if is_below or route.entrance in patterns:
             return ""
         return f"the edge allows project {project} " + (f"only {', '.join(patterns)}" if patterns else "no routes")
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field, model_validator
+from pydantic.alias_generators import to_camel
 
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.job_references import Place
@@ -16,6 +18,11 @@ from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.resource import Resource, Spec, Status
 
 MAX_HOSTS = 200
+MAX_PATH_LENGTH = 200
+MAX_ERROR_PAGE_BYTES = 16 * 1024
+MAX_USERS = 100
+WILDCARD = "*."
+PATH_SEGMENT = re.compile(r"[-A-Za-z0-9._~@]+", re.ASCII)
 DEFAULT_HOLD_SECONDS = 30
 LISTEN = re.compile(r"([1-9][0-9]{0,4})/(tcp|udp)", re.ASCII)
 CHAIN_KEY, PRIVATE_KEY = "tls.crt", "tls.key"
@@ -36,6 +43,38 @@ def check_host(value: str) -> str:
         else "in its ASCII form (xn--)"
     )
     raise ValueError(f"{quoted(value)} must be a host name such as app.example.com, {hint}")
+
+
+def check_host_or_wildcard(value: str) -> str:
+    """Like `check_host`, but also accept `*.example.com`."""
+    if "*" not in value:
+        return check_host(value)
+    if value.startswith(WILDCARD) and len(value) <= MAX_SUBDOMAIN:
+        with suppress(ValueError):
+            return WILDCARD + check_host(value.removeprefix(WILDCARD))
+    raise ValueError(f"{quoted(value)} must be a host name, or a wildcard such as *.example.com")
+
+
+def wildcard_of(host: str) -> str:
+    """Return the wildcard that covers a host. As in a certificate, `*` stands for exactly one label."""
+    return WILDCARD + host.partition(".")[2]
+
+
+def check_path(value: str) -> str:
+    root, *segments = value.removesuffix("/").split("/")
+    is_valid = all(PATH_SEGMENT.fullmatch(segment) and segment not in (".", "..") for segment in segments)
+    if is_valid and value and not root and len(value) <= MAX_PATH_LENGTH:
+        return value
+    raise ValueError(
+        f"{quoted(value)} must be a path such as /api/v1, with at most {MAX_PATH_LENGTH} letters, digits and -._~@,"
+        " and without //, /./ or /../"
+    )
+
+
+def _error_page(value: str) -> str:
+    if not 0 < (size := len(value.encode())) <= MAX_ERROR_PAGE_BYTES:
+        raise ValueError(f"must have 1 to {MAX_ERROR_PAGE_BYTES} bytes, got {size}")
+    return value
 
 
 def check_listen(value: str) -> str:
@@ -61,11 +100,28 @@ class OwnCertificate(Frozen):
     """A secret in the same project, with the chain in `tls.crt` and the private key in `tls.key`, both as PEM."""
 
 
+class BasicAuth(Frozen):
+    """The users who may access a host."""
+
+    secret: Name
+    """A secret in the same project. Each of its keys, at most 100, is a user name, and the value is the password."""
+
+
+def users_problem(secret: str, count: int) -> str:
+    """Return why a secret with this many keys cannot be used for `basicAuth`, or an empty string."""
+    if count > MAX_USERS:
+        return f'secret "{secret}" has {count} users; the limit is {MAX_USERS}'
+    return "" if count else f'secret "{secret}" not found'
+
+
 class RouteEntry(Frozen):
     """A host name or a port that the edge forwards to the job. Set exactly one of `host` and `listen`."""
 
-    host: Annotated[Text, AfterValidator(check_host)] | None = None
-    """A host name, which the edge serves over HTTPS. The job receives plain HTTP."""
+    host: Annotated[Text, AfterValidator(check_host_or_wildcard)] | None = None
+    """A host name, which the edge serves over HTTPS. The job receives plain HTTP. `*.example.com` stands for every name
+    one level below that domain that has no route of its own."""
+    path: Annotated[Text, AfterValidator(check_path)] | None = None
+    """Limits the route to this path and those below it. The longest match wins, and the job receives the whole path."""
     listen: Annotated[Text, AfterValidator(check_listen)] | None = None
     """A port that the edge opens, as `PORT/tcp` or `PORT/udp`."""
     port: PortNumber | None = None
@@ -76,6 +132,16 @@ class RouteEntry(Frozen):
     hold_seconds: Annotated[Int, Field(ge=0, le=60)] | None = None
     """How long the edge holds a request while the entry's last ready job is being updated, restarted or moved. 0 turns
     holds off. Requires `host`, and defaults to 30."""
+    redirect: Annotated[Text, AfterValidator(check_host)] | None = None
+    """A host name to which requests are redirected, with status 308 and the same path, instead of reaching the job."""
+    tls: Bool | None = None
+    """If false, the host is served over plain HTTP, and needs no certificate. Defaults to true."""
+    http2: Bool | None = None
+    """If true, the job receives HTTP/2 without TLS, as gRPC servers expect. Defaults to HTTP/1.1."""
+    basic_auth: BasicAuth | None = None
+    """Requires a user name and password for the whole host. The job does not receive the `Authorization` header."""
+    error_page: Annotated[Text, AfterValidator(_error_page)] | None = None
+    """The HTML that is served with status 503 while the route has no job. At most 16 KiB."""
 
     @model_validator(mode="after")
     def _one_claim(self) -> RouteEntry:
@@ -85,17 +151,64 @@ class RouteEntry(Frozen):
             raise InvalidField("certificate", "requires host; a port is forwarded unchanged")
         if self.hold_seconds and self.host is None:
             raise InvalidField("holdSeconds", "requires host; a port's connections cannot be held")
+        for field in ("path", "redirect", "tls", "http2", "basic_auth", "error_page"):
+            if getattr(self, field) is not None and self.host is None:
+                raise InvalidField(to_camel(field), "requires host; a port is forwarded unchanged")
+        return self
+
+    @model_validator(mode="after")
+    def _tls(self) -> RouteEntry:
+        if not self.has_tls and self.certificate is not None:
+            raise InvalidField("certificate", "cannot be combined with tls: false")
+        if not self.has_tls and self.basic_auth is not None:
+            raise InvalidField("basicAuth", "cannot be combined with tls: false, which would expose the passwords")
+        if self.has_tls and self.is_wildcard and self.certificate is None:
+            raise InvalidField("certificate", f'is required for "{self.host}"; the edge cannot order a wildcard')
+        return self
+
+    @model_validator(mode="after")
+    def _redirect(self) -> RouteEntry:
+        if self.redirect is None:
+            return self
+        if self.redirect == self.host:
+            raise InvalidField("redirect", f'must differ from host, got "{self.host}" for both')
+        for field in ("http2", "error_page", "hold_seconds"):
+            if getattr(self, field):
+                raise InvalidField(to_camel(field), "cannot be combined with redirect, which bypasses the job")
         return self
 
     @property
+    def has_tls(self) -> bool:
+        return self.host is not None and self.tls is not False
+
+    @property
+    def is_wildcard(self) -> bool:
+        return self.host is not None and self.host.startswith(WILDCARD)
+
+    @property
+    def prefix(self) -> str:
+        """The path without a trailing slash, which is empty for the whole host."""
+        return (self.path or "").removesuffix("/")
+
+    @property
     def max_hold_seconds(self) -> int:
-        if self.host is None:
+        if self.host is None or self.redirect is not None:
             return 0
         return DEFAULT_HOLD_SECONDS if self.hold_seconds is None else self.hold_seconds
 
     @property
-    def claim(self) -> str:
+    def entrance(self) -> str:
+        """The host, wildcard or port, all of which belongs to one project."""
         return self.host or self.listen or ""
+
+    @property
+    def claim(self) -> str:
+        """What belongs to one job entry, such as `shop.example.com/api` or `9000/udp`."""
+        return self.entrance + self.prefix
+
+    @property
+    def claim_field(self) -> str:
+        return "host" if self.host else "listen"
 
     @property
     def proxy(self) -> str:
@@ -105,10 +218,11 @@ class RouteEntry(Frozen):
     def protocol(self) -> str:
         return "tcp" if self.listen is None else self.listen[-3:]
 
-
-def route_name(claim: str) -> str:
-    """Return the host name, or a name such as `9000-udp`. The two cannot clash, because a host name has a dot."""
-    return claim.replace("/", "-")
+    def overlaps(self, other: RouteEntry) -> bool:
+        """Return True if both routes have the same host or port, or one's wildcard covers the other's host."""
+        if self.host and other.host and (self.is_wildcard or other.is_wildcard):
+            return wildcard_of(self.host) == wildcard_of(other.host)
+        return self.entrance == other.entrance
 
 
 class RouteSpec(RouteEntry, Spec):
@@ -150,13 +264,24 @@ class Issuance(Frozen):
     """When a failed order is repeated."""
 
 
+class Users(Frozen):
+    """The contents of a route's `basicAuth` secret, without the passwords."""
+
+    names: tuple[str, ...]
+    """The secret's keys."""
+    revision: str
+    """Changes whenever a password does."""
+
+
 class RouteStatus(Status):
     """The observed state of a route."""
 
     certificate: StoredCertificate | None = None
     """The certificate that the edge should serve."""
     issuance: Issuance | None = None
-    """The progress of obtaining that certificate. Unset for a port."""
+    """The progress of obtaining that certificate. Unset for a port, and with `tls: false`."""
+    users: Users | None = None
+    """Whom the edge should let in. Unset without `basicAuth`, and while its secret cannot be used."""
     in_use: tuple[Place, ...] = ()
     """The backends that a responding edge node may still be using. Their jobs wait before they stop."""
     edges: tuple[str, ...] = ()

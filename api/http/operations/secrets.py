@@ -18,7 +18,7 @@ from rmctl.api.http.problems import Problem, bad_request, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, project_of
 from rmctl.api.http.secret_holders import Holder, advise, find_holders, list_held_keys
 from rmctl.api.http.secret_validation import name_errors, value_problem
-from rmctl.controllers.fleet.traffic import secret_written
+from rmctl.controllers.fleet.traffic import secret_changed
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import set_secret
 from rmctl.resources.instants import rfc3339
@@ -75,7 +75,7 @@ class SecretRoutes(RouteGroup):
             indexed = secrets.find_digest(tx, project, name, key)
             digest = digests.replacing(indexed)
             secrets.put(tx, project, name, key, digest)
-            secret_written(tx, project, key)
+            secret_changed(tx, project, name)
             secrets.unmark_managed(tx, project, name, key)
             audit.record_server_action(tx, f"set secret {project}/{name} {key}", by=by)
             outcome = "created" if indexed is None else "configured"
@@ -99,6 +99,7 @@ class SecretRoutes(RouteGroup):
             deleted = secrets.remove(tx, project, name, key, held=held)
             if not deleted:
                 raise Problem(404, "NotFound", (f"key {key} of " if key else "") + f'secret "{name}" not found')
+            secret_changed(tx, project, name)
             audit.record_server_action(tx, f"deleted secret {project}/{name}" + (f" {key}" if key else ""), by=by)
             users = _jobs_by_secret(tx, project)
             used = {

@@ -16,8 +16,8 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_protection import protection_of
-from rmctl.resources.kinds.route import Route, route_name
-from rmctl.resources.names import JobKey, Ref, job_ref
+from rmctl.resources.kinds.route import Route
+from rmctl.resources.names import JobKey, Ref, job_ref, route_name
 from rmctl.resources.reasons import PROTECTED
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx

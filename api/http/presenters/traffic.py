@@ -24,6 +24,10 @@ class RoutePresenter(Presenter[Route]):
         return f"{self.resource.spec.bundle}/{self.resource.spec.job}"
 
     def detail(self) -> str:
+        spec = self.resource.spec
+        return self._state() if spec.host in (None, self.resource.name) else f"{spec.claim} {self._state()}"
+
+    def _state(self) -> str:
         certificate, failed = self.resource.status.certificate, self.true_condition("CertificateFailed")
         if certificate is None:
             return self.ready.message
@@ -34,6 +38,8 @@ class RoutePresenter(Presenter[Route]):
 
     def facts(self) -> Iterable[Fact]:
         route = self.resource
+        if route.spec.host not in (None, route.name):
+            yield Fact("Matches", route.spec.claim)
         yield Fact("Bundle", route.spec.bundle, Ref("bundle", route.spec.bundle, route.project))
         for backend in route.spec.backends:
             yield Fact("Backend", f"{backend.job} at {backend}", job_ref(backend.job, route.project))
@@ -49,6 +55,8 @@ class RoutePresenter(Presenter[Route]):
         route, issuance = self.resource, self.resource.status.issuance
         if issuance is not None and issuance.retry_at is not None:
             return Findings([], (command("reconcile", route.ref),))
+        if self.ready.reason == "NoUsers":
+            return Findings([], (command("secret list", project=route.project),))
         if self.ready.is_warning and (own := route.spec.certificate) is not None:
             return Findings([], tuple(set_secret(route.project, own.secret, key) for key in (CHAIN_KEY, PRIVATE_KEY)))
         proxy = job_ref(f"{service_name(route.spec.proxy)}/primary/{next(iter(route.status.edges), 'none')}", PROJECT)
@@ -89,7 +97,11 @@ class EdgePresenter(Presenter[Edge]):
     def facts(self) -> Iterable[Fact]:
         spec = self.resource.spec
         yield Fact("Nodes", joined(*self.resource.status.nodes) or "none")
-        yield Fact("Ports", f"{spec.http_port} (HTTP), {spec.https_port} (HTTPS)")
+        yield Fact(
+            "Ports", f"{spec.http_port} (HTTP), {spec.https_port} (HTTPS)" + (", also on IPv6" if spec.ipv6 else "")
+        )
+        if spec.trusted_proxies:
+            yield Fact("Trusted proxies", joined(*spec.trusted_proxies))
         yield Fact("ACME", spec.acme.directory if spec.acme else "off")
         if spec.address is not None:
             yield Fact("Address", spec.address, Ref("address", spec.address))

@@ -12,7 +12,7 @@ from rmctl.api.http.envelope import AttachedSecret, Submission, printable
 from rmctl.api.http.problems import bad_request, conflict, invalid
 from rmctl.api.http.secret_validation import name_errors, value_problem
 from rmctl.api.http.services import Caller
-from rmctl.controllers.fleet.traffic import secret_written
+from rmctl.controllers.fleet.traffic import secret_changed
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted
 from rmctl.resources.records.messages import abridged
@@ -161,7 +161,7 @@ def record(tx: Tx, submission: Submission, *, force: bool, audited: Caller | Non
     for key in changed:
         secrets.mark_managed(tx, project, secret.name, key)
         secrets.put(tx, project, secret.name, key, revisions[key])
-        secret_written(tx, project, key)
+        secret_changed(tx, project, secret.name)
         if audited is not None:
             audit.record_server_action(tx, f"set secret {project}/{secret.name} {key}", by=audited.name)
     return SecretChange(secret.name, tuple(changed)) if changed else None

@@ -6,10 +6,11 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 
-from rmctl.controllers.fleet.traffic import list_claims
+from rmctl.controllers.fleet.traffic import claims_of, list_claiming_bundles
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec, Claim
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.route import RouteEntry
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.resource import Spec
 from rmctl.resources.validation import Invalid, parse
@@ -67,6 +68,10 @@ class References:
     def secret(self, project: str, name: str, key: str) -> bool:
         return (project, name, key) in self._secret_keys or secrets.contains(self._tx, project, name, key)
 
+    def secret_keys(self, project: str, name: str) -> Collection[str]:
+        stored = {each.key for each in secrets.list_all(self._tx, project) if each.name == name}
+        return stored | {key for *secret, key in self._secret_keys if secret == [project, name]}
+
     def blob(self, project: str, digest: str) -> bool:
         return blobs.find(self._tx, project, digest) is not None
 
@@ -96,22 +101,22 @@ class References:
     def claimants(self, claim: Claim) -> Sequence[Ref]:
         return self._claims.get(claim, ())
 
-    def routes_except(self, bundle: Ref) -> frozenset[str]:
-        return frozenset(
-            name for (kind, name), refs in self._claims.items() if kind == "route" and set(refs) - {bundle}
-        )
+    def routes_except(self, bundle: Ref) -> Sequence[tuple[Ref, RouteEntry]]:
+        others = ((ref, spec) for ref, spec in self._claiming_bundles.items() if ref != bundle)
+        return [(ref, route) for ref, spec in others for _, route in spec.routes()]
 
     @cached_property
     def _claims(self) -> Mapping[Claim, Sequence[Ref]]:
+        return claims_of(self._claiming_bundles)
+
+    @cached_property
+    def _claiming_bundles(self) -> Mapping[Ref, BundleSpec]:
         """The batch's specs replace the stored ones, so one apply can move a host from one bundle to another."""
-        claims = {
-            claim: [ref for ref in refs if ref not in self._batch] for claim, refs in list_claims(self._tx).items()
-        }
+        bundles = {ref: spec for ref, spec in list_claiming_bundles(self._tx).items() if ref not in self._batch}
         for ref in (ref for ref in self._batch if ref.kind == "bundle"):
             with suppress(Invalid):  # reported when that bundle is admitted
-                for _, claim in parse(BundleSpec, self._batch[ref]).claims():
-                    claims.setdefault(claim, []).append(ref)
-        return claims
+                bundles[ref] = parse(BundleSpec, self._batch[ref])
+        return bundles
 
     def expected_reads(self) -> list[Ref]:
         """Return the batch's resources, and the node services that admission looks up under its bundles' names."""

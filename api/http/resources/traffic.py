@@ -40,8 +40,8 @@ def check_address_unused(tx: Tx, address: Address, _now: bool) -> None:
 
 def warn_of_refused_routes(tx: Tx, before: Edge, after: Edge) -> Iterator[str]:
     for route in resources.list_all(tx, "route"):
-        claim = route.project, route.spec.claim
-        if (refusal := after.spec.refusal(*claim)) and not before.spec.refusal(*claim):
+        refusal = after.spec.refusal(route.project, route.spec)
+        if refusal and not before.spec.refusal(route.project, route.spec):
             yield f"{route.spec.claim} will no longer be served: {refusal}"
 
 

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from rmctl.controllers.fleet.traffic import entrance_label
 from rmctl.controllers.kinds.bundle.failover import FailoverPlan
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.runtime.decision import Apply, Delete
 from rmctl.controllers.workloads.expansion import ExpectedJob
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.controllers.workloads.traffic_fields import backend_port, port_index
-from rmctl.resources.canonical_json import Document, digest_of, without
+from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.route import Route, RouteEntry, route_name
+from rmctl.resources.kinds.route import Route, RouteEntry
 from rmctl.resources.labels import BUNDLE_LABEL, ROUTE_LABEL
-from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.names import Ref, job_display_name, route_name
 
 
 def with_replica_state(
@@ -63,7 +64,7 @@ def route_changes(
             if entry.job_name in plan.unserved:
                 document["heldSwitch"] = plan.held_back
             if before is None or before.document != document:
-                labels = {BUNDLE_LABEL: bundle.name, ROUTE_LABEL: digest_of(route.claim)[:32]}
+                labels = {BUNDLE_LABEL: bundle.name, ROUTE_LABEL: entrance_label(route.entrance)}
                 yield Apply(Ref("route", route_name(route.claim), bundle.project), document, labels)
     yield from (Delete(route.ref) for route in existing.values() if not route.deleting)
 

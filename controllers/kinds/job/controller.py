@@ -74,7 +74,10 @@ def _proxies(tx: Tx, _changed: Route | Edge) -> Sequence[Ref]:
 
 def _route_changed(before: Route, after: Route) -> bool:
     is_same = (before.generation, before.deleting) == (after.generation, after.deleting)
-    return not is_same or before.status.certificate != after.status.certificate
+    return not is_same or (before.status.certificate, before.status.users) != (
+        after.status.certificate,
+        after.status.users,
+    )
 
 
 TABLE_WATCHES = (Watches(Route, _proxies, when=_route_changed), Watches(Edge, _proxies))

@@ -13,22 +13,21 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts, ForgetEffects
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads.disruption import is_serving
-from rmctl.resources.commands import quoted
+from rmctl.resources.commands import quoted, set_secret
 from rmctl.resources.conditions import Cause, Condition, condition, find
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import next_after, rfc3339, whole_milliseconds
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import NodeService
-from rmctl.resources.kinds.route import Route, RouteStatus
-from rmctl.resources.labels import ROUTE_LABEL
+from rmctl.resources.kinds.route import Route, RouteStatus, users_problem
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.reasons import RouteReason, is_ready_reason
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.messages import abridged
-from rmctl.store import listing
+from rmctl.store import listing, resources
 from rmctl.store.db.transaction import Tx
 
 EXPIRY_WARNING_SECONDS = 14 * 24 * HOUR
@@ -49,8 +48,14 @@ def _state_of(proxy: Job) -> object:
     return proxy.status.proxied, is_serving(proxy), proxy.status.deferred
 
 
-def _rivals(tx: Tx, route: Route) -> Sequence[Ref]:
-    return listing.list_refs(tx, "route", (ROUTE_LABEL, route.labels[ROUTE_LABEL]))
+def _overlapping(tx: Tx, route: Route) -> Sequence[Ref]:
+    others = (other for other in resources.list_all(tx, "route") if other.uid != route.uid)
+    return [other.ref for other in others if route.spec.overlaps(other.spec)]
+
+
+def _shared_state(route: Route) -> object:
+    """Return what decides another route's refusal, or the certificate that it shares with this one."""
+    return route.deleting, route.spec.tls, route.spec.certificate, route.status.certificate, route.status.issuance
 
 
 class RouteController:
@@ -59,7 +64,7 @@ class RouteController:
         Watches(Edge),
         Watches(Job, _routes_of_proxy, on=("status", "removal"), when=_proxy_changed),
         Watches(NodeService, _routes_of_proxy, on=("status",)),
-        Watches(Route, _rivals, on=("removal",)),
+        Watches(Route, _overlapping, when=lambda before, after: _shared_state(before) != _shared_state(after)),
     )
 
     def observe(self, resource: Route, reader: FleetReader) -> RouteView:
@@ -67,16 +72,18 @@ class RouteController:
 
     def decide(self, resource: Route, view: RouteView, facts: Facts) -> Decision:
         if resource.deleting:
-            return Decision(cancel=tuple(each.key for each in view.effects if not (each.final or each.cancelled)))
+            return Decision(cancel=_open_effects(view))
         spec, before, now = resource.spec, resource.status, whole_milliseconds(facts.now)
-        step = issuance.advance(resource, view, now) if spec.host else None
+        step = issuance.advance(resource, view, now) if spec.has_tls else None
         certificate = view.stored or (view.previous if view.certificate_name else None)
-        revision = revision_of(table_entry(spec, certificate))
+        revision = revision_of(table_entry(resource, certificate, view.users))
         proxies = () if view.refusal else view.proxies
         edges = tuple(job.spec.job_name for job in proxies if job.status.proxied.get(resource.name) == revision)
         is_confirmed = len(edges) == len(proxies)
         in_use = spec.backends if is_confirmed else tuple(dict.fromkeys((*spec.backends, *before.in_use)))
-        status = RouteStatus(certificate=certificate, issuance=step and step.issuance, in_use=in_use, edges=edges)
+        status = RouteStatus(
+            certificate=certificate, issuance=step and step.issuance, users=view.users, in_use=in_use, edges=edges
+        )
         reason, message = _state(resource, status, view, now)
         ready = condition("Ready", is_ready_reason("route", reason), reason, message)
         ready = ready.because_of(_cause(resource, reason, view))
@@ -87,11 +94,15 @@ class RouteController:
             updated(status, observed_generation=resource.generation, conditions=reported),
             changes=(ForgetEffects(tuple(record for record in view.effects if record.final)),),
             effects=step.effects if step else (),
-            cancel=step.cancel if step else (),
+            cancel=step.cancel if step else _open_effects(view),
             events=_events(before, status),
             enqueue=tuple(job_ref(place.job, resource.project) for place in before.in_use if place not in in_use),
             requeue_after=None if next_check is None else next_check - now,
         )
+
+
+def _open_effects(view: RouteView) -> tuple[str, ...]:
+    return tuple(each.key for each in view.effects if not (each.final or each.cancelled))
 
 
 def _state(route: Route, status: RouteStatus, view: RouteView, now: float) -> tuple[RouteReason, str]:
@@ -111,6 +122,23 @@ def _state(route: Route, status: RouteStatus, view: RouteView, now: float) -> tu
         return "Unreachable", f"is unreachable, because {broken}"
     if status.issuance is not None and (certificate is None or now >= certificate.not_after):
         return "NoCertificate", f"has no valid certificate: {status.issuance.message or 'it has expired'}"
+    if spec.basic_auth is not None and status.users is None:
+        secret = spec.basic_auth.secret
+        remedy = "" if view.passwords else f": {set_secret(route.project, secret, 'USER')}"
+        return "NoUsers", f"lets nobody in, because {users_problem(secret, len(view.passwords))}{remedy}"
+    if spec.redirect is None and (unserved := _backend_state(route, status, view)):
+        return unserved
+    if behind := next((job for job in view.proxies if job.spec.job_name not in status.edges), None):
+        if (deferred := behind.status.deferred) is not None and deferred.cause == "reload":
+            return "NoEdge", f"is out of date on {behind.spec.job_name}: {deferred.message}"
+        return "Reloading", f"is waiting for the proxy on {behind.spec.job_name} to reload"
+    target = f"redirects to {spec.redirect}" if spec.redirect else f"leads to {counted(len(spec.backends), 'job')}"
+    return "Serving", f"{target} through {counted(len(status.edges), 'edge node')}{problem}"
+
+
+def _backend_state(route: Route, status: RouteStatus, view: RouteView) -> tuple[RouteReason, str] | None:
+    """Return why no job is receiving the route's traffic."""
+    spec = route.spec
     if spec.held_switch:
         return "NoBackend", f"has no usable job: {spec.held_switch}"
     if spec.hold_until is not None:
@@ -124,12 +152,7 @@ def _state(route: Route, status: RouteStatus, view: RouteView, now: float) -> tu
         places = abridged([f"{place.job} at {place}" for place in spec.backends], MAX_NAMED_BACKENDS)
         advice = "check that it listens on that address, and that no firewall is in the way"
         return "NoBackend", f"has no usable job: the proxy on {failing} cannot connect to {places}; {advice}"
-    if behind := next((job for job in view.proxies if job.spec.job_name not in status.edges), None):
-        if (deferred := behind.status.deferred) is not None and deferred.cause == "reload":
-            return "NoEdge", f"is out of date on {behind.spec.job_name}: {deferred.message}"
-        return "Reloading", f"is waiting for the proxy on {behind.spec.job_name} to reload"
-    served = f"leads to {counted(len(spec.backends), 'job')} through {counted(len(status.edges), 'edge node')}"
-    return "Serving", served + problem
+    return None
 
 
 def _cause(route: Route, reason: str, view: RouteView) -> Ref | Cause | None:
@@ -137,6 +160,10 @@ def _cause(route: Route, reason: str, view: RouteView) -> Ref | Cause | None:
     edge = None if view.edge is None else view.edge.ref
     if reason == "NoBackend":
         return Ref("bundle", route.spec.bundle, route.project)
+    if reason == "NoUsers" and route.spec.basic_auth is not None and not view.passwords:
+        return Cause.of(Ref("secret", route.spec.basic_auth.secret, route.project), "Missing")
+    if reason == "NoCertificate" and view.orderer is not None:
+        return view.orderer.ref
     if reason == "NoCertificate" and not view.source:
         own = route.spec.certificate
         return edge if own is None else Cause.of(Ref("secret", own.secret, route.project), "Missing")

@@ -28,7 +28,7 @@ def advance(route: Route, view: RouteView, now: float) -> Step:
     issuance, stored, is_own = route.status.issuance or Issuance(), view.stored, route.spec.certificate is not None
     if issuance.failed_source != view.source:
         issuance = Issuance(steps=issuance.steps)
-    request = {"name": view.certificate_name, "source": view.source, "host": route.name}
+    request = {"name": view.certificate_name, "source": view.source, "host": route.spec.host}
     for record in view.effects:
         is_current = not view.refusal and all(record.request[field] == value for field, value in request.items())
         if not record.final:
@@ -69,6 +69,10 @@ def _after(issuance: Issuance, record: EffectRecord, now: float, *, retries: boo
 def _find_obstacle(route: Route, view: RouteView) -> str:
     if view.refusal:
         return view.refusal
+    if view.orderer is not None:
+        progress = view.orderer.status.issuance
+        waiting = f"waiting for {view.orderer.ref}, which has the same host"
+        return f"{waiting}: {progress.message}" if progress and progress.message else waiting
     if route.spec.certificate is not None:
         secret = route.spec.certificate.secret
         needed = f'secret "{secret}" needs the keys {CHAIN_KEY} and {PRIVATE_KEY}'

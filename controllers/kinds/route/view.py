@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.traffic import find_edge, refusal_of
+from rmctl.controllers.fleet.traffic import find_edge, list_overlapping, refusal_of, seniority
 from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.edge import Edge, service_name
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import PROJECT, NodeService
-from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY, Route
-from rmctl.resources.labels import ROUTE_LABEL
+from rmctl.resources.kinds.route import CHAIN_KEY, MAX_USERS, PRIVATE_KEY, Route, Users
 from rmctl.resources.names import Ref
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.effect import EffectRecord
@@ -36,6 +36,16 @@ class RouteView:
     """The revision of the route's own secret, or the edge's account. Empty while that is missing."""
     failing: Sequence[str] = ()
     """The edge nodes whose proxy cannot connect to any of the route's backends."""
+    orderer: Route | None = None
+    """The older route of the same host that obtains their certificate, if any."""
+    passwords: Mapping[str, str] = field(default_factory=dict)
+    """The digest of each user's password in the `basicAuth` secret."""
+
+    @property
+    def users(self) -> Users | None:
+        if not 0 < len(self.passwords) <= MAX_USERS:
+            return None
+        return Users(names=tuple(sorted(self.passwords)), revision=fingerprint(dict(self.passwords))[:16])
 
     @property
     def address(self) -> Ref | None:
@@ -50,16 +60,17 @@ def observe(route: Route, reader: FleetReader) -> RouteView:
     edge, spec, name = find_edge(reader), route.spec, service_name(route.spec.proxy)
     certificate, source = "", ""
     if spec.certificate is not None:
-        secret, certificate = spec.certificate.secret, name_for("own", route.project, route.name)
+        secret, certificate = spec.certificate.secret, name_for("own", route.project, spec.entrance)
         digests = [reader.secret_digest(route.project, secret, key) or "" for key in (CHAIN_KEY, PRIVATE_KEY)]
         source = "-".join(digests) if all(digests) else ""
-    elif spec.host and edge is not None and edge.spec.acme is not None:
-        certificate, source = name_for("acme", edge.spec.acme.directory, route.name), edge.status.thumbprint
+    elif spec.has_tls and edge is not None and edge.spec.acme is not None:
+        certificate, source = name_for("acme", edge.spec.acme.directory, spec.entrance), edge.status.thumbprint
     proxies = [job for job in reader.bundle_jobs(name, PROJECT) if job.spec.proxy and is_serving(job)]
     agents = filter(None, (reader.facts(job.spec.job_name) for job in proxies if spec.host))
+    overlapping = list_overlapping(reader, spec)
     return RouteView(
         edge,
-        "" if edge is None else refusal_of(route, edge, reader.by_label(Route, ROUTE_LABEL, route.labels[ROUTE_LABEL])),
+        "" if edge is None else refusal_of(route, edge, overlapping),
         reader.by_name(NodeService, name),
         proxies,
         reader.effects(route.uid),
@@ -68,4 +79,17 @@ def observe(route: Route, reader: FleetReader) -> RouteView:
         reader.certificate(route.status.certificate.id) if route.status.certificate else None,
         source,
         [facts.node for facts in agents if route.name in facts.hosts_without_backend],
+        _find_orderer(route, overlapping),
+        reader.secret_digests(route.project, spec.basic_auth.secret) if spec.basic_auth else {},
     )
+
+
+def _find_orderer(route: Route, overlapping: Sequence[Route]) -> Route | None:
+    """Concurrent orders for one host would overwrite each other's key, and count against the authority's limits."""
+
+    def certificate_of(each: Route) -> object:
+        return each.project, each.spec.host, each.spec.has_tls, each.spec.certificate
+
+    sharing = (other for other in overlapping if not other.deleting and certificate_of(other) == certificate_of(route))
+    oldest = min(sharing, key=seniority, default=route)
+    return None if oldest.uid == route.uid else oldest

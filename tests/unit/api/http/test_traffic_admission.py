@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import json
+from functools import partial
+
 import httpx
 import pytest
 
 from rmctl.api.http.services import Caller
 from rmctl.controllers.admission.missing_references import not_found
 from rmctl.store import resources
+from rmctl.store.auth import secrets
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.http_serving import API, a_document, serving
 from tests.support.job_stage import a_job
@@ -21,8 +25,16 @@ def a_site(name="site", project="default", bundle=None, **entry):
     return a_document("bundle", name, spec, project=project)
 
 
-def to(host, name="site", project="default"):
-    return a_site(name, project, routes=[{"host": host}])
+def to(host, name="site", project="default", **settings):
+    return a_site(name, project, routes=[{"host": host, **settings}])
+
+
+def plain(host, name="site", project="default", **settings):
+    return to(host, name, project, tls=False, **settings)
+
+
+def an_edge(**spec):
+    return a_document("edge", "edge", {"nodes": "edge=yes", **spec})
 
 
 @pytest.fixture(scope="module")
@@ -34,18 +46,66 @@ def server():
             a_document("address", "mine", {"ip": "192.0.2.10"}),
             a_document("address", "theirs", {"ip": "192.0.2.11", "project": "other"}),
             to("taken.example.com", "secret-name", "other"),
+            plain("*.theirs.example.com", "secret-name-2", "other"),
             to("shop.example.com", "shop"),
         ).raise_for_status()
+        for name, key in (("staff", "alice"), ("star", "tls.crt"), ("star", "tls.key")):
+            server.store.write(partial(secrets.put, project="default", name=name, key=key, digest="1"))
         yield server
 
 
 NOT_A_HOST = ("a.example.com\n    server x", "a.example.com #", "${HOME}.example.com", "https://a.example.com", "web")
-NOT_A_HOST += ("*.example.com", "a.example.com:443", "a.example.com.", "192.0.2.1", "a" * 64 + ".com", "\u212a.com", "")
+NOT_A_HOST += ("*.com", "a.*.com", "*a.b.com", "*.*.b.com", "*")
+NOT_A_HOST += ("a.example.com:443", "a.example.com.", "192.0.2.1", "a" * 64 + ".com", "\u212a.com", "")
+NOT_A_PATH = (
+    "",
+    "api",
+    "//",
+    "/a//b",
+    "/a/../b",
+    "/a b",
+    "/a\n",
+    "/%61",
+    "/a?b",
+    "/a#",
+    "/${A}",
+    "/a'",
+    "/é",
+    "/a" * 101,
+)
+NOT_A_NETWORK = ("", "cdn.example.com", "10.0.0.1/8", "10.0.0.0/33", "10.0.0.0/8\n", "fe80::1%x\nbackend y")
+STAFF = {"basicAuth": {"secret": "staff"}}
 
 
 @pytest.mark.parametrize(
     ("document", "code", "text"),
     [
+        *((to("a.example.com", path=path), 422, "must be a path such as") for path in NOT_A_PATH),
+        *((an_edge(trustedProxies=[network]), 422, "must be an IP address") for network in NOT_A_NETWORK),
+        (to("a.example.com", redirect="https://b.example.com"), 422, "must be a host name"),
+        (to("a.example.com", redirect="A.example.com"), 422, "must differ from host"),
+        (to("a.example.com", redirect="b.example.com", http2=True), 422, "cannot be combined with redirect"),
+        (to("a.example.com", errorPage="é" * 8193), 422, "1 to 16384 bytes, got 16386"),
+        (to("a.example.com", basicAuth={"secret": "nobody"}), 422, "rmctl secret set nobody USER"),
+        (to("a.example.com", project="other", **STAFF), 422, "not found"),
+        (plain("a.example.com", **STAFF), 422, "would expose the passwords"),
+        (plain("a.example.com", certificate={"secret": "star"}), 422, "cannot be combined with tls: false"),
+        (a_site(routes=[{"listen": "9000/udp", "tls": False}]), 422, "requires host"),
+        (to("*.mine.example.com"), 422, "cannot order a wildcard"),
+        (to("taken.example.com", path="/api"), 409, "already used by another project"),
+        (plain("*.example.com"), 409, "covers another project's host"),
+        (plain("*.theirs.example.com", path="/api"), 409, "already used by another project"),
+        (to("a.theirs.example.com", path="/api"), 409, "is covered by another project's wildcard"),
+        (to("shop.example.com", path="/"), 409, "already used by bundle/shop"),
+        (to("shop.example.com", path="/admin", **STAFF), 422, "basicAuth: must be the same for all routes"),
+        (plain("shop.example.com", path="/api"), 422, "tls: must be the same for all routes"),
+        (to("shop.example.com", path="/api", certificate={"secret": "star"}), 422, "certificate: must be the same"),
+        (a_site(routes=[{"host": "a.example.com", "path": path} for path in ("/a", "/a/")]), 422, "in this bundle"),
+        (
+            a_site(routes=[{"host": "a.example.com"}, {"host": "a.example.com", "path": "/a", **STAFF}]),
+            422,
+            "routes[1].basicAuth: must be the same",
+        ),
         *((to(host), 422, "must be a host name") for host in NOT_A_HOST),
         (to("TAKEN.example.com"), 409, "already used by another project"),
         (to("shop.example.com"), 409, "already used by bundle/shop"),
@@ -83,6 +143,43 @@ def test_one_apply_may_move_a_host_but_not_claim_it_twice(server):
     dry = {"dryRun": True}
     assert server.apply(to("a.example.com", "x"), to("a.example.com", "y"), **dry).status_code == 409
     assert server.apply(to("shop.example.com", "new"), a_site("shop"), **dry).status_code == 200
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "code"),
+    [
+        (to("a.example.com", "x"), to("a.example.com", "y", path="/api"), 200),
+        (to("a.example.com", "x"), to("a.example.com", "y", "other", path="/api"), 409),
+        (plain("*.new.example.com", "x"), to("a.new.example.com", "y"), 200),
+        (plain("*.new.example.com", "x"), to("a.new.example.com", "y", "other"), 409),
+        (plain("*.new.example.com", "x"), to("a.b.new.example.com", "y", "other"), 200),
+        (plain("*.new.example.com", "x"), to("new.example.com", "y", "other"), 200),
+        (plain("*.example.com", "x"), a_site("secret-name", "other"), 200),
+        (to("a.example.com", "x"), to("a.example.com", "y", path="/api", **STAFF), 422),
+        (to("shop.example.com", "shop", **STAFF), to("shop.example.com", "y", path="/api", **STAFF), 200),
+        (an_edge(), plain("*.new.example.com"), 422),
+        (an_edge(), to("*.new.example.com", certificate={"secret": "star"}), 200),
+    ],
+)
+def test_the_documents_of_one_apply_are_checked_against_each_other(server, first, second, code):
+    responses = [server.apply(*documents, dryRun=True) for documents in ((first, second), (second, first))]
+    assert [response.status_code for response in responses] == [code, code], responses[0].text
+
+
+@pytest.mark.parametrize(("distinct", "code"), [(32, 200), (33, 422)])
+def test_all_error_pages_together_must_fit_into_a_message_to_the_agent(server, distinct, code):
+    def pages(name, count):
+        routes = [{"host": f"{name}{n}.example.com", "errorPage": f"{name}{n % count:16383}"} for n in range(40)]
+        return a_site(name, routes=routes)
+
+    response = server.apply(pages("x", 32), pages("y", distinct), dryRun=True)
+    assert (response.status_code, "error pages would have 1064960 bytes" in response.text) == (code, code == 422)
+
+
+def test_an_error_page_must_be_valid_unicode(server):
+    body = json.dumps({"documents": [to("a.example.com", errorPage="\ud800")], "dryRun": True})
+    response = server.client.post(f"{API}/batch", content=body, headers={"Content-Type": "application/json"})
+    assert response.status_code in (400, 422), response.text
 
 
 @pytest.mark.parametrize(("kind", "spec"), [("edge", {"nodes": ""}), ("address", {"ip": "192.0.2.12"})])
