@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.placement.amounts import Amounts
 from rmctl.placement.node import Claim, NodeView
+from rmctl.resources.ports import find_conflict
 
 
 class Service(NamedTuple):
@@ -22,6 +23,8 @@ class Service(NamedTuple):
     """Labels that a node needs to run the job. Not checked until the node has booted and reported its labels."""
     selects: Callable[[str, str, Mapping[str, str]], bool]
     owner: Callable[[str], str]
+    is_proxy: bool = False
+    """Whether the service belongs to the edge."""
 
 
 def expected_service_claims(services: Iterable[Service], node: NodeView) -> tuple[Claim, ...]:
@@ -33,3 +36,10 @@ def expected_service_claims(services: Iterable[Service], node: NodeView) -> tupl
         if service.selects(node.pool, node.tier, labels)
         and not (node.booted and any(node.label(name) is None for name in service.requires))
     )
+
+
+def find_edge_port(ports: Sequence[str], services: Iterable[Service], nodes: Iterable[NodeView]) -> str | None:
+    """Return a port that the edge needs on one of these nodes, and that overlaps with `ports`."""
+    proxies = [service for service in services if service.is_proxy and find_conflict(service.ports, ports)]
+    claims = (claim for node in (nodes if proxies else ()) for claim in expected_service_claims(proxies, node))
+    return next((find_conflict(claim.ports, ports) for claim in claims), None)

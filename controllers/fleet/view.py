@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from rmctl.controllers.fleet.edge_ports import EdgePorts
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
 from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.fleet.waiters import Waiters
@@ -21,11 +22,13 @@ from rmctl.placement.filters import DEDICATED, accepts_some_tenant
 from rmctl.placement.services import Service
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.counted import counts_of
+from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import Needs, NodeService, NodeServiceSpec, owner_on
 from rmctl.resources.kinds.pool import Pool, PoolSpec
 from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.kinds.route import Route
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation, is_available
@@ -89,6 +92,7 @@ class Fleet:
         self.waiters = Waiters()
         self._services: dict[str, tuple[NodeServiceSpec, Needs]] = {}
         """The node services whose requirements have been computed, keyed by name."""
+        self._edge_ports = EdgePorts()
         self._preempting: dict[str, Reservation] = {}
         """The reservations that are preempting others, keyed by uid."""
         self.unbooked: dict[str, Reservation] = {}
@@ -193,6 +197,9 @@ class Fleet:
         for service in resources.list_all(tx, "node-service"):
             assert isinstance(service, NodeService)
             self._update_service(service)
+        for resource in (*resources.list_all(tx, "edge"), *resources.list_all(tx, "route")):
+            assert isinstance(resource, Edge | Route)
+            self._update_edge_ports(resource, exists=True)
         self._capacities = ledger.all_capacities(tx)
         self._blocks = ledger.all_blocks(tx)
         self._devices = {node: node_devices_of(devices) for node, devices in device_bookings.all_devices(tx).items()}
@@ -287,6 +294,8 @@ class Fleet:
                 self._update_pool(resource)
             case NodeService():
                 self._update_service(resource)
+            case Edge() | Route():
+                self._update_edge_ports(resource, exists=True)
             case Job() | Reservation():
                 self._update_backlog(resource)
             case _:
@@ -314,8 +323,17 @@ class Fleet:
             del self._services[service.name]
         else:
             return
-        self.view.put_services(service_of(name, spec, needs) for name, (spec, needs) in sorted(self._services.items()))
-        for pool in self._pools if service.spec.pool is None else (service.spec.pool,):
+        self._put_services(self._pools if service.spec.pool is None else (service.spec.pool,))
+
+    def _update_edge_ports(self, resource: Edge | Route, *, exists: bool) -> None:
+        before, self._edge_ports = self._edge_ports, self._edge_ports.after(resource, exists=exists)
+        if before != self._edge_ports:
+            self._put_services(self._pools)
+
+    def _put_services(self, changed_pools: Iterable[str]) -> None:
+        services = [service_of(name, spec, needs) for name, (spec, needs) in sorted(self._services.items())]
+        self.view.put_services([*services, *self._edge_ports.services_except(self._services)])
+        for pool in changed_pools:
             self.backlog(pool).unblock()
 
     def _update_backlog(self, job: Pending) -> None:
@@ -360,6 +378,8 @@ class Fleet:
                 self._pools.pop(resource.name, None)
             case NodeService() if resource.name in self._services:
                 self._update_service(resource)
+            case Edge() | Route():
+                self._update_edge_ports(resource, exists=False)
             case Job() | Reservation():
                 self.backlog(resource.spec.pool).drop(resource.uid)
                 if isinstance(resource, Job):
@@ -423,6 +443,7 @@ def service_of(name: str, spec: NodeServiceSpec, needs: Needs) -> Service:
         needs.labels,
         spec.selects,
         partial(owner_on, name),
+        is_proxy=spec.proxy is not None,
     )
 
 

@@ -27,6 +27,7 @@ from rmctl.placement import FleetView, Placed, PoolPolicy, Provision, Request, c
 from rmctl.placement.explain.suggestions import would_fit
 from rmctl.placement.explain.trace import describe_plan, format_trace, trace_of
 from rmctl.placement.request import CAPABILITY_PREFIX
+from rmctl.placement.services import find_edge_port
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.cron import next_time
@@ -208,6 +209,10 @@ class JobPreviews:
         base = Preview(
             subject.name, subject.node, node.tier if node else None, f"is running on {subject.node}", "runs", tree=tree
         )
+        ports = () if job.spec.proxy else job.spec.requirements.host_ports
+        if port := find_edge_port(ports, reader.fleet().services, [node] if node else []):
+            warning = f"holds {port} on {subject.node}, so the edge cannot listen there: give the job another host port"
+            base = replace(base, warnings=(warning,))
         if before.status.peers != job.status.peers and before.status.instance_id != job.status.instance_id:
             return replace(base, message="the addresses that it uses would change", outcome="restarts")
         if files := changed_files(before.spec, subject.spec):

@@ -9,6 +9,7 @@ from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.provisioning import machine_for
 from rmctl.placement.request import Request
 from rmctl.placement.reservations import reserved_shares
+from rmctl.placement.services import find_edge_port
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.ports import find_overlap, is_range
 
@@ -28,7 +29,10 @@ def launch_blocked_clause(request: Request, fleet: FleetView, policy: PoolPolicy
 
 
 def port_conflict_clause(request: Request, fleet: FleetView) -> str:
-    """Return a hint if the job's own replicas hold a port that it needs, or ""."""
+    """Return a hint if the job's own replicas or the edge hold a port that it needs, or ""."""
+    nodes_in_pool = () if request.service else fleet.index(request.pool).members.values()
+    if edge_port := find_edge_port(request.asked_ports, fleet.services, nodes_in_pool):
+        return f"; the edge needs {edge_port} on its nodes: give the job another host port"
     for port in request.ports:
         nodes = {name for owner in request.members for name in fleet.nodes_of(owner)}
         taken = [node for node in map(fleet.node, nodes) if node is not None and find_overlap(port, node.taken_ports)]
