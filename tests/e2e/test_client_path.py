@@ -112,8 +112,8 @@ def test_a_port_that_the_holder_cannot_open_is_unreachable(fleet: TrafficFleet) 
     serve(fleet)
     for node, port in (("a", 5432), ("b", 5433)):
         requirements = {"requiredCapacity": 0.5, "requiredHostPorts": [f"{port}/tcp"]}
-        entry = a_job_entry(node=node, requirements=requirements, routes=[{"listen": f"{port}/tcp"}])
-        fleet.apply(f"bundle/on-{node}", a_bundle(entry))
+        for routes in ([], [{"listen": f"{port}/tcp"}]):  # the job has taken the port before the edge needs it
+            fleet.apply(f"bundle/on-{node}", a_bundle(a_job_entry(node=node, requirements=requirements, routes=routes)))
     fleet.advance(2)
     holder = "a, which holds address/front"
     assert [fleet.condition(f"route/{port}-tcp") for port in (5432, 5433)] == [
