@@ -26,6 +26,7 @@ from tests.support.waiting import TIMEOUT_SECONDS, until
 pytestmark = [pytest.mark.needs("root", "ip", "haproxy"), pytest.mark.timeout(900)]
 APP = (ROOT / "tests/support/plain_app.py").read_text()
 WEB, ROUTE = "job/shop/primary/web", f"route/{HOST}"
+WAIT = ("--wait", "--timeout=90s")
 CONTAINER = pytest.param("container", marks=[pytest.mark.night, pytest.mark.needs(*NETWORK_PROGRAMS, "postgres")])
 
 
@@ -49,7 +50,7 @@ class Site:
         lan.apply("edge", "edge", {"nodes": "edge=yes"})
         lan.set_certificate("lan", HOST)
 
-    def deploy(self, version, *flags, **entry):
+    def deploy(self, version, *, wait=True, **entry):
         fields = {"command": ["/usr/bin/python3", "-Sc", APP, "8101", str(self.directory)], "routes": [OWN]}
         port = "8101/tcp"
         if self.has_image:
@@ -58,12 +59,12 @@ class Site:
             fields |= {"image": database_site.IMAGE, "container": container | {"stopSignal": "SIGTERM"}}
         job = a_job_entry(
             env={"VERSION": str(version)},
-            readiness={"tcp": 8000 if self.has_image else 8101, "periodSeconds": 0.2},
+            readiness={"tcp": 8101, "periodSeconds": 0.2},
             requirements={"requiredCapacity": 0.1, "requiredHostPorts": [port]},
             **fields | entry,
         )
-        self.lan.apply("bundle", "shop", a_bundle(job, pool="default"), *flags)
-        if flags:
+        self.lan.apply("bundle", "shop", a_bundle(job, pool="default"), *WAIT if wait else ())
+        if wait:
             self.lan.wait(ROUTE, "Serving")
 
     def send(self, number, path="/"):
@@ -80,7 +81,7 @@ class Site:
         """Return once the new instance is running, but is being kept from becoming ready."""
         before = self.lan.get(WEB)["status"]["instanceId"]
         (self.directory / "pause").touch()
-        self.deploy(version, **entry)
+        self.deploy(version, wait=False, **entry)
         until(lambda: self.lan.get(WEB)["status"], lambda job: job.get("pid") and job.get("instanceId") != before)
         assert self.lan.ready(ROUTE)["reason"] == "Holding"
 
@@ -133,7 +134,7 @@ def steady_clients(site, *paths, method="POST", pause_seconds=0.02):
 
 
 def test_a_lone_job_finishes_its_open_request_and_its_successor_serves_the_held_ones(site):
-    site.deploy(1, "--wait")
+    site.deploy(1)
     slow = site.send(0, "/6")
     until(site.posts)
     site.restart_behind_a_hold(2, routes=[OWN | {"holdSeconds": 60}])
@@ -148,12 +149,12 @@ def test_a_lone_job_finishes_its_open_request_and_its_successor_serves_the_held_
 
 @pytest.mark.night
 def test_updates_a_restart_and_a_drain_fail_no_request(site):
-    site.deploy(0, "--wait")
+    site.deploy(0)
     with steady_clients(site, "/", "/3") as results:
         for version in (1, 2, 3):
-            site.deploy(version, "--wait")
-        site.lan.ok("restart", "shop", "--wait")
-        site.lan.ok("drain", site.lan.get(WEB)["status"]["node"], "--wait")
+            site.deploy(version)
+        site.lan.ok("restart", "shop", *WAIT)
+        site.lan.ok("drain", site.lan.get(WEB)["status"]["node"], *WAIT)
         site.lan.wait(ROUTE, "Serving")
         until(lambda: len(results) >= 500)
     assert Counter(results.values()) == {200: len(results)}
@@ -163,7 +164,7 @@ def test_updates_a_restart_and_a_drain_fail_no_request(site):
 
 @pytest.mark.night
 def test_held_requests_fail_when_the_replacement_exits_and_a_stop_waits_only_as_long_as_needed(site):
-    site.deploy(1, "--wait", drainSeconds=1)
+    site.deploy(1, drainSeconds=1)
     endless = site.send(0, "/600")
     until(site.posts)
     site.restart_behind_a_hold(2, drainSeconds=1, routes=[OWN | {"holdSeconds": 60}])
@@ -177,10 +178,10 @@ def test_held_requests_fail_when_the_replacement_exits_and_a_stop_waits_only_as_
 
     (site.directory / "fail").unlink()
     patient = {"drainSeconds": 600, "routes": [OWN | {"holdSeconds": 0}]}
-    site.deploy(3, "--wait", **patient)
+    site.deploy(3, **patient)
     with closing(site.send(21)) as idle:
         idle.getresponse().read()
-        site.deploy(4, "--wait", "--timeout=60s", **patient)
+        site.deploy(4, **patient)
 
 
 @pytest.mark.night
@@ -201,7 +202,7 @@ def test_the_web_app_example_fails_no_request_without_its_sigterm_handler():
         def apply(**fields):
             web.update(fields)
             (example / "app.yaml").write_text(json.dumps(bundle))
-            lan.ok("apply", "-f", str(example / "app.yaml"), "--wait")
+            lan.ok("apply", "-f", str(example / "app.yaml"), *WAIT)
 
         def web_jobs():
             jobs = json.loads(lan.ok("get", "jobs", "-o", "json"))["items"]
@@ -213,9 +214,9 @@ def test_the_web_app_example_fails_no_request_without_its_sigterm_handler():
         visits = steady_clients(site, "/", method="GET", pause_seconds=0.2)
         with visits as counted, steady_clients(site, "/healthz", method="GET") as checks:
             apply(env=web["env"] | {"VERSION": "2"})
-            lan.ok("undo", "bundle/visits", "--wait")
+            lan.ok("undo", "bundle/visits", *WAIT)
             del web["env"]["VERSION"]
-            lan.ok("drain", max(job["status"]["node"] for job in web_jobs()), "--wait")
+            lan.ok("drain", max(job["status"]["node"] for job in web_jobs()), *WAIT)
             apply(count=1)
             until(lambda: len(web_jobs()) == 1)
             until(lambda: len(counted) + len(checks) >= 5000, timeout=300)

@@ -46,6 +46,7 @@ from tests.simulation.preemption_laws import MakingWayLaws, PreemptionLaws
 from tests.simulation.profiles import PROVIDER_FAILURES, Profile, a_fast_cloud
 from tests.simulation.queue_laws import QueueLaws
 from tests.simulation.replica_laws import PrivateNetworkLaws
+from tests.simulation.request_laws import RequestLaws
 from tests.simulation.serving_laws import ServingLaws
 from tests.simulation.stop_laws import StopLaws
 from tests.simulation.traffic_laws import TrafficLaws
@@ -105,7 +106,7 @@ def _sometimes(step: Step) -> Step:
 _TRAFFIC: dict[str, Any] = {
     "traits": [trait for trait in _own(traffic_mix.TRAITS, traffic_mix) if trait.name != "count"],
     "mix": traffic_mix.TrafficMix,
-    "laws": (FailoverLaws, TrafficLaws),
+    "laws": (FailoverLaws, TrafficLaws, RequestLaws),
     "settings": {"traffic": True},
 }
 _TRAFFIC_ACTIONS = _own(traffic_mix.ACTIONS, traffic_mix)

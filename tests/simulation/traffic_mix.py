@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -165,6 +166,20 @@ def port_route(mix: Mix) -> None:
     mix.web["routes"].append({"listen": "9000/tcp"})
 
 
+@register(TRAITS, 0.7, requires=("edge",), has_own_stream=True)
+def open_requests(mix: Mix) -> None:
+    """Every instance has a request open when it is stopped, which may outlast `drainSeconds`."""
+    random = mix.stream_of("request times")
+    mix.world.request_seconds = random.choice((1.0, 5.0, math.inf))
+    mix.web["drainSeconds"] = random.choice((3, 8, 20))
+
+
+@register(TRAITS, 0.4, requires=("edge",), has_own_stream=True)
+def hold_seconds(mix: Mix) -> None:
+    """Without this trait, routes hold for their default time."""
+    mix.web["routes"][0]["holdSeconds"] = mix.stream_of("hold times").choice((0, 3, 60))
+
+
 @register(TRAITS, 0.6, requires=("edge",), excludes=("job_address",))
 def edge_address(mix: Mix) -> None:
     _others(mix)[ADDRESS] = {"ip": IP}
@@ -301,8 +316,11 @@ def crash_web(mix: Mix) -> None:
 
 @register(ACTIONS, 2, requires=("edge",))
 def drop_routes(mix: Mix) -> None:
+    drain_seconds = mix.web.pop("drainSeconds", None)  # it requires a route
     with mix.temporarily(mix.web, "routes", []):
         mix.apply()
+    if drain_seconds is not None:
+        mix.web["drainSeconds"] = drain_seconds
 
 
 @register(ACTIONS, 1.5, requires=("job_address",))

@@ -46,6 +46,7 @@ from tests.simulation.prediction_laws import PredictionLaws
 from tests.simulation.profiles import PROFILES, Profile
 from tests.simulation.readiness_laws import ReadinessLaws
 from tests.simulation.rented import Rented
+from tests.simulation.request_laws import RequestLaws
 from tests.simulation.scheduler import Scheduler
 from tests.simulation.server import SimServer
 from tests.simulation.traffic_laws import TrafficLaws
@@ -73,6 +74,8 @@ class World:
 
     def __init__(self, seed: int, profile: Profile | str = "all", *, postgres: bool = False) -> None:
         self.seed = seed
+        self.request_seconds = 0.0
+        """How long the open requests of a routed instance last, once it is stopped."""
         self.profile = PROFILES[profile] if isinstance(profile, str) else profile
         self.groups = groups.draw(seed) if self.profile.combines_groups else ()
         self.profile = groups.adjust(self.profile, self.groups)
@@ -115,7 +118,7 @@ class World:
         mix = mix_of(self.groups) if self.groups else mix
         self.mix = mix(self) if self.profile.mixed else None
         feature_laws = LAWS if self.profile.batch else COMPOSE_LAWS if self.profile.compose else ()
-        feature_laws = (FailoverLaws, TrafficLaws) if self.profile.traffic else feature_laws
+        feature_laws = (FailoverLaws, TrafficLaws, RequestLaws) if self.profile.traffic else feature_laws
         feature_laws = LAB_LAWS if self.profile.lab else feature_laws
         feature_laws = (ImprovementLaws, EndTimeLaws) if self.profile.improvement else feature_laws
         feature_laws = groups.laws_of(self.groups) if self.groups else feature_laws
