@@ -9,6 +9,7 @@ import json
 import os
 import shutil
 import signal
+import sqlite3
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -57,6 +58,13 @@ def lan() -> Iterator[Lan]:
 def join(lan: Lan, names: str, *addresses: str) -> None:
     for name in names:
         lan.join(name, "edge=yes", addresses=addresses)
+
+
+def await_fast_heartbeats(lan: Lan) -> None:
+    """An agent adopts the pace for failover with its next ordinary heartbeat, and only the database shows that."""
+    query = "SELECT json_extract(inventory, '$.pace_seconds') FROM node_facts"
+    with closing(sqlite3.connect(f"file:{lan.directory / 'state.db'}?mode=ro", uri=True)) as database:
+        until(lambda: [pace for (pace,) in database.execute(query)], all)
 
 
 def get(lan: Lan, ip: str, path: str, host: str = "", **headers: str) -> tuple[int, str, str | None]:
@@ -116,7 +124,7 @@ def test_a_cut_off_node_is_outranked_and_nothing_fails_back(lan: Lan) -> None:
     scenarios.start_channel(lan)
     client = Datagrams(lan)
     with in_background(client.run):
-        time.sleep(6)  # until the next ordinary heartbeat has told the agents to send more of them
+        await_fast_heartbeats(lan)
         node, _ = scenarios.cut_active_node(lan)
         other = lan.machines[active_job(lan)["node"]].ip
         until(lambda: client.last() == other)
@@ -155,7 +163,7 @@ def test_a_demoted_job_has_its_address_until_it_has_closed_its_connections(lan: 
 def test_stalls_and_restarts_cause_no_switch_and_a_flapping_link_one(lan: Lan) -> None:
     join(lan, "ab", FLOATING)
     scenarios.start_channel(lan)
-    time.sleep(6)
+    await_fast_heartbeats(lan)
     for seconds in (1.7, 4, 10, 20):
         lan.serving.popen.send_signal(signal.SIGSTOP)
         time.sleep(seconds)
@@ -250,9 +258,12 @@ def test_a_failed_order_quotes_the_authority_and_can_be_retried(lan: Lan) -> Non
     until(lambda: lan.ready(f"route/{APP}"), lambda ready: "the certificate authority says" in ready.get("message", ""))
     assert f"rmctl reconcile route/{APP}" in lan.ok("why", f"route/{APP}")
     lan.hub.run(f"echo {lan.machines['a'].ip} {APP} >> /etc/hosts")
-    time.sleep(6)  # pebble caches that file
-    lan.ok("reconcile", f"route/{APP}")
-    lan.wait(f"route/{APP}", "Serving")
+
+    def retry() -> str:  # pebble caches that file for a few seconds
+        lan.ok("reconcile", f"route/{APP}")
+        return lan.ready(f"route/{APP}")["reason"]
+
+    until(retry, lambda reason: reason == "Serving", timeout=45)  # sooner than the first automatic retry
 
 
 @pytest.mark.night
@@ -336,7 +347,7 @@ def test_a_node_that_loses_only_the_server_loses_both_addresses(lan: Lan) -> Non
     scenarios.await_standby(lan)
     if active_job(lan)["node"] != node:
         lan.ok("switch", "news", "--to", "backup")  # the hold-down then delays only the replica
-    time.sleep(6)  # until the next ordinary heartbeat has told the agents to send more of them
+    await_fast_heartbeats(lan)
     lan.hub.run(f"ip route add blackhole {lan.machines[node].ip}/32")
     until(lambda: node not in lan.holders(FRONT))
     other = "b" if node == "a" else "a"
