@@ -43,8 +43,9 @@ class EverythingMix(Mix):
         """Run in turn once the bundle has started, after the groups' own."""
         super().__init__(world)
         for trait in later_features.draw(world.seed):
-            self.traits.add(trait.name)
-            self.use(trait)
+            if trait.fits(self.traits):
+                self.traits.add(trait.name)
+                self.use(trait)
         self.planned = super().draw_actions()
         """Drawn with the traits, so that a seed's scenario can be read without running it."""
         for group in world.groups:

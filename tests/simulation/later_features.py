@@ -5,13 +5,14 @@ They are drawn from a random stream of their own, and only from `FIRST_SEED` on,
 
 from __future__ import annotations
 
+import math
 from random import Random
 from typing import TYPE_CHECKING
 
 from rmctl.resources.kinds.node import Node
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
-from tests.simulation import stories
+from tests.simulation import features, stories
 from tests.simulation.features import Feature, register
 
 if TYPE_CHECKING:
@@ -71,3 +72,22 @@ def dependency_outage(mix: EverythingMix) -> None:
         world.scheduler.sleep(RETRY_SECONDS + mix.pick(-30.0, -10.0, 20.0))  # the next apply clears the failure
 
     mix.openings.append(opening)
+
+
+@register(TRAITS, 0.7, requires=("edge",))
+def open_requests(mix: EverythingMix) -> None:
+    """Every instance has a request open when it is stopped, which may outlast `drainSeconds`."""
+    mix.world.request_seconds = mix.pick(1.0, 5.0, math.inf)
+    mix.web["drainSeconds"] = mix.pick(3, 8, 20)
+
+
+@register(TRAITS, 0.6, requires=("edge",))
+def held_restart(mix: EverythingMix) -> None:
+    """The bundle is restarted early, which holds its requests unless another job can serve them."""
+    mix.web["routes"][0]["holdSeconds"] = mix.pick(0, 3, 30, 60)
+
+    def restart() -> None:
+        features.restart(mix)
+        mix.world.scheduler.sleep(mix.pick(0.5, 3.0))
+
+    mix.openings.append(restart)

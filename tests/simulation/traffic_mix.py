@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -164,20 +163,6 @@ def acme(mix: Mix) -> None:
 @register(TRAITS, 0.2, requires=("edge",))
 def port_route(mix: Mix) -> None:
     mix.web["routes"].append({"listen": "9000/tcp"})
-
-
-@register(TRAITS, 0.7, requires=("edge",), has_own_stream=True)
-def open_requests(mix: Mix) -> None:
-    """Every instance has a request open when it is stopped, which may outlast `drainSeconds`."""
-    random = mix.stream_of("request times")
-    mix.world.request_seconds = random.choice((1.0, 5.0, math.inf))
-    mix.web["drainSeconds"] = random.choice((3, 8, 20))
-
-
-@register(TRAITS, 0.4, requires=("edge",), has_own_stream=True)
-def hold_seconds(mix: Mix) -> None:
-    """Without this trait, routes hold for their default time."""
-    mix.web["routes"][0]["holdSeconds"] = mix.stream_of("hold times").choice((0, 3, 60))
 
 
 @register(TRAITS, 0.6, requires=("edge",), excludes=("job_address",))
