@@ -5,6 +5,7 @@ Run it after changing `controllers/workloads/disruption_causes.py`.
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import get_args
@@ -39,7 +40,7 @@ def page(text: str) -> str:
     causes = table("cause", "bypasses", CAUSES.values())
     circumstances = table("circumstance", "also bypasses", CIRCUMSTANCES.values())
     draining = "; ".join(terms.description for terms in CAUSES.values() if terms.drains)
-    requests = f"Only these causes wait for open requests: {draining}."
+    requests = textwrap.fill(f"Only these causes wait for a routed job's open requests: {draining}.", 120)
     before, _, rest = text.partition(BEGIN)
     return before + "\n".join((BEGIN, "", *causes, "", *circumstances, "", requests, "", END)) + rest.partition(END)[2]
 
