@@ -108,7 +108,8 @@ class Copies:
             return replace(record, missing=labels is None and record.state != "filling", problem=problem)
         if labels is None:
             return None
-        return CopyReport(CopyRef(name, **{field: labels.get(label, "") for field, label in LABELS.items()}))
+        ref = CopyRef(name, **{field: labels.get(label, "") for field, label in LABELS.items()})
+        return CopyReport(ref, "filled", opened=False) if ref.is_temporary else CopyReport(ref)
 
     def get(self, name: str) -> CopyReport:
         """Return a copy whose engine volume exists."""
@@ -149,8 +150,9 @@ class Copies:
         for mount in mounts:
             async with self.lock(mount.copy.name):
                 self._check_mountable(mount.copy)
-                await self.update(mount.copy.name, copy=mount.copy, state="current", opened=True)
-                await self._record_use(mount.copy.name)
+                if not mount.copy.is_temporary:
+                    await self.update(mount.copy.name, copy=mount.copy, state="current", opened=True)
+                    await self._record_use(mount.copy.name)
 
     def _check_mountable(self, ref: CopyRef) -> None:
         copy = self.find(ref.name)

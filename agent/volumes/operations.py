@@ -21,13 +21,14 @@ from rmctl.agent.jobs.streams import Stream
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
 from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
 from rmctl.agent.tasks import supervised
-from rmctl.agent.volumes import archives, restic, rsync
+from rmctl.agent.volumes import archives, drill, restic, rsync
 from rmctl.agent.volumes.helper import Failed, Helper, Helpers
 from rmctl.api.stream_calls import PULL_TICKET, AgentCall, Disconnected
 from rmctl.resources.records import copy_requests
-from rmctl.resources.records.copies import OPERATION_FAILED, RSYNC, Snapshot
+from rmctl.resources.records.copies import OPERATION_FAILED, RSYNC, CheckResult, Snapshot
 from rmctl.resources.records.copy_requests import (
     BackUp,
+    CheckCopy,
     CopyRequest,
     FillCopy,
     RemoveCopy,
@@ -45,6 +46,7 @@ RESULT_WAIT_SECONDS = 5.0
 """How long a command waits for its operation, so that the server learns of the end without delay."""
 POLL_SECONDS = 0.1
 
+Result = Snapshot | CheckResult | None
 Connect = Callable[[str], AbstractAsyncContextManager[AgentCall]]
 
 log = structlog.get_logger()
@@ -52,7 +54,7 @@ log = structlog.get_logger()
 
 @dataclass
 class Operation:
-    """A fill or a backup. Its outcome is kept for a server that missed the response."""
+    """A fill, a backup or a check. Its outcome is kept for a server that missed the response."""
 
     effect: str
     outcome: Outcome | None = None
@@ -114,7 +116,7 @@ class CopyOperations:
             return Rejected(UNSUPPORTED, f"{error}; upgrade this agent")
         name = request.copy.name
         async with self._queues.setdefault(name, anyio.Lock(fast_acquire=True)):
-            if not isinstance(request, FillCopy | BackUp):
+            if not isinstance(request, FillCopy | BackUp | CheckCopy):
                 return await _outcome(self._change(request))
             operation = self._operations.get(name)
             if operation is None or operation.effect != effect:
@@ -146,8 +148,15 @@ class CopyOperations:
             case _:
                 raise JobRejected(UNSUPPORTED, "this agent does not support the command: upgrade it")
 
-    async def _operate(self, operation: Operation, request: FillCopy | BackUp) -> None:
-        work = self._fill(operation.effect, request) if isinstance(request, FillCopy) else self._back_up(request)
+    async def _operate(self, operation: Operation, request: FillCopy | BackUp | CheckCopy) -> None:
+        work: Awaitable[Result]
+        match request:
+            case FillCopy():
+                work = self._fill(operation.effect, request)
+            case BackUp():
+                work = self._back_up(request)
+            case CheckCopy():
+                work = self._check(request)
         operation.outcome = await _outcome(_without_retries(work))
         self._copies.note(request.copy.name)
         operation.ended.set()
@@ -158,6 +167,10 @@ class CopyOperations:
             if not request.survey:
                 self._copies.note(name, size_bytes=await helper.measure())
             return await restic.back_up(helper, request, instance, partial(self._copies.note, name))
+
+    async def _check(self, request: CheckCopy) -> CheckResult:
+        async with self._using(request.copy.name):
+            return await drill.check(self._supervisor.find(request.instance), request)
 
     async def _fill(self, effect: str, request: FillCopy) -> Snapshot | None:
         name, snapshot, size = request.copy.name, None, None if request.source else 0
@@ -270,19 +283,19 @@ class CopyOperations:
             await work[0][1].wait()
 
 
-async def _outcome(work: Awaitable[Snapshot | None]) -> Outcome:
+async def _outcome(work: Awaitable[Result]) -> Outcome:
     try:
-        snapshot = await work
+        result = await work
     except JobRejected as rejection:
         return Rejected(rejection.code, rejection.detail)
     except Disconnected as error:
         return Deferred(f"lost the connection to the source node: {str(error) or 'it was closed'}", 1.0)
     except (CopyBusy, EngineError, JoinRejected, OSError) as error:
         return Deferred(str(error), 1.0 if isinstance(error, CopyBusy) else RETRY_SECONDS)
-    return Applied(position=None if snapshot is None else snapshot.encode())
+    return Applied(position=None if result is None else result.encode())
 
 
-async def _without_retries(work: Awaitable[Snapshot | None]) -> Snapshot | None:
+async def _without_retries(work: Awaitable[Result]) -> Result:
     """Fail if the engine or the disk refuses, because jobs may be stopped for as long as the work is repeated."""
     try:
         return await work

@@ -472,7 +472,7 @@ def _container(command: StartJob) -> wire.Container:
     container = spec.container or Container()
     ports = {host_port(port): container_port(port) for port in spec.requirements.required_host_ports}
     return wire.Container(
-        network=container.network or "",
+        network=container.network or ("" if spec.drill is None else "none"),
         user=container.user or "",
         entrypoint=container.entrypoint or (),
         volumes=container.volumes,

@@ -162,9 +162,18 @@ def follow(
     raise Stalled(f"{volume} no longer lists this {started['action']}", hint=session.command("why", volume))
 
 
+def _describe_check(volume: Document, operation: Document) -> str:
+    if "drill" not in operation:
+        return "; only its bytes were checked, because spec.backup.verify is not set"
+    seconds = status(volume).get("lastProof", {}).get("restoreSeconds", 0)
+    return f"; the restore took {format_duration(round(seconds))}, and the drill's command succeeded"
+
+
 def finish(session: Session, volume: Target, started: Document, *, warns: bool = True) -> Document:
     """Wait for an operation, print its outcome, and return it. Raises Stalled if it failed."""
     document, operation = follow(session, volume, started)
+    for line in operation.get("drill", {}).get("output", "").splitlines():
+        print_info(safe(line))
     if operation["phase"] == "failed":
         problem = f"the {operation['action']} of {volume} failed: {operation.get('error')}"
         raise Stalled(problem, hint=session.command("why", volume))
@@ -198,6 +207,8 @@ def _print_outcome(session: Session, volume: Target, document: Document, operati
     outcome = OUTCOMES[operation["action"]].format(
         backup=backup, node=operation.get("node"), copy=operation.get("copyId")
     )
+    if operation["action"] == "verify":
+        outcome += _describe_check(document, operation)
     stopped, ended = (parse_timestamp(operation.get(key)) for key in ("stoppedAt", "endedAt"))
     if stopped and ended and operation["action"] == "move" and status(document).get("users"):
         outcome += f"; it was unavailable for {format_duration(ended - stopped)}"

@@ -70,7 +70,7 @@ def restore(
     volume: Annotated[str, typer.Argument(metavar="NAME|bundle/NAME", help="the volume, or all volumes of a bundle")],
     snapshot: Annotated[str, typer.Option("--from", metavar="ID", help="backup to restore")] = "latest",
     to: To = None,
-    verify_only: Annotated[bool, typer.Option("--verify-only", help="restore into a temporary copy only")] = False,
+    verify_only: Annotated[bool, typer.Option("--verify-only", help="only test the backup, with its drill")] = False,
     yes: Yes = False,
 ) -> int:
     """Restore a backup into a new copy, and switch the volume's jobs to it. Exits 8 if the restore fails.
@@ -101,7 +101,8 @@ def restore(
             return 0
     for member, backup in chosen.items():
         started = volumes.request(session, member, "verify" if verify_only else "restore", snapshot=backup.id, node=to)
-        to = volumes.finish(session, member, started, warns=member == [*chosen][-1])["node"]
+        finished = volumes.finish(session, member, started, warns=member == [*chosen][-1])
+        to = to if verify_only else finished["node"]
     return 0
 
 

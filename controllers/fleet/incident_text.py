@@ -24,6 +24,8 @@ PREDICATES = {
     "Silent": ("is not responding", "are not responding"),
     "Lost": ("is lost", "are lost"),
     "BackupFailed": ("has a failed backup", "have failed backups"),
+    "DrillFailed": ("has failed its restore drill", "have failed their restore drills"),
+    "DrillOverdue": ("has an overdue restore drill", "have overdue restore drills"),
     "NotRenewed": ("needs a new certificate", "need a new certificate"),
     "Unreachable": ("is unreachable", "are unreachable"),
     "NoNodes": ("has no nodes", "have no nodes"),

@@ -7,10 +7,19 @@ from dataclasses import dataclass, replace
 
 from rmctl.controllers.messages import missing_secret
 from rmctl.resources.records.copies import OPERATION_FAILED
-from rmctl.resources.records.copy_requests import BackUp, CopyRequest, FillCopy, RemoveCopy, Repository, SetCopy, parse
+from rmctl.resources.records.copy_requests import (
+    BackUp,
+    CheckCopy,
+    CopyRequest,
+    FillCopy,
+    RemoveCopy,
+    Repository,
+    SetCopy,
+    parse,
+)
 from rmctl.resources.records.effect import EffectRecord, Rejected
 
-COPY_EFFECTS = frozenset(kind.__name__ for kind in (FillCopy, SetCopy, BackUp, RemoveCopy))
+COPY_EFFECTS = frozenset(kind.__name__ for kind in (FillCopy, SetCopy, BackUp, CheckCopy, RemoveCopy))
 SECRET_KEYS = ("password", "accessKey", "secretKey", "sshKey", "knownHosts")
 Secrets = Callable[[str, str, str], str | None]
 """Returns the value for (project, secret, key)."""

@@ -24,6 +24,8 @@ DEFAULT_DELAYS: dict[str, float] = {
     "RunFailed": 0,
     "RemediationHeld": 0,
     "BackupOverdue": 0,
+    "DrillFailed": 0,
+    "DrillOverdue": 0,
     "Contested": 30,
     "NoHolder": 30,
     "NoStandby": 60,

@@ -11,6 +11,7 @@ from rmctl.resources import conditions
 from rmctl.resources.field_uses import Use
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import BundleSpec, Flag
+from rmctl.resources.kinds.drill import DrillMount
 from rmctl.resources.kinds.failover import ReplicaState
 from rmctl.resources.kinds.job_control import Cancellation, Control
 from rmctl.resources.kinds.job_entry import (
@@ -158,6 +159,8 @@ class JobSpec(EntryFields, Work, Spec):
     """For a job of the edge, what it serves: `http`, or a port such as `9000/udp`."""
     node_service: Annotated[Bool, Use("nextStart", "derived", to_agent=True)] = False
     """Whether a node service owns the job."""
+    drill: Annotated[DrillMount | None, Use("nextStart", "derived", to_agent=True)] = None
+    """Set if a volume owns the job, for a restore drill. The job then has no network, and `bundle` does not exist."""
     placing_stopped: Annotated[Bool, Use("live", "derived", runtime=True)] = False
     """Set while the bundle is broken: a running instance continues, but no new one is scheduled."""
     history_generation: Annotated[Count, Use("live", "derived", runtime=True)] = 0
@@ -222,7 +225,7 @@ class JobSpec(EntryFields, Work, Spec):
     @property
     def own_volumes(self) -> tuple[str, ...]:
         """The named volumes that belong to this job rather than to its replica."""
-        names = () if self.container is None else self.container.named_volumes
+        names = () if self.container is None or self.drill is not None else self.container.named_volumes
         return tuple(name for name in names if name not in self.bundle_volumes)
 
     @property

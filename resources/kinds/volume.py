@@ -8,17 +8,21 @@ from pydantic import Field, model_validator
 
 from rmctl.resources.backups import BackupPolicy
 from rmctl.resources.errors import InvalidField
+from rmctl.resources.kinds.drill import DrillFailure, DrillProgress, Proof, Verify
 from rmctl.resources.kinds.job_entry import Command, JobName
 from rmctl.resources.model import Bool, Frozen, Instant, Number, updated
 from rmctl.resources.resource import Resource, Spec, Status
 
 VOLUME_FINALIZER = "rmctl/copies"
 ABORTED = "it was aborted"
+SERVER_RESTORED = "the server was restored from a backup"
 ABANDON_ANNOTATION = "rmctl/abandon-volumes"
 """Allows the deletion of a node that holds persistent volumes."""
 CopyState = Literal["current", "filling", "moved", "retired", "unclaimed", "removing"]
 Action = Literal["backup", "restore", "verify", "import", "reset", "adopt", "move"]
-OperationPhase = Literal["pending", "filling", "filled", "stopping", "copying", "copied", "starting", "done", "failed"]
+OperationPhase = Literal[
+    "pending", "filling", "filled", "stopping", "copying", "copied", "starting", "checking", "done", "failed"
+]
 
 
 class Dump(Frozen):
@@ -42,11 +46,15 @@ class VolumeBackup(BackupPolicy):
     """Back up this command's output. If none of the volume's users is running, the files are backed up instead."""
     stop: Bool = False
     """Stop the volume's users while its files are backed up."""
+    verify: Verify | None = None
+    """A restore drill, which proves the backups by starting a job on the latest one."""
 
     @model_validator(mode="after")
     def _one_method(self) -> VolumeBackup:
         if self.stop and self.dump is not None:
             raise InvalidField("stop", "cannot be combined with dump, which needs a running job")
+        if self.verify is not None and self.dump is not None and not self.dump.tar:
+            raise InvalidField("verify", "requires a backup of the files, or a dump with tar: true")
         return self
 
 
@@ -169,7 +177,7 @@ class Operation(Frozen):
     """When the operation was requested."""
     phase: OperationPhase = "pending"
     """The users run during `filling` and `filled`, and are stopped during `stopping`, `copying` and `copied`. In
-    `starting`, the new copy is current. `done` and `failed` are final."""
+    `starting`, the new copy is current. In `checking`, a drill's job is running. `done` and `failed` are final."""
     node: str | None = None
     """The node of the new copy, or of the copy that is being backed up."""
     copy_id: str | None = None
@@ -178,6 +186,8 @@ class Operation(Frozen):
     """The backup to restore: an ID, or `latest`."""
     backup: Backup | None = None
     """The backup that was taken or restored."""
+    drill: DrillProgress | None = None
+    """Set if a `verify` operation runs the policy's drill. Otherwise, it checks only the bytes."""
     group: tuple[str, ...] = ()
     """The names of the volumes that switch together: those of a move, or of a bundle's restore."""
     automatic: bool = False
@@ -236,6 +246,12 @@ class VolumeStatus(Status):
     """When the next backup is due."""
     backups_since: Instant | None = None
     """When the volume first had both data and a backup schedule."""
+    last_proof: Proof | None = None
+    """The last restore drill that has passed."""
+    drill_failure: DrillFailure | None = None
+    """Set from a failed drill of the latest backup until one passes."""
+    next_drill_at: Instant | None = None
+    """When the next drill is due. It is overdue `maxAgeHours` later."""
     maintained_at: Instant | None = None
     """When the repository was last pruned and checked."""
     epoch: int = 0
@@ -268,7 +284,7 @@ class VolumeStatus(Status):
         if epoch == self.epoch:
             return self
         copies = tuple(updated(copy, expires_at=None) for copy in self.copies)
-        operation = self.operation and updated(self.operation, error="the server was restored from a backup")
+        operation = self.operation and updated(self.operation, error=SERVER_RESTORED)
         return updated(self, epoch=epoch, copies=copies, operation=operation)
 
     def without_optional_backup(self) -> VolumeStatus:
@@ -329,6 +345,10 @@ class Volume(Resource[VolumeSpec, VolumeStatus]):
     def keeps(self, copy: Copy) -> bool:
         """Return True if the copy stays until it is deleted by name."""
         return self.is_persistent and not copy.deleted
+
+    @property
+    def verify(self) -> Verify | None:
+        return None if self.spec.backup is None else self.spec.backup.verify
 
     @property
     def repository(self) -> str | None:

@@ -18,6 +18,9 @@ MANUAL_TAG = "manual"
 """Marks a snapshot that `rmctl volume backup` requested."""
 REPOSITORY = re.compile(r"/[^\0\n]*|s3:(https?://)?\w[\w.:-]*/[\w./-]+|sftp:(\w[\w.-]*@)?\w[\w.-]*:[\w./-]+", re.ASCII)
 
+DRILL_SUFFIX = ".drill"
+MAX_CHECK_OUTPUT_BYTES = 4096
+
 COPY_UNAVAILABLE = "COPY_UNAVAILABLE"
 COPY_MISSING = "COPY_MISSING"
 COPY_OPENED = "COPY_OPENED"
@@ -36,6 +39,11 @@ class CopyRef:
     project: str = ""
     volume: str = ""
     id: str = ""
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether it is a drill's copy, whose writes are worthless. The name shows this even without a record."""
+        return bool(self.id) and self.name.endswith(f"-{self.id}{DRILL_SUFFIX}")
 
     def checked(self) -> CopyRef:
         """Raises ValueError with the field name. A name becomes part of a path and of a mount."""
@@ -101,6 +109,21 @@ class Snapshot:
         """Newer fields are omitted if they are empty, because servers and clients of 0.3.0 reject unknown fields."""
         newer = ("expired", "discarded", "others")
         return json.dumps({name: v for name, v in asdict(self).items() if v or name not in newer})
+
+
+class CheckResult(NamedTuple):
+    """The outcome of a drill's command. `problem` is empty if it has succeeded."""
+
+    problem: str = ""
+    output: str = ""
+
+    @staticmethod
+    def parse(text: str) -> CheckResult:
+        values = json.loads(text)
+        return CheckResult(values["problem"], values["output"][-MAX_CHECK_OUTPUT_BYTES:])
+
+    def encode(self) -> str:
+        return json.dumps(self._asdict())
 
 
 class LegacyName(NamedTuple):

@@ -65,6 +65,16 @@ class BackUp:
 
 
 @dataclass(frozen=True)
+class CheckCopy:
+    """Repeat a command in the instance that runs on a drill's copy, until it succeeds or the timeout has passed."""
+
+    copy: CopyRef
+    instance: str
+    command: tuple[str, ...]
+    timeout_seconds: float
+
+
+@dataclass(frozen=True)
 class RemoveCopy:
     """Remove a copy, unless the node finds that `only_if` does not hold."""
 
@@ -82,7 +92,7 @@ class VolumeStream:
     repository: Repository | None = None
 
 
-CopyRequest = FillCopy | SetCopy | BackUp | RemoveCopy | VolumeStream
+CopyRequest = FillCopy | SetCopy | BackUp | CheckCopy | RemoveCopy | VolumeStream
 KINDS = {kind.__name__: kind for kind in get_args(CopyRequest)}
 
 

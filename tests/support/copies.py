@@ -16,12 +16,13 @@ from rmctl.resources.records.copies import (
     RESTIC,
     RSYNC,
     VOLUMES_DRIVER,
+    CheckResult,
     CopyRef,
     CopyReport,
     CopyState,
     Snapshot,
 )
-from rmctl.resources.records.copy_requests import BackUp, CopyRequest, FillCopy, RemoveCopy, SetCopy
+from rmctl.resources.records.copy_requests import BackUp, CheckCopy, CopyRequest, FillCopy, RemoveCopy, SetCopy
 from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Rejected
 from rmctl.resources.version import VERSION
 
@@ -65,10 +66,12 @@ class FakeCopies:
     def lose_records(self) -> None:
         """The engine's labels still identify each copy."""
         for copy in self.by_name.values():
-            copy.state, copy.opened, copy.used_at = "current", True, None
+            copy.state, copy.opened = ("filled", False) if copy.ref.is_temporary else ("current", True)
+            copy.used_at = None
 
     def open(self, start: StartJob) -> Deferred | None:
-        assert start.mounts.keys() == start.spec.volumes.keys(), f"{start.job} starts without naming all its copies"
+        named = set(start.spec.container.named_volumes if start.spec.drill else start.spec.volumes)
+        assert start.mounts.keys() == named, f"{start.job} starts without naming all its copies"
         for mount in start.mounts.values():
             if mount.create:
                 self.by_name.setdefault(mount.copy.name, FakeCopy(mount.copy, "filled"))
@@ -76,7 +79,8 @@ class FakeCopies:
             if copy is None or copy.state not in ("filled", "current"):
                 return Deferred(f"cannot mount {mount.copy.name}", 1.0, COPY_UNAVAILABLE)
         for mount in start.mounts.values():
-            self._set(mount.copy, "current")
+            if not mount.copy.is_temporary:
+                self._set(mount.copy, "current")
         return None
 
     def execute(self, request: CopyRequest) -> ApplyResult:
@@ -94,6 +98,11 @@ class FakeCopies:
             case SetCopy():
                 self._set(request.copy, request.state)
                 return Applied("")
+            case CheckCopy() if not self.is_open(name):
+                return Applied(CheckResult("the job ended before the command succeeded").encode())
+            case CheckCopy():  # the command looks for any write
+                problem = "" if copy.writes else "the command failed"
+                return Applied(CheckResult(problem, f"{len(copy.writes)} rows\n").encode())
             case BackUp():
                 snapshots = self.storage.snapshots.setdefault(request.repository.url, [])
                 snapshot = Snapshot(f"{len(snapshots):08x}", self.now(), len(copy.writes), "files", request.host)

@@ -122,7 +122,7 @@ class Agent:
                 self.starts.append(command)
                 if refusal := self.fleet.refusal(self, command):
                     return refusal
-                if command.spec.volumes and not self.is_old:
+                if (command.spec.volumes or command.mounts) and not self.is_old:
                     if unavailable := self.copies.open(command):
                         return unavailable
                     self.report_copies()

@@ -89,7 +89,11 @@ class JobPresenter(Presenter[Job]):
         job = self.resource
         spec, status, requirements = job.spec, job.status, job.spec.requirements
         owner = Ref("node-service", spec.bundle) if spec.node_service else Ref("bundle", spec.bundle, job.project)
-        yield Fact("Bundle", spec.bundle, owner)
+        if spec.drill is None:
+            yield Fact("Bundle", spec.bundle, owner)
+        else:
+            volume = Ref("volume", spec.drill.volume, job.project)
+            yield Fact("Restore drill of", str(volume), volume)
         yield Fact("Role", spec.role)
         if status.node:
             yield Fact(

@@ -33,7 +33,8 @@ class VolumePresenter(Presenter[Volume]):
     def _backup(self) -> str:
         volume, status = self.resource, self.resource.status
         if status.last_backup is not None:
-            return f"backed up {self._ago(status.last_backup.at)}"
+            proven = f"proven {self._ago(status.last_proof.at)}" if status.last_proof else ""
+            return joined(f"backed up {self._ago(status.last_backup.at)}", proven)
         if not (volume.is_persistent and status.has_data):
             return ""
         return "no backup policy" if volume.spec.backup is None else "no backup yet"
@@ -51,6 +52,17 @@ class VolumePresenter(Presenter[Volume]):
         if volume.repository:
             due = status.next_backup_at and f"next at {rfc3339(int(status.next_backup_at))}"
             yield Fact("Backups", joined(volume.repository, due or ""), wide=True)
+        if volume.verify is not None:
+            yield Fact("Last proven", self._proof(), wide=True)
+
+    def _proof(self) -> str:
+        proof, due = self.resource.status.last_proof, self.resource.status.next_drill_at
+        upcoming = "" if due is None else f"next drill at {rfc3339(int(due))}"
+        if proof is None:
+            return joined("never", upcoming, separator="; ")
+        restored, started = (format_duration(round(each)) for each in (proof.restore_seconds, proof.start_seconds))
+        took = f"restored in {restored}, and passed {started} later"
+        return joined(f"{proof.backup[:8]}, {self._ago(proof.at)}", took, upcoming, separator="; ")
 
     def details(self, _tx: Tx, /) -> Iterable[Section]:
         status = self.resource.status
@@ -70,9 +82,14 @@ class VolumePresenter(Presenter[Volume]):
         yield Section("users", "Users", tuple(Link(job_ref(job, self.resource.project)) for job in status.users))
         yield Section("copies", "Copies", (header, *copies) if copies else (), has_header=True)
         yield self._operations()
+        yield self._drill_output()
 
     def explain(self, _tx: Tx, _sources: Sources, /) -> Findings:
-        return Findings([self._operations()])
+        return Findings([self._operations(), self._drill_output()])
+
+    def _drill_output(self) -> Section:
+        failure = self.resource.status.drill_failure
+        return Section("drill", "Output of the failed drill", tuple(failure.output.splitlines()) if failure else ())
 
     def _operations(self) -> Section:
         operations = filter(None, (self.resource.status.operation, *self.resource.status.finished))

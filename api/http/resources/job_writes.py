@@ -53,6 +53,9 @@ def check_update(job: Job, before: Document, after: Document) -> None:
 
 
 def reject_deletion(_tx: Tx, job: Job, _now: bool) -> NoReturn:
+    if job.spec.drill is not None:
+        volume = Ref("volume", job.spec.drill.volume, job.project)
+        raise forbidden(job.ref, f"belongs to a restore drill of {volume}", hint=command("volume abort", Name(volume)))
     owner = job.belongs_to
     stop = command("stop", Name(job.ref), "--now") + despite_protection(job)
     raise forbidden(job.ref, f"belongs to {owner}", hint=f"{stop}, or {command('delete', owner)}")

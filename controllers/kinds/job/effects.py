@@ -153,7 +153,7 @@ def filled_values(spec: JobSpec) -> Document:
 def _addresses(spec: JobSpec) -> dict[str, str]:
     """AWS translates an Elastic IP to the node's own address, so that is what the job binds."""
     own = {FLOATING_ADDRESS: spec.floating_ip or f"${{{NODE_ADDRESS}}}"} if spec.address else {}
-    return reference_values(spec.peers) | own
+    return reference_values(spec.peers) | (own if spec.drill is None else spec.drill.values)
 
 
 def _endpoint_values(place: Place) -> Document:

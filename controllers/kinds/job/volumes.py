@@ -221,7 +221,11 @@ def describe_start_wait(builder: DecisionBuilder, node: str) -> str:
 
 
 def mounts(builder: DecisionBuilder) -> Document:
-    """Return the start request's `mounts`: the current copy of each volume."""
+    """Return the start request's `mounts`: the current copy of each volume, or a drill's temporary copy."""
+    spec = builder.job.spec
+    if spec.drill is not None and spec.container is not None:
+        mount = {"name": spec.drill.engine_name, "volume": spec.drill.volume, "id": spec.drill.copy_id, "create": False}
+        return dict.fromkeys(spec.container.named_volumes, mount)
     copies = ((name, ref, volume.status.current) for name, ref, volume in _list(builder) if volume is not None)
     return {
         name: {"name": copy.name, "volume": ref.name, "id": copy.id, "create": not copy.created}

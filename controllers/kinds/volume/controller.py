@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.volume import backups, copies, operations, report
+from rmctl.controllers.kinds.volume import backups, copies, drill, operations, report
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.kinds.volume.view import VolumeView, observe
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -119,9 +119,12 @@ STEPS: tuple[Callable[[DecisionBuilder], DecisionBuilder], ...] = (
     copies.follow_deletion,
     copies.follow_users,
     backups.withdraw,
+    drill.advance,
     operations.advance,
     operations.restore_after_loss,
     backups.schedule,
+    drill.schedule,
+    drill.remove_jobs,
     report.hold_users,
     copies.command_nodes,
     report.report,

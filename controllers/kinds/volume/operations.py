@@ -20,7 +20,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Action, Backup, Copy, Operation, OperationPhase, Volume
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name
-from rmctl.resources.records.copies import Snapshot
+from rmctl.resources.records.copies import DRILL_SUFFIX, Snapshot
 from rmctl.resources.records.copy_requests import BackUp, FillCopy, Repository, SetCopy
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
@@ -124,6 +124,7 @@ def _prepare(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
         operation = updated(operation, copy_id=current.id, stops_users=stops)
     elif operation.action != "adopt":
         copy = copies.new_copy(builder, target.node)
+        copy = copy if operation.drill is None else updated(copy, name=copy.name + DRILL_SUFFIX)
         builder, operation = builder.with_copy(copy), updated(operation, copy_id=copy.id)
     return _enter(builder, operation, "filling")
 
@@ -161,6 +162,8 @@ def _fill(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     if operation.snapshot:
         restored, last = _backup_of(Snapshot.parse(record.external_ref or "")), builder.status.last_backup
         operation = updated(operation, backup=last if last is not None and last.id == restored.id else restored)
+    if operation.drill is not None:
+        return _enter(builder, operation, "checking", drill=updated(operation.drill, restored_at=builder.now))
     return _finish(builder, operation) if operation.action == "verify" else _enter(builder, operation, "filled")
 
 
@@ -173,6 +176,10 @@ def _await_archive(builder: DecisionBuilder, operation: Operation, copy: Copy, f
     if builder.now >= deadline and not (report is not None and report.done_bytes):
         return _fail(builder, operation, "no archive has arrived")
     return _wait_or_fail(builder, operation, None).requeue_at(max(deadline, builder.now + RECHECK_SECONDS))
+
+
+def _await_drill(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+    return _finish(builder, operation) if operation.drill is not None and operation.drill.passed else builder
 
 
 def _await_turn(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
@@ -425,4 +432,5 @@ STEPS: Mapping[OperationPhase, Callable[[DecisionBuilder, Operation], DecisionBu
     "copying": _copy,
     "copied": _await_group,
     "starting": _await_users,
+    "checking": _await_drill,
 }

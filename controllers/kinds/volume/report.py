@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.controllers.fleet import adoption
 from rmctl.controllers.fleet.volumes import old_engine_name
-from rmctl.controllers.kinds.volume import backup_report
+from rmctl.controllers.kinds.volume import backup_report, drill
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.kinds.volume.operations import restores_itself
 from rmctl.controllers.messages import counted, node_lost_command
@@ -51,7 +51,11 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
         message += f"; its backup is waiting: {wait}"
     elif is_ready and (first := backup_report.describe_first_backup(builder)):
         message += f"; {first}"
+    if is_ready and (wait := drill.describe_wait(builder)):
+        message += f"; its restore drill cannot run: {wait}"
     ready = condition("Ready", is_ready, state, message)
+    if is_ready and (problem := drill.find_problem(builder)) is not None:
+        ready = condition("Ready", False, problem[0], f"{message}; {problem[1]}")
     if is_ready and (failure := backup_report.describe_failure(builder)):
         ready = condition("Ready", False, "BackupFailed", f"{message}; {failure}")
     if builder.volume.deleting and status.copies:

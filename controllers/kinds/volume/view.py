@@ -8,12 +8,14 @@ from dataclasses import dataclass
 from rmctl.controllers.fleet.node_loss import is_unconfirmed, may_be_alive
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes import Site, list_neighbors, list_users, retired_days
+from rmctl.controllers.kinds.volume import drill_job
 from rmctl.controllers.kinds.volume.clearance import Clearance, read_clearance
 from rmctl.controllers.kinds.volume.targets import Target, choose_target
 from rmctl.controllers.providers.agent_driver import PREPARE, START
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Copy, Operation, Volume
+from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 
@@ -44,6 +46,10 @@ class VolumeView:
     """Set while the operation needs a node, and before a move stops its users or switches."""
     clearance: Clearance
     """Whether the backup or move that is about to stop jobs may do so."""
+    drill_jobs: Sequence[Job]
+    drill_instances: Sequence[Instance]
+    drill_target: Target | None
+    """Set while a drill is due or needs a node."""
     may_have_writers: bool
     """Whether the current copy is on a lost node, on which an instance of a user may still be running."""
 
@@ -57,7 +63,10 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
     shares = {} if operation is None else _read_shares(volume, operation, reader)
     target = None
     phases = ("pending", "filled", "copied") if operation is not None and operation.action == "move" else ("pending",)
-    if operation is not None and operation.phase in phases and not operation.error:
+    drill_jobs, drill_target = reader.owned(Job, volume.uid), drill_job.read_target(volume, users, reader)
+    if operation is not None and drill_target is not None:
+        target = drill_target
+    elif operation is not None and operation.phase in phases and not operation.error:
         target = choose_target(volume, operation, shares, reader)
     names = {copy.node for copy in status.copies} | {node for node, _ in reports} | {job.status.node for job in users}
     names |= {chosen.node for chosen in (operation, target) if chosen is not None}
@@ -81,6 +90,9 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
         shares=shares,
         target=target,
         clearance=read_clearance(volume, users, reader),
+        drill_jobs=drill_jobs,
+        drill_instances=[row for job in drill_jobs for row in reader.instances(uid=job.uid)],
+        drill_target=drill_target,
         may_have_writers=home is not None and home.is_lost and any(_may_be_writing(job, home, reader) for job in users),
     )
 
