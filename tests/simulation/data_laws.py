@@ -112,7 +112,7 @@ class DataLaws(LossAware):
         for process in self.world.processes():
             is_user = any(mount.copy.volume == volume.name for mount in process.command.mounts.values())
             is_declared_lost = process.facts.node in self.world.client.abandoned
-            if is_user and not process.fenced and not is_declared_lost:
+            if is_user and not process.command.spec.drill and not process.fenced and not is_declared_lost:
                 self.world.fail(f"{volume.ref} is restored automatically, but {process.facts.job} keeps writing to it")
 
     def _check_backup(self, volume: Volume, backup: Backup, copy_id: str | None) -> None:
@@ -134,7 +134,7 @@ class DataLaws(LossAware):
             self.world.fail(f"{len(lost)} writes to {copy.ref.volume} were removed with their last copy")
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
-        for mount in () if command.instance in self.written_off else command.mounts.values():
+        for mount in () if command.instance in self.written_off or command.spec.drill else command.mounts.values():
             name, copy = mount.copy.volume, agent.machine.volumes.by_name[mount.copy.name]
             listed = self.volumes[name].status.find_copy(copy.ref.id)
             if listed is not None and listed.state == "retired" and name not in self.rewound:
@@ -150,7 +150,11 @@ class DataLaws(LossAware):
         for node in self.world.nodes:
             for other in node.machine.volumes.by_name.values():
                 users = (user for user in node.machine.volumes.list_users(other.ref.name) if user.running)
-                is_rival = other is not copy and other.ref.volume == copy.ref.volume not in self.rewound
+                is_rival = (
+                    other is not copy
+                    and not other.ref.is_temporary
+                    and other.ref.volume == copy.ref.volume not in self.rewound
+                )
                 if is_rival and any(user.facts.id not in self.written_off for user in users):
                     self.world.fail(f"{command.job} opens {copy.ref.volume} while another copy is open on {node.name}")
 

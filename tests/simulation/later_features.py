@@ -6,13 +6,14 @@ They are drawn from a random stream of their own, and only from `FIRST_SEED` on,
 from __future__ import annotations
 
 import math
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
 from rmctl.resources.kinds.node import Node
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
-from tests.simulation import features, stories
+from tests.simulation import drill_features, features, stories
 from tests.simulation.features import Feature, register
 
 if TYPE_CHECKING:
@@ -91,3 +92,9 @@ def held_restart(mix: EverythingMix) -> None:
         mix.world.scheduler.sleep(mix.pick(0.5, 3.0))
 
     mix.openings.append(restart)
+
+
+@register(TRAITS, 0.7, requires=("backups",))
+def drills(mix: EverythingMix) -> None:
+    """Restore drills prove the backups."""
+    mix.openings.append(partial(mix.later, partial(drill_features.run_drills, mix), 1.0))

@@ -28,6 +28,7 @@ from tests.simulation.cluster import Cluster
 from tests.simulation.compose_mix import COMPOSE_LAWS, ComposeMix
 from tests.simulation.data_laws import DataLaws
 from tests.simulation.disk import Disk
+from tests.simulation.drill_laws import DrillLaws
 from tests.simulation.end_time_laws import EndTimeLaws
 from tests.simulation.environment import Simulated
 from tests.simulation.everything_mix import mix_of
@@ -123,7 +124,7 @@ class World:
         feature_laws = (ImprovementLaws, EndTimeLaws) if self.profile.improvement else feature_laws
         feature_laws = groups.laws_of(self.groups) if self.groups else feature_laws
         self.readiness = ReadinessLaws(self)
-        self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws, self.readiness]
+        self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws, DrillLaws(self), self.readiness]
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
 

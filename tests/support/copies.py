@@ -47,6 +47,8 @@ class Storage:
     find_node: Callable[[str], FakeCopies | None]
     """Returns None while a node is unreachable."""
     snapshots: dict[str, list[tuple[Snapshot, frozenset[int]]]] = field(default_factory=dict)
+    checked: dict[str, frozenset[int]] = field(default_factory=dict)
+    """The writes on which a drill's command has succeeded, by copy ID."""
 
 
 @dataclass
@@ -98,11 +100,8 @@ class FakeCopies:
             case SetCopy():
                 self._set(request.copy, request.state)
                 return Applied("")
-            case CheckCopy() if not self.is_open(name):
-                return Applied(CheckResult("the job ended before the command succeeded").encode())
-            case CheckCopy():  # the command looks for any write
-                problem = "" if copy.writes else "the command failed"
-                return Applied(CheckResult(problem, f"{len(copy.writes)} rows\n").encode())
+            case CheckCopy():
+                return Applied(self._check(copy, request.command).encode())
             case BackUp():
                 snapshots = self.storage.snapshots.setdefault(request.repository.url, [])
                 snapshot = Snapshot(f"{len(snapshots):08x}", self.now(), len(copy.writes), "files", request.host)
@@ -110,6 +109,15 @@ class FakeCopies:
                     snapshot = replace(snapshot, others=sum(each.host != request.host for each, _ in snapshots))
                 snapshots += [] if request.prepare_only else [(snapshot, copy.writes)]
                 return Applied(snapshot.encode())
+
+    def _check(self, copy: FakeCopy, command: tuple[str, ...]) -> CheckResult:
+        """Any command but `false` succeeds if the copy has a write."""
+        if not self.is_open(copy.ref.name):
+            return CheckResult("the job ended before the command succeeded")
+        if command == ("false",) or not copy.writes:
+            return CheckResult("the command failed", f"{len(copy.writes)} rows\n")
+        self.storage.checked[copy.ref.id] = copy.writes
+        return CheckResult(output=f"{len(copy.writes)} rows\n")
 
     def _set(self, ref: CopyRef, state: CopyState) -> None:
         copy = self.by_name[ref.name]

@@ -6,6 +6,7 @@ import hashlib
 import io
 import json
 import os
+import re
 import subprocess
 import sys
 import tarfile
@@ -162,8 +163,10 @@ def a_database_site() -> Iterator[DatabaseSite]:
 
 
 @cache
-def image_archive() -> bytes:
+def image_archive(*, standalone: bool = False) -> bytes:
+    """With `standalone`, the image can serve an existing cluster without the machine's /usr."""
     files = {
+        **(_server_files() if standalone else {}),
         "bin/busybox": Path("/bin/busybox").read_bytes(),
         "etc/passwd": b"postgres:x:999:999::/tmp:/bin/sh\n",
         "start": START.encode(),
@@ -181,6 +184,14 @@ def image_archive() -> bytes:
     manifest = [{"Config": "config.json", "RepoTags": [f"docker.io/library/{IMAGE}"], "Layers": ["layer.tar"]}]
     documents = {"config.json": json.dumps(config).encode(), "manifest.json": json.dumps(manifest).encode()}
     return _archive({"layer.tar": layer, **documents}, {}, ())
+
+
+def _server_files() -> dict[str, bytes]:
+    programs = [Path(postgres.programs(), name) for name in ("postgres", "psql", "pg_isready")]
+    libraries = re.findall(r"(/\S+) \(0x", subprocess.check_output(["ldd", *programs], text=True))
+    zones = [*Path("/usr/share/postgresql").glob("*/timezonesets/Default"), Path("/usr/share/zoneinfo/UTC")]
+    paths = (*programs, *map(Path, libraries), *zones, *Path(postgres.programs()).parent.glob("lib/plpgsql.so"))
+    return {f"usr{str(path).removeprefix('/usr')}": path.read_bytes() for path in paths}
 
 
 def _archive(files: dict[str, bytes], links: dict[str, str], directories: tuple[str, ...]) -> bytes:

@@ -37,7 +37,7 @@ START_TIMEOUT_SECONDS = 600.0
 LOWEST_PRIORITY = -1000
 LOOPBACK = "127.0.0.1"
 INHERITED_FIELDS = {
-    *("pool", "job_name", "owner", "image", "image_digest", "command", "working_dir"),
+    *("pool", "job_name", "owner", "node_selector", "image", "image_digest", "command", "working_dir"),
     *("env", "secret_env", "parameters", "files", "peers"),
 }
 INHERITED_OPTIONS = {
