@@ -137,9 +137,10 @@ def _is_conclusive(builder: DecisionBuilder, operation: Operation) -> bool:
     last, tried = builder.status.last_backup, operation.backup
     if operation.copy_id is None or operation.error in INCONCLUSIVE:
         return False
-    if operation.snapshot == "latest" or last is None or last.id.startswith(operation.snapshot):
-        return True
-    return tried is not None and tried.at > last.at
+    if last is None:
+        return tried is not None
+    is_last = operation.snapshot == "latest" or last.id.startswith(operation.snapshot)
+    return is_last or (tried is not None and tried.at > last.at)
 
 
 def find_problem(builder: DecisionBuilder) -> tuple[VolumeReason, str] | None:
