@@ -293,7 +293,7 @@ def test_a_failing_dump_adds_no_backup_and_raises_an_alert(site: DatabaseSite) -
 def test_a_damaged_backup_or_a_wrong_password_leaves_the_job_untouched(site: DatabaseSite) -> None:
     repository = site.back_up_with(stop=True)
     site.ok("volume", "backup", "shop/pg")
-    site.ok("volume", "restore", "shop/pg", "--verify-only")
+    assert "only its bytes were checked" in site.ok("volume", "restore", "shop/pg", "--verify-only")
     assert (site.rows(), len(site.ok("volume", "history", "shop/pg").splitlines())) == (1000, 2)
     pid = site.status(JOB)["pid"]
     damage_packs(repository)
@@ -309,12 +309,9 @@ def test_a_damaged_backup_or_a_wrong_password_leaves_the_job_untouched(site: Dat
 def test_the_first_backup_creates_the_repository_and_a_killed_one_does_not_block_the_next(site: DatabaseSite) -> None:
     slow = {"job": "db", "command": ["/bin/sh", "-c", "test -e /tmp/once || { touch /tmp/once; sleep 4242; }; echo ok"]}
     repository = site.back_up_with(to=str(site.backups / "new"), dump=slow, keep={"last": 1})
-    with ThreadPoolExecutor(1) as thread:
-        backup = thread.submit(site.rmctl, "volume", "backup", "shop/pg")
-        until(lambda: "sleep 4242" in site.hosts["a"].podman("top", site.status(JOB)["instanceId"], "args"))
-        until(lambda: list(repository.glob("locks/*")))
-        site.ok("volume", "abort", "shop/pg")
-        assert backup.result().code == 8
+    until(lambda: "sleep 4242" in site.hosts["a"].podman("top", site.status(JOB)["instanceId"], "args"))
+    until(lambda: list(repository.glob("locks/*")))
+    assert "the backup of volume/shop/primary/pg was aborted" in site.ok("volume", "abort", "shop/pg")
     until(lambda: "sleep 4242" not in site.hosts["a"].podman("top", site.status(JOB)["instanceId"], "args"))
     for _ in range(2):
         assert "warning" not in site.ok("volume", "backup", "shop/pg")
@@ -342,8 +339,9 @@ def test_a_backup_after_an_accident_removes_no_other(empty: DatabaseSite, tmp_pa
     site.apply(a_compose_file())
     site.insert(1000)
     policy = {"dump": {"job": "db", "command": ["/bin/sh", "-c", "echo rows"]}, "keep": {"daily": 1}}
-    repository = site.back_up_with(**policy)
+    repository = site.back_up_with(stop=True, keep=policy["keep"])  # so that the policy takes no first backup
     site.ok("volume", "backup", "shop/pg")
+    site.back_up_with(**policy)
     (good,) = snapshots_in(repository)
     old = add_snapshot(repository, datetime(2020, 1, 1, tzinfo=UTC), good["hostname"], "dump", "good")
     assert ("too old to mark" in site.ok("volume", "backup", "shop/pg")) == (older == "agent")
