@@ -134,7 +134,8 @@ class JobPresenter(Presenter[Job]):
     def explain(self, tx: Tx, sources: Sources) -> Findings:
         job, plan = self.resource, sources.explanation
         if job.spec.drill is not None:  # it has no bundle to edit or restart
-            return Findings(sections, (command("why", Ref("volume", job.spec.drill.volume, job.project)),))
+            volume = Ref("volume", job.spec.drill.volume, job.project)
+            return Findings(list(_evidence(tx, job, None)), (command("why", volume),))
         if steps := batch.next_steps(tx, job):
             return Findings([*batch.sections(tx, job), *_evidence(tx, job, None)], steps)
         migration = moves.find_migration(tx, job)
