@@ -1,4 +1,4 @@
-"""Runs restore drills. A drill is a `verify` operation that also starts a job on the restored copy, and checks it.
+"""Runs restore drills: `verify` operations that also start a job on the restored copy, and check it.
 
 The job belongs to the volume, and is deleted once the operation has ended for any reason. Its copy never counts as
 opened, so it is removed like any unfinished fill, even by a server that does not know it.
