@@ -1,4 +1,4 @@
-"""Decides how long a stop waits for an instance's open requests. The shim does the waiting, on the job's own node.
+"""Decides how long a stop waits for an instance's open requests, which the shim does on the job's own node.
 
 The cause that is named to the gate decides whether a stop waits at all. While the instance is being delisted, that
 decision is retained in its pending stop.
