@@ -35,6 +35,7 @@ from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.cgroup_source import check_cgroups
 from rmctl.agent.jobs.cleanup import shut_down
 from rmctl.agent.jobs.permissions import Permissions
+from rmctl.agent.jobs.published_ports import PublishedPorts
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.notices import MetadataService, NoticeWatcher, parse_address
@@ -248,6 +249,9 @@ class Agent:
             watching.start_soon(supervised, self._watch_directory)
             watching.start_soon(supervised, self._supervisor.job_data.watch)
             watching.start_soon(supervised, self._supervisor.networks.watch)
+            helpers, instances = self._commands.copies.helpers, self._supervisor.instances
+            ports = PublishedPorts(self._settings.network_range, self._images, helpers, instances)
+            watching.start_soon(supervised, ports.watch)
             space = self._settings.log_space_mib * 1024 * 1024
             watching.start_soon(supervised, log_space.watch, self._supervisor.logs, space, self._supervisor.alive)
             await self._connection.run()

@@ -97,7 +97,14 @@ class Helpers:
 
     @asynccontextmanager
     async def open(
-        self, copy: str = "", *, writable: bool = False, tool: str = "", binds: Sequence[str] = (), online: bool = False
+        self,
+        copy: str = "",
+        *,
+        writable: bool = False,
+        tool: str = "",
+        binds: Sequence[str] = (),
+        online: bool = False,
+        capabilities: Sequence[str] = (),
     ) -> AsyncIterator[Helper]:
         """Yield a helper that has `copy` at /data/volume. Raises JobRejected, EngineError and OSError."""
         name, tools = f"rmctl-helper-{secrets.token_hex(8)}", find_tools()
@@ -110,6 +117,7 @@ class Helpers:
             f"{self._directory / name}:/io",
             *binds,
         ]
+        settings = self._settings(mounts, online, capabilities)
         self._active.add(name)
         try:
             await to_thread.run_sync(_create_pipes, self._directory / name)
@@ -117,7 +125,7 @@ class Helpers:
                 if copy:
                     self._copies.get(copy)  # the engine would create a missing volume
                 with anyio.CancelScope(shield=True):  # an abandoned call could create the container after its removal
-                    await self._images.call(partial(_start, name=name, settings=self._settings(mounts, online)))
+                    await self._images.call(partial(_start, name=name, settings=settings))
             yield Helper(name, self._directory / name, self._images)
         finally:
             self._active.remove(name)
@@ -127,10 +135,11 @@ class Helpers:
                 except EngineError:
                     self._has_leftovers = True
 
-    def _settings(self, binds: Sequence[str], online: bool) -> dict[str, Any]:
+    def _settings(self, binds: Sequence[str], online: bool, capabilities: Sequence[str]) -> dict[str, Any]:
         host = {
             "Binds": binds,
             "NetworkMode": "host" if online else "none",
+            "CapAdd": capabilities,
             "SecurityOpt": ["label=disable"],  # relabeling /usr for SELinux would break the node
         }
         return {

@@ -67,7 +67,7 @@ class CopyOperations:
     def __init__(self, supervisor: Supervisor, images: ImageManager) -> None:
         self._supervisor = supervisor
         self._copies = supervisor.copies
-        self._helpers = Helpers(supervisor.data, supervisor.node, images, self._copies)
+        self.helpers = Helpers(supervisor.data, supervisor.node, images, self._copies)
         self._operations: dict[str, Operation] = {}
         self._work: dict[anyio.CancelScope, tuple[str, anyio.Event]] = {}
         """The copy that each running task uses, and the event that is set when the task has let go of it."""
@@ -88,7 +88,7 @@ class CopyOperations:
 
     async def _refresh(self) -> None:
         await self._copies.refresh()
-        await self._helpers.sweep()
+        await self.helpers.sweep()
 
     async def _measure_periodically(self) -> None:
         """Measure the copies that can grow. A new one skips a round: Podman gives it to the first container's user."""
@@ -105,7 +105,7 @@ class CopyOperations:
             due = {name: due.get(name, 0.0) for name in names}
 
     async def _measure(self, name: str) -> None:
-        async with self._using(name), self._helpers.open(name) as helper:
+        async with self._using(name), self.helpers.open(name) as helper:
             self._copies.note(name, size_bytes=await helper.measure())
 
     async def execute(self, effect: str, document: str) -> Outcome:
@@ -186,7 +186,7 @@ class CopyOperations:
                     await restic.restore(helper, snapshot)
                     size = await helper.measure()
             elif request.source:
-                async with self._helpers.open(name, writable=True, tool=RSYNC) as helper:
+                async with self.helpers.open(name, writable=True, tool=RSYNC) as helper:
                     self._report_progress(helper, name, "rchar" if request.final else "wchar")
                     if request.size_bytes:
                         await helper.require_space(request.size_bytes)
@@ -217,14 +217,14 @@ class CopyOperations:
                 async with self._open_repository(request.repository) as helper:
                     await restic.export(helper, await restic.get_snapshot(helper, request.snapshot), stream.send)
             case "export":
-                async with self._helpers.open(name) as helper:
+                async with self.helpers.open(name) as helper:
                     await archives.pack(helper, stream.send, live=bool(self._copies.list_users(name)))
             case "import":
                 await self._import(stream, name)
             case "send" | "sendSealed":
                 if request.action == "sendSealed" and (state := self._copies.get(name).state) != "sealed":
                     raise Failed(f'the copy "{name}" is {state}, not sealed')
-                async with self._helpers.open(name, tool=RSYNC) as helper:
+                async with self.helpers.open(name, tool=RSYNC) as helper:
                     await rsync.send(helper, stream)
             case other:
                 raise Failed(f'this agent does not support the request "{other}": upgrade it')
@@ -238,7 +238,7 @@ class CopyOperations:
             self._copies.importing.add(name)
         try:
             await self._copies.update(name, problem="the import was interrupted")
-            async with self._helpers.open(name, writable=True) as helper:
+            async with self.helpers.open(name, writable=True) as helper:
                 self._report_progress(helper, name, "wchar")
                 await helper.run("import the archive", f"{archives.UNPACK}\nunpack </io/in", feed=stream.copy_input)
                 size = await helper.measure()
@@ -253,7 +253,7 @@ class CopyOperations:
     def _open_repository(
         self, repository: Repository, copy: str = "", *, filling: bool = False
     ) -> AbstractAsyncContextManager[Helper]:
-        return restic.open_repository(self._helpers, repository, self._supervisor.authorize_path, copy, filling=filling)
+        return restic.open_repository(self.helpers, repository, self._supervisor.authorize_path, copy, filling=filling)
 
     def _report_progress(self, helper: Helper, name: str, counter: str) -> None:
         async def report(counters: Mapping[str, int]) -> None:
