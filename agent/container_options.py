@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 
 from rmctl.agent.errors import InvalidSpec
 from rmctl.api.proto import agent_pb2 as wire
@@ -29,6 +29,8 @@ class ContainerOptions:
     read_only: bool = False
     init: bool = False
     stop_signal: str = ""
+    cpu_limit_milli: int = 0
+    pids_limit: int = 0
 
 
 def options_from_wire(message: wire.ContainerOptions) -> ContainerOptions:
@@ -40,6 +42,8 @@ def options_from_wire(message: wire.ContainerOptions) -> ContainerOptions:
             rules.check_ulimit(name, limit.soft, limit.hard)
         for name, value in message.sysctls.items():
             rules.check_sysctl(name, value)
+        if message.cpu_limit_milli:
+            rules.check_cpu_limit(message.cpu_limit_milli / 1000)
         return ContainerOptions(
             hostname=message.hostname and rules.check_host_name(message.hostname),
             extra_hosts={
@@ -57,9 +61,16 @@ def options_from_wire(message: wire.ContainerOptions) -> ContainerOptions:
             read_only=message.read_only,
             init=message.init,
             stop_signal=message.stop_signal and rules.check_signal(message.stop_signal),
+            cpu_limit_milli=message.cpu_limit_milli,
+            pids_limit=message.pids_limit and rules.check_pids_limit(message.pids_limit),
         )
     except ValueError as error:
         raise InvalidSpec(f"container: {error}") from error
+
+
+def options_to_document(options: ContainerOptions) -> Document:
+    """Omit the options that are not set, so that an agent that lacks one of them can still read the others."""
+    return {name: value for name, value in asdict(options).items() if value}
 
 
 def options_from_document(document: Document) -> ContainerOptions:

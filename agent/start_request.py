@@ -8,7 +8,12 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 
-from rmctl.agent.container_options import ContainerOptions, options_from_document, options_from_wire
+from rmctl.agent.container_options import (
+    ContainerOptions,
+    options_from_document,
+    options_from_wire,
+    options_to_document,
+)
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.proxy_programs import command_of
 from rmctl.agent.shim.accounts import Account
@@ -17,6 +22,7 @@ from rmctl.api.proto.copies import ref_from_wire
 from rmctl.api.proto.translate import (
     INTERACTIVE,
     TOO_OLD_FOR_BATCH,
+    TOO_OLD_FOR_CONTAINER_LIMITS,
     TOO_OLD_FOR_CONTAINER_OPTIONS,
     TOO_OLD_FOR_FILES,
     TOO_OLD_FOR_HANDOVER,
@@ -223,7 +229,10 @@ def _without_unused(value: Probe | Container) -> Document:
         "keep_image_volumes",
         "floating_ip",
     )
-    return {name: item for name, item in asdict(value).items() if name not in newer or item != defaults[name]}
+    fields = {name: item for name, item in asdict(value).items() if name not in newer or item != defaults[name]}
+    if isinstance(value, Container) and "options" in fields:
+        fields["options"] = options_to_document(value.options)
+    return fields
 
 
 def directory_name(project: str, job: str) -> str:
@@ -355,6 +364,7 @@ def _environment(start: wire.Start) -> dict[str, str]:
         TOO_OLD_FOR_FILES: bool(start.files),
         TOO_OLD_FOR_BATCH: True,
         TOO_OLD_FOR_CONTAINER_OPTIONS: True,
+        TOO_OLD_FOR_CONTAINER_LIMITS: True,
         TOO_OLD_FOR_HTTP_PROBES: True,
         INTERACTIVE: True,
         WRITABLE_DIRECTORY: True,

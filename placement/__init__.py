@@ -13,6 +13,7 @@ from rmctl.placement.policy import LEXICOGRAPHIC, WEIGHTED, PoolPolicy, Ranking,
 from rmctl.placement.request import (
     BATCH,
     CONTAINER,
+    CONTAINER_LIMITS,
     CONTAINER_OPTIONS,
     ENV_REFERENCES,
     PROCESS,
@@ -32,6 +33,7 @@ Answer, Atom = Outcome, DeviceView  # the names that 0.2.0 exported
 __all__ = [
     "BATCH",
     "CONTAINER",
+    "CONTAINER_LIMITS",
     "CONTAINER_OPTIONS",
     "ENV_REFERENCES",
     "LEXICOGRAPHIC",

@@ -181,6 +181,8 @@ CONTROL = "control"
 """The driver that marks agents with support for warnings, changed time limits and signals for tasks."""
 CONTAINER_OPTIONS = "container-options"
 """The driver that marks agents with support for container options, private networks and probe timeouts."""
+CONTAINER_LIMITS = "container-limits"
+"""The driver that marks agents with support for a container's CPU and process limits."""
 ENV_REFERENCES = "env-references"
 """The driver that marks agents that substitute secrets in a job's `env`."""
 HTTP_PROBES = "http-probes"
@@ -191,6 +193,7 @@ NEWER_FEATURES = {
     BATCH: "batch jobs",
     CONTROL: "warning signals",
     CONTAINER_OPTIONS: "container options",
+    CONTAINER_LIMITS: "CPU and process limits",
     ENV_REFERENCES: "secret references in env",
     HTTP_PROBES: "HTTPS and headers in probes",
     STREAMS: "interactive jobs and file copies",

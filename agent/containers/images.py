@@ -148,11 +148,11 @@ class ImageManager:
         """Return the digest of the image that a container was created from, or an empty string if it has none."""
         image_id, images = await self.call(lambda engine: (engine.image_of(container), engine.list_images()))
         image = next((candidate for candidate in images if candidate.id == image_id), None)
-        if image is None:
-            return ""
-        name = name_of(reference)
-        digests = [digest_of(repo_digest) for repo_digest in image.repo_digests if name_of(repo_digest) == name]
-        return next((digest for digest in digests if digest != image.digest), image.digest)
+        return next(iter(_digests(image, reference)), "")
+
+    def list_digests(self, reference: str) -> list[str]:
+        """Return the digests of a local image, beginning with the one that its containers report."""
+        return _digests(self._find(short_reference(reference)), reference)
 
     async def watch(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """List images periodically until cancelled. Signals startup once the first listing finishes or times out."""
@@ -321,6 +321,15 @@ class ImageManager:
         if path is None:
             raise EngineUnreachable(NO_ENGINE)
         return await _call(Engine(path), work)
+
+
+def _digests(image: Image | None, reference: str) -> list[str]:
+    """A manifest list's digest comes first, because it is the same on every platform."""
+    if image is None:
+        return []
+    name = name_of(reference)
+    digests = [digest_of(repo_digest) for repo_digest in image.repo_digests if name_of(repo_digest) == name]
+    return [digest for digest in digests if digest != image.digest] + ([image.digest] if image.digest else [])
 
 
 def _get_version_and_images(engine: Engine) -> tuple[str, tuple[Image, ...]]:

@@ -28,6 +28,7 @@ HOST_FIELD_NAMES = {
     "Init": "init",
     "GroupAdd": "groups",
 }
+CPU_FIELD_NAMES = {"CpusetCpus": "cpus", "CpuPeriod": "period", "CpuQuota": "quota"}
 UINT64 = 2**64
 
 
@@ -59,8 +60,8 @@ def translate_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]
         "portmappings": [_port(inner, outer) for inner, outers in host["PortBindings"].items() for outer in outers],
         "log_configuration": {"driver": "k8s-file", "size": int(host["LogConfig"]["Config"]["max-size"])},
     }
-    if host["Memory"]:
-        spec["resource_limits"] = {"memory": {"limit": host["Memory"], "swap": host["MemorySwap"]}}
+    if limits := _resource_limits(host):
+        spec["resource_limits"] = limits
     spec["mounts"] += [
         {"type": "tmpfs", "source": "tmpfs", "destination": path, "options": options.split(",")}
         for path, options in host.get("Tmpfs", {}).items()
@@ -74,8 +75,6 @@ def translate_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]
         spec["no_new_privileges"] = True
     if "StopSignal" in settings:
         spec["stop_signal"] = int(settings["StopSignal"])
-    if "CpusetCpus" in host:
-        spec.setdefault("resource_limits", {})["cpu"] = {"cpus": host["CpusetCpus"]}
     if "NetworkingConfig" in settings:
         spec["netns"] = {"nsmode": "bridge"}
         endpoints = settings["NetworkingConfig"]["EndpointsConfig"]
@@ -100,6 +99,17 @@ def has_cpusets(info: Any) -> bool:
 def with_engine_groups(spec: Mapping[str, Any]) -> dict[str, Any]:
     """Keep a rootless engine's own groups, because the node's group IDs mean nothing in its user namespace."""
     return {**spec, "groups": [], "annotations": {"run.oci.keep_original_groups": "1"}}
+
+
+def _resource_limits(host: Mapping[str, Any]) -> dict[str, Any]:
+    limits: dict[str, Any] = {}
+    if host["Memory"]:
+        limits["memory"] = {"limit": host["Memory"], "swap": host["MemorySwap"]}
+    if cpu := {podman_name: host[field] for field, podman_name in CPU_FIELD_NAMES.items() if field in host}:
+        limits["cpu"] = cpu
+    if "PidsLimit" in host:
+        limits["pids"] = {"limit": host["PidsLimit"]}
+    return limits
 
 
 def _list_devices(host: Mapping[str, Any]) -> list[str]:

@@ -61,6 +61,7 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
             *([wire.Driver(id="owner", version=VERSION)] if settings.run_as_owner else []),
             wire.Driver(id="batch", version=VERSION),
             wire.Driver(id="control", version=VERSION),
+            wire.Driver(id="container-limits", version=VERSION),
             wire.Driver(id="container-options", version=VERSION),
             wire.Driver(id="env-references", version=VERSION),
             wire.Driver(id="http-probes", version=VERSION),

@@ -40,6 +40,8 @@ FAST_ARP_EXPIRY = {
     "net.ipv4.neigh.eth0.retrans_time_ms": "200",
 }
 """With these, a container notices its gateway's new MAC address within seconds instead of about a minute."""
+CPU_PERIOD_MICROSECONDS = 100_000
+"""The limit is sent as a quota, because Docker rejects a `NanoCpus` above the number of the node's CPUs."""
 INSTANCE, OWNER, JOB = "rmctl.instance", "rmctl.agent", "rmctl.job"
 """Container and volume labels. The owner is the agent's data directory, because agents may share an engine."""
 IMAGE_VOLUME = "IMAGE-"
@@ -199,6 +201,9 @@ def _host_options(options: ContainerOptions, address: str) -> Document:
         "SecurityOpt": ["no-new-privileges"] if options.no_new_privileges else [],
         "ReadonlyRootfs": options.read_only,
         "Init": options.init,
+        "CpuPeriod": CPU_PERIOD_MICROSECONDS if options.cpu_limit_milli else 0,
+        "CpuQuota": options.cpu_limit_milli * CPU_PERIOD_MICROSECONDS // 1000,
+        "PidsLimit": options.pids_limit,
     }
     return {name: value for name, value in fields.items() if value}
 

@@ -101,7 +101,9 @@ class CommandExecutor:
         if command.WhichOneof("action") == "handover":
             return _result(command.effect_id, await self._hand_over(command.handover))
         if command.WhichOneof("action") == "pull":
-            return _result(command.effect_id, await self._pull(command))
+            result = _result(command.effect_id, await self._pull(command))
+            result.image_digests.extend(self._images.list_digests(command.pull.image) if command.pull.image else ())
+            return result
         if command.WhichOneof("action") == "check":
             return _result(command.effect_id, await self._check(command.check))
         if command.WhichOneof("action") == "read_output":

@@ -16,6 +16,7 @@ from rmctl.api.proto.translate import (
     INTERACTIVE,
     MAX_HANDOVER_BYTES,
     TOO_OLD_FOR_BATCH,
+    TOO_OLD_FOR_CONTAINER_LIMITS,
     TOO_OLD_FOR_CONTAINER_OPTIONS,
     TOO_OLD_FOR_FILES,
     TOO_OLD_FOR_HANDOVER,
@@ -61,6 +62,7 @@ from rmctl.resources.records.container_options import SIGNALS
 from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Deferred, Rejected
 from rmctl.resources.records.floating import Rank
+from rmctl.resources.records.images import DIGEST
 from rmctl.resources.records.task_report import SlotProgress, TaskOutput
 from rmctl.resources.records.task_rows import SLOT_KEY
 from rmctl.store.maintenance.epochs import Epoch
@@ -262,6 +264,10 @@ def parse_result(message: wire.Result, ref: str) -> ApplyResult:
             if len(message.position.encode()) > MAX_HANDOVER_BYTES:
                 raise Malformed(f"result.position: at most {MAX_HANDOVER_BYTES} bytes")
             return Applied(message.position)
+        case wire.Result.APPLIED if message.image_digests:
+            if not all(map(DIGEST.fullmatch, message.image_digests)):
+                raise Malformed("result.image_digests: expected digests such as sha256:…")
+            return Applied(ref, {"digests": list(message.image_digests)})
         case wire.Result.APPLIED:
             return Applied(ref, {"pid": message.pid} if message.pid else {})
         case wire.Result.REJECTED if TOO_OLD_FOR_BATCH in message.detail:
@@ -374,6 +380,7 @@ def _start(command: StartJob) -> wire.Start:
             **({TOO_OLD_FOR_FILES: ""} if command.files else {}),
             **({TOO_OLD_FOR_BATCH: ""} if spec.needs_batch_agent else {}),
             **({TOO_OLD_FOR_CONTAINER_OPTIONS: ""} if spec.needs_container_options else {}),
+            **({TOO_OLD_FOR_CONTAINER_LIMITS: ""} if spec.needs_container_limits else {}),
             **({TOO_OLD_FOR_HTTP_PROBES: ""} if spec.needs_http_probes else {}),
             **({INTERACTIVE: ""} if spec.interactive else {}),
             **({WRITABLE_DIRECTORY: ""} if spec.writable_directory else {}),
@@ -504,6 +511,8 @@ def _container_options(container: Container) -> wire.ContainerOptions:
         read_only=container.read_only,
         init=container.init,
         stop_signal=container.stop_signal or "",
+        cpu_limit_milli=round((container.cpu_limit or 0) * 1000),
+        pids_limit=container.pids_limit or 0,
     )
 
 

@@ -21,7 +21,7 @@ from pydantic import BaseModel, ConfigDict
 from rmctl.api.agents.service import MAX_MESSAGE_BYTES
 from rmctl.api.certificate_authority import SERVER_NAME
 from rmctl.api.listeners import listener
-from rmctl.controllers.providers.agent_commands import CloseStream, Command, ExecJob, OpenStream, ReadOutput
+from rmctl.controllers.providers.agent_commands import CloseStream, Command, ExecJob, OpenStream, PullImage, ReadOutput
 from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.resources.canonical_json import without
 from rmctl.resources.records.effect import Applied, ApplyResult, Unknown
@@ -38,7 +38,7 @@ OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
 )
-Relayed = ExecJob | ReadOutput | OpenStream | CloseStream
+Relayed = ExecJob | PullImage | ReadOutput | OpenStream | CloseStream
 
 
 class RelayRequest(BaseModel):

@@ -33,6 +33,7 @@ from rmctl.api.http.operations.interruptions import InterruptionRoutes
 from rmctl.api.http.operations.job_control import JobControlRoutes
 from rmctl.api.http.operations.join_tokens import JoinTokenRoutes
 from rmctl.api.http.operations.promotion import PromotionRoutes
+from rmctl.api.http.operations.pulls import PullRoutes
 from rmctl.api.http.operations.reconcile import ReconcileRoutes
 from rmctl.api.http.operations.removal import RemovalRoutes
 from rmctl.api.http.operations.scaling import ScaleRoutes
@@ -104,6 +105,7 @@ def build(services: Services) -> Starlette:
         *metrics.routes(),
         *records.routes(),
         *BatchRoutes(services, threads).routes(),
+        *PullRoutes(services, threads).routes(),
         *BatchDeleteRoutes(services, threads).routes(),
         *PlanRoutes(services, threads).routes(),
         *Why(services, threads).routes(),

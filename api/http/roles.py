@@ -134,6 +134,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     f"{ROOT}/namespaces/{{project}}/{{plural}}/{{name}}": RESOURCE,
     f"{ROOT}/batch": {"POST": Permission("operator", "apply", Reach.FILTERED, dry_run=True)},
     f"{ROOT}/batch/delete": {"POST": Permission("operator", "delete resources", Reach.FILTERED, dry_run=True)},
+    f"{ROOT}/batch/pull": {"POST": Permission("operator", "pull images", Reach.FILTERED)},
     f"{ROOT}/plan": {"POST": Permission("viewer", "plan", Reach.FILTERED, dry_run=True)},
     f"{ROOT}/survival": {"GET": READ},
     f"{ROOT}/undo": {"POST": Permission("operator", "undo changes", Reach.FILTERED, dry_run=True)},

@@ -13,7 +13,7 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.controllers.planning.explanation import Explanation as Explanation  # noqa: PLC0414 (exported)
 from rmctl.controllers.planning.replay import Replay
-from rmctl.controllers.providers.agent_commands import ExecJob, ReadOutput
+from rmctl.controllers.providers.agent_commands import ExecJob, PullImage, ReadOutput
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import KindSchema
 from rmctl.resources.kinds.drain import DrainSpec
@@ -94,7 +94,7 @@ class Caller:
 
 Explainer = Callable[[Tx, Job], Explanation | None]
 """Explains why a job is pending, given the current fleet. Returns None if there is nothing to explain."""
-Executor = Callable[[str, ExecJob | ReadOutput, float], ApplyResult]
+Executor = Callable[[str, ExecJob | PullImage | ReadOutput, float], ApplyResult]
 """Takes (node, command, timeout in seconds), and blocks until the node responds or the timeout expires."""
 CrowdedFinder = Callable[[Tx, BundleChange], frozenset[str]]
 """Returns the names of the jobs whose update cannot overlap or hand over, because no other node fits."""

@@ -986,6 +986,7 @@ class Result(_message.Message):
     EXECUTED_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
     OUTPUT_FIELD_NUMBER: _builtins.int
+    IMAGE_DIGESTS_FIELD_NUMBER: _builtins.int
     effect_id: _builtins.str
     outcome: Global___Result.Outcome.ValueType
     code: _builtins.str
@@ -1002,6 +1003,10 @@ class Result(_message.Message):
     def output(self) -> Global___Output:
         """The result of a ReadOutput."""
 
+    @_builtins.property
+    def image_digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The result of a Pull: the digests under which the registry has served the image, the preferred one first."""
+
     def __init__(
         self,
         *,
@@ -1014,10 +1019,11 @@ class Result(_message.Message):
         executed: Global___Executed | None = ...,
         position: _builtins.str | None = ...,
         output: Global___Output | None = ...,
+        image_digests: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "executed", b"executed", "output", b"output", "position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "code", b"code", "detail", b"detail", "effect_id", b"effect_id", "executed", b"executed", "outcome", b"outcome", "output", b"output", "pid", b"pid", "position", b"position", "retry_after_seconds", b"retry_after_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "code", b"code", "detail", b"detail", "effect_id", b"effect_id", "executed", b"executed", "image_digests", b"image_digests", "outcome", b"outcome", "output", b"output", "pid", b"pid", "position", b"position", "retry_after_seconds", b"retry_after_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__position: _TypeAlias = _typing.Literal["position"]  # noqa: Y015
     _WhichOneofArgType__position: _TypeAlias = _typing.Literal["_position", b"_position"]  # noqa: Y015
@@ -2050,6 +2056,8 @@ class ContainerOptions(_message.Message):
     READ_ONLY_FIELD_NUMBER: _builtins.int
     INIT_FIELD_NUMBER: _builtins.int
     STOP_SIGNAL_FIELD_NUMBER: _builtins.int
+    CPU_LIMIT_MILLI_FIELD_NUMBER: _builtins.int
+    PIDS_LIMIT_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     shm_mib: _builtins.int
     no_new_privileges: _builtins.bool
@@ -2057,6 +2065,9 @@ class ContainerOptions(_message.Message):
     init: _builtins.bool
     stop_signal: _builtins.str
     """A signal name without SIG."""
+    cpu_limit_milli: _builtins.int
+    """These two require the driver `container-limits`. The CPU limit is in thousandths of a vCPU."""
+    pids_limit: _builtins.int
     @_builtins.property
     def extra_hosts(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Maps a host name to an IP address, or to `host-gateway`."""
@@ -2091,10 +2102,12 @@ class ContainerOptions(_message.Message):
         read_only: _builtins.bool = ...,
         init: _builtins.bool = ...,
         stop_signal: _builtins.str = ...,
+        cpu_limit_milli: _builtins.int = ...,
+        pids_limit: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cap_add", b"cap_add", "cap_drop", b"cap_drop", "dns", b"dns", "extra_hosts", b"extra_hosts", "hostname", b"hostname", "init", b"init", "no_new_privileges", b"no_new_privileges", "read_only", b"read_only", "shm_mib", b"shm_mib", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tmpfs", b"tmpfs", "ulimits", b"ulimits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cap_add", b"cap_add", "cap_drop", b"cap_drop", "cpu_limit_milli", b"cpu_limit_milli", "dns", b"dns", "extra_hosts", b"extra_hosts", "hostname", b"hostname", "init", b"init", "no_new_privileges", b"no_new_privileges", "pids_limit", b"pids_limit", "read_only", b"read_only", "shm_mib", b"shm_mib", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tmpfs", b"tmpfs", "ulimits", b"ulimits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -44,6 +44,8 @@ A job can be assigned to a cloud instance before its agent has connected and rep
 """
 TOO_OLD_FOR_CONTAINER_OPTIONS = "RM_AGENT_TOO_OLD_FOR_CONTAINER_OPTIONS"
 """Like `TOO_OLD_FOR_BATCH`, but for the `container-options` driver."""
+TOO_OLD_FOR_CONTAINER_LIMITS = "RM_AGENT_TOO_OLD_FOR_CONTAINER_LIMITS"
+"""Like `TOO_OLD_FOR_BATCH`, but for the `container-limits` driver."""
 TOO_OLD_FOR_HTTP_PROBES = "RM_AGENT_TOO_OLD_FOR_HTTP_PROBES"
 """Like `TOO_OLD_FOR_BATCH`, but for the `http-probes` driver."""
 INTERACTIVE = "RM_AGENT_TOO_OLD_FOR_INTERACTIVE_JOBS"

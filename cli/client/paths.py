@@ -10,6 +10,7 @@ from rmctl.cli.client.targets import ALL_PROJECTS, Target
 ROOT = "/apis/rmctl/v1"
 BATCH = f"{ROOT}/batch"
 BATCH_DELETE = f"{ROOT}/batch/delete"
+BATCH_PULL = f"{ROOT}/batch/pull"
 PLAN = f"{ROOT}/plan"
 SURVIVAL = f"{ROOT}/survival"
 UNDO = f"{ROOT}/undo"

@@ -72,13 +72,14 @@ from rmctl.cli.views.losses import loss_lines
 from rmctl.cli.views.previews import launch_lines, preview_lines, refuse_incomplete
 from rmctl.cli.views.wire import Document, ready, spec, title
 from rmctl.resources.names import display_ref
+from rmctl.resources.records.images import MAX_PULL_SECONDS, SHORT_DIGEST
 from rmctl.resources.records.messages import abridged, ask_administrator
 from rmctl.resources.records.plan_rows import is_schedulable, job_name, placement_cells, removed_rows
 
 MANAGER = "rmctl"
 PLAN_TIMEOUT_SECONDS = 600.0
 """The server limits a plan to 150 s of CPU time, which takes longer on a busy machine."""
-NOT_FOUND = 404
+NOT_FOUND, METHOD_NOT_ALLOWED = 404, 405
 CONTEXT_LINES = 3
 MAX_NAMED_KEYS = 8
 DIFF_COLOURS = {"+": "32", "-": "31", "@": "36"}
@@ -110,6 +111,9 @@ def apply(
     undo_on_failure: Annotated[
         bool, typer.Option("--undo-on-failure", help="with --wait: make the server revert the changes if they fail")
     ] = False,
+    pull: Annotated[
+        bool, typer.Option("--pull", help="pull the bundles' images again, and roll out those that have changed")
+    ] = False,
     prune: PruneFlag = False,
     selector: PruneSelector = "",
     env_files: EnvFiles = None,
@@ -129,8 +133,7 @@ def apply(
     session: Session = context.obj
     timeout_seconds = parse_duration(timeout, "--timeout")
     output_format = session.output("json", "yaml", "name")
-    if dry_run not in ("", "client", "server"):
-        raise UsageError(messages.DRY_RUN.format(text=dry_run))
+    _check_dry_run(dry_run, pull=pull)
     if undo_on_failure and (dry_run or not wait):
         raise UsageError("--undo-on-failure requires --wait and cannot be combined with --dry-run")
     pruning = PruneOptions(prune, selector)
@@ -145,6 +148,8 @@ def apply(
         if compose is not None and not delete_volumes:
             planned = send(session, manifests, dry_run=True, force=force_conflicts)
             refuse_data_loss(planned, alternative="keep a service that mounts each volume")
+    if pull:
+        _pull_images(session, manifests, force=force_conflicts)
     body = {"fieldManager": MANAGER, "dryRun": bool(dry_run), "force": force_conflicts}
     body |= pruning.request_fields(delete_volumes=delete_volumes)
     response: Document
@@ -175,6 +180,35 @@ def apply(
     if not wait:
         print_info(_next_after_apply(session, items))
     return 0
+
+
+def _check_dry_run(dry_run: str, *, pull: bool) -> None:
+    if dry_run not in ("", "client", "server"):
+        raise UsageError(messages.DRY_RUN.format(text=dry_run))
+    if pull and dry_run:
+        raise UsageError("--pull changes the nodes' images, and cannot be combined with --dry-run")
+
+
+def _pull_images(session: Session, manifests: Sequence[Manifest], *, force: bool) -> None:
+    """Have the nodes pull, and add `pulled` to each entry whose tag has moved."""
+    print_info("Pulling images…")
+    body, seconds = {"fieldManager": MANAGER, "force": force}, MAX_PULL_SECONDS + RESPONSE_TIMEOUT_SECONDS
+    try:
+        items = _post(session, paths.BATCH_PULL, body, manifests, seconds).get("items", [])
+    except ApiStatusError as error:
+        if error.code not in (NOT_FOUND, METHOD_NOT_ALLOWED):
+            raise
+        raise CliError("this server cannot pull images again; upgrade it to use --pull") from None
+    for item in items:
+        manifest, state = manifests[item["document"]], "is up to date"
+        if "pulled" in item:
+            entries = spec(manifest.document)["jobs"]
+            next(entry for entry in entries if entry["jobName"] == item["entry"])["pulled"] = item["pulled"]
+            state = f"is now {item['digest'][:SHORT_DIGEST]}"
+        print_info(safe(f"{manifest.name}/{item['entry']}: {item['image']} {state}"))
+    for manifest in manifests:
+        if manifest.kind.lower() == "nodeservice":
+            warn(f"--pull skips the node service {manifest.name}; set `container.pull: always`, and restart it")
 
 
 def _print_compose_summary(session: Session, item: Item, *, is_ready: bool) -> None:

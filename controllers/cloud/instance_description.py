@@ -14,6 +14,7 @@ from rmctl.controllers.cloud.supply import NO_CATALOG, NO_SUPPLY
 from rmctl.placement import (
     BATCH,
     CONTAINER,
+    CONTAINER_LIMITS,
     CONTAINER_OPTIONS,
     ENV_REFERENCES,
     PROCESS,
@@ -73,6 +74,7 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
         PROCESS: not machine.containers_only,
         BATCH: True,
         CONTROL: True,
+        CONTAINER_LIMITS: True,
         CONTAINER_OPTIONS: True,
         ENV_REFERENCES: True,
         HTTP_PROBES: True,

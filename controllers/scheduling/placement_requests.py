@@ -14,6 +14,7 @@ from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import (
     BATCH,
     CONTAINER,
+    CONTAINER_LIMITS,
     CONTAINER_OPTIONS,
     ENV_REFERENCES,
     PROCESS,
@@ -215,6 +216,7 @@ def _agent_labels(*group: JobSpec) -> dict[str, str]:
     labels |= {driver_label(BATCH): ANY_VALUE for spec in group if spec.needs_batch_agent}
     labels |= {driver_label(CONTROL): ANY_VALUE for spec in group if spec.warning is not None}
     labels |= {driver_label(CONTAINER_OPTIONS): ANY_VALUE for spec in group if spec.needs_container_options}
+    labels |= {driver_label(CONTAINER_LIMITS): ANY_VALUE for spec in group if spec.needs_container_limits}
     labels |= {driver_label(ENV_REFERENCES): ANY_VALUE for spec in group if spec.has_secrets_in_env}
     labels |= {driver_label(HTTP_PROBES): ANY_VALUE for spec in group if spec.needs_http_probes}
     labels |= {driver_label(STREAMS): ANY_VALUE for spec in group if spec.interactive or spec.writable_directory}

@@ -63,7 +63,7 @@ def pin_service(
     """Return the node service's pin, or an empty tuple if it needs none."""
     if not _has_mutable_tag(desired):
         return ()
-    slots = (Slot(desired, job) for job in jobs)
+    slots = [Slot(desired, job) for job in jobs]
     stored = (*restored_pins(origin.trail), *service.status.images)
     return (_pin(service.name, desired, slots, service.spec.restarted_at, stored, origin.restorable),)
 
@@ -76,31 +76,44 @@ def with_digest(document: Document, pins: Sequence[ImagePin]) -> Document:
 
 def _has_mutable_tag(spec: JobSpec) -> bool:
     """Return True if the image tag needs pinning. Cron jobs are excluded, since each run resolves the tag again."""
-    image = spec.image
-    return image is not None and spec.schedule is None and not digest_of(image) and not image.startswith(LOCAL_BUILDS)
+    return spec.image is not None and spec.schedule is None and is_registry_tag(spec.image)
+
+
+def is_registry_tag(image: str) -> bool:
+    return not digest_of(image) and not image.startswith(LOCAL_BUILDS)
 
 
 def _pin(
     entry: str,
     desired: JobSpec,
-    slots: Iterable[Slot],
+    slots: Sequence[Slot],
     restarted_at: float | None,
     stored: Sequence[ImagePin],
     restorable: Sequence[ImagePin],
 ) -> ImagePin:
-    """Keep the stored digest, restore one from an earlier generation, or adopt the first digest that a job reports."""
+    """Keep the stored digest, restore an earlier one, use a newly pulled one, or adopt the first that a job reports."""
     pin = ImagePin(entry=entry, image=desired.image or "", version=_version(desired), restarted_at=restarted_at)
     existing = _find(stored, pin)
     if existing is None:
         earlier = _find(restorable, pin)
         if earlier is not None:
             pin = pin.model_copy(update={"digest": next(_surviving_digests(slots), earlier.digest)})
+        else:
+            pin = pin.model_copy(update={"digest": _newly_pulled_digest(desired, slots)})
     elif not _is_later(restarted_at, existing.restarted_at):
         pin = existing
     if pin.digest is not None:
         return pin
     reports = [report for slot in slots if (report := _reported_digest(slot, pin.restarted_at)) is not None]
     return pin.model_copy(update={"digest": min(reports)[1]}) if reports else pin
+
+
+def _newly_pulled_digest(desired: JobSpec, slots: Iterable[Slot]) -> str | None:
+    """Once every job has received `pulled`, it is history: a restart may have resolved the tag again since."""
+    pulled, received = desired.pulled, [job.spec.pulled for _, job in slots if job is not None]
+    if pulled is None or pulled.image != desired.image or (received and all(each == pulled for each in received)):
+        return None
+    return pulled.digest
 
 
 def _surviving_digests(slots: Iterable[Slot]) -> Iterator[str]:

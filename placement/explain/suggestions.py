@@ -54,6 +54,7 @@ DEFAULT_DRIVERS = (
     "process",
     "batch",
     "control",
+    "container-limits",
     "container-options",
     "env-references",
     "http-probes",

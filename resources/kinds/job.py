@@ -286,6 +286,10 @@ class JobSpec(EntryFields, Work, Spec):
         return DEFAULT_DRAIN_SECONDS if self.drain_seconds is None else self.drain_seconds
 
     @property
+    def needs_container_limits(self) -> bool:
+        return self.container is not None and self.container.has_limits
+
+    @property
     def needs_http_probes(self) -> bool:
         return any(probe is not None and probe.has_http_options for probe in (self.readiness, self.liveness))
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from rmctl.resources.kinds.job_parameters import PlainText
-from rmctl.resources.model import Frozen, Int, Text
+from rmctl.resources.model import Frozen, Int, Number, Text
 from rmctl.resources.records import container_options as rules
 
 MAX_ITEMS = 64
@@ -63,6 +63,8 @@ HostName = Annotated[Text, Field(max_length=64), AfterValidator(rules.check_host
 Aliases = Annotated[tuple[Annotated[Text, AfterValidator(rules.check_host_name)], ...], *_List]
 NameServers = Annotated[tuple[Annotated[Text, AfterValidator(rules.check_ip_address)], ...], *_List]
 LinuxCapabilities = Annotated[tuple[Annotated[Text, AfterValidator(rules.check_capability)], ...], *_List]
+CpuLimit = Annotated[Number, AfterValidator(rules.check_cpu_limit)]
+PidsLimit = Annotated[Int, AfterValidator(rules.check_pids_limit)]
 StopSignal = Annotated[Text, AfterValidator(rules.check_signal)]
 ExtraHosts = Annotated[
     dict[Text, Annotated[Text, AfterValidator(rules.check_host_address)]], _Map, AfterValidator(_extra_hosts)

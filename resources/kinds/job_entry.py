@@ -17,10 +17,12 @@ from rmctl.resources.errors import InvalidField
 from rmctl.resources.field_uses import Declared, Use
 from rmctl.resources.kinds.job_container import (
     Aliases,
+    CpuLimit,
     ExtraHosts,
     HostName,
     LinuxCapabilities,
     NameServers,
+    PidsLimit,
     StopSignal,
     Sysctls,
     Tmpfs,
@@ -37,6 +39,7 @@ from rmctl.resources.names import MAX_LABEL, VOLUME, capability_problem, label_p
 from rmctl.resources.ports import MAX_RANGE_PORTS, find_clash, format_numbers, is_range, port_numbers
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.container_options import mount_point
+from rmctl.resources.records.image_pin import PulledImage
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY, split_mode
 from rmctl.resources.records.permissions import required_permissions
 from rmctl.resources.selectors import valid_selector
@@ -367,6 +370,11 @@ class Container(Frozen):
     shm_mib: Annotated[Int | None, Field(alias="shmMiB", ge=1, le=MAX_MEMORY_MIB)] = None
     """The size of `/dev/shm`. The default is 64 MiB. With GPUs, it is the job's memory limit, or half of the node's
     memory if there is no limit."""
+    cpu_limit: CpuLimit | None = None
+    """The most CPU time that the container may use, in vCPUs, such as `0.5`. It reserves nothing: `requiredCapacity`
+    does."""
+    pids_limit: PidsLimit | None = None
+    """The most processes and threads that the container may have, or -1 for no limit. Podman's default is 2048."""
     tmpfs: Tmpfs
     """In-memory file systems. Each absolute path maps to mount options such as `size=64m,mode=1777`, or to an empty
     string."""
@@ -415,6 +423,11 @@ class Container(Frozen):
     def has_options(self) -> bool:
         """Whether a field is set that requires the `container-options` driver."""
         return any(value for name, value in vars(self).items() if name not in BASIC_CONTAINER_FIELDS)
+
+    @property
+    def has_limits(self) -> bool:
+        """Whether a field is set that requires the `container-limits` driver."""
+        return self.cpu_limit is not None or self.pids_limit is not None
 
     @property
     def has_named_volumes(self) -> bool:
@@ -715,6 +728,9 @@ class EntryFields(Declared):
     preemptible: Annotated[Bool, Use("live", "revert")] = False
     """Let queued jobs of higher priority evict the job. Implies `requeue`, and lowers the default priority to -100. The
     job is exempt from its project's limits."""
+    pulled: Annotated[PulledImage | None, Use("restart", "revert")] = None
+    """The digest that the entry's tag had moved to. A change rolls that digest out. Set by `rmctl apply --pull`, and
+    kept by an apply that omits it."""
     submit_dir: Annotated[Text | None, Use("nextStart", "revert", to_agent=True)] = None
     """The absolute path of the directory that a personal project's job starts in. Set by `rmctl run`."""
     movable: Annotated[Bool | None, Use("live", "revert")] = None

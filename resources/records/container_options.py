@@ -41,6 +41,10 @@ ULIMITS = ("core", "memlock", "nofile", "nproc", "stack")
 UNLIMITED = -1
 MAX_OPEN_FILES = 1_048_576
 """The kernel's default for `fs.nr_open`."""
+MIN_CPU_LIMIT, MAX_CPU_LIMIT = 0.01, 8192
+"""The kernel enforces no quota below 1 ms per period of 100 ms."""
+MAX_PIDS = 4_194_304
+"""The kernel's limit for `kernel.pid_max`."""
 HOST_GATEWAY = "host-gateway"
 MAX_HOST_NAME = 253
 HOST_NAME = re.compile(r"\w([-\w]*\w)?(\.\w([-\w]*\w)?)*", re.ASCII)
@@ -99,6 +103,18 @@ def check_ulimit(name: str, soft: int, hard: int) -> None:
         raise ValueError(f"nofile must be from 0 to {MAX_OPEN_FILES}, got {hard}")
     if hard != UNLIMITED and not 0 <= soft <= hard:
         raise ValueError(f"{name}: the soft limit {soft} exceeds the hard limit {hard}")
+
+
+def check_cpu_limit(vcpus: float) -> float:
+    if not MIN_CPU_LIMIT <= vcpus <= MAX_CPU_LIMIT:
+        raise ValueError(f"expected {MIN_CPU_LIMIT} to {MAX_CPU_LIMIT} vCPUs, got {vcpus:g}")
+    return vcpus
+
+
+def check_pids_limit(count: int) -> int:
+    if count != UNLIMITED and not 1 <= count <= MAX_PIDS:
+        raise ValueError(f"expected 1 to {MAX_PIDS} processes, or {UNLIMITED} for no limit, got {count}")
+    return count
 
 
 def check_tmpfs(path: str, options: str) -> None:

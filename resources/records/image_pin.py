@@ -2,7 +2,23 @@
 
 from __future__ import annotations
 
-from rmctl.resources.model import Frozen, Instant
+from typing import Annotated
+
+from pydantic import Field
+
+from rmctl.resources.model import Frozen, Instant, Text, Timestamp
+from rmctl.resources.records.images import DIGEST
+
+
+class PulledImage(Frozen):
+    """The result of `rmctl apply --pull` for an entry."""
+
+    image: Text
+    """The entry's `image`."""
+    digest: Annotated[Text, Field(pattern=f"^{DIGEST.pattern}$")]
+    """The digest that the registry had for it."""
+    at: Timestamp
+    """When it was pulled."""
 
 
 class ImagePin(Frozen):

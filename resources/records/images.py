@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+MAX_PULL_SECONDS = 3600.0
+"""How long `rmctl apply --pull` waits for the nodes."""
 SHORT_DIGEST = len("sha256:") + 12
 """The length to which digests are abbreviated for display."""
 HUB = ("index.docker.io", "docker.io")

@@ -55,6 +55,7 @@ async def test_the_hello_that_redeems_the_token_creates_the_node(world: World):
     assert dict(node.labels) == {
         "rmctl/cap.nvenc": "1",
         "rmctl/driver.batch": VERSION,
+        "rmctl/driver.container-limits": VERSION,
         "rmctl/driver.container-options": VERSION,
         "rmctl/driver.control": VERSION,
         "rmctl/driver.edge": VERSION,

@@ -134,6 +134,7 @@ def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
                 "drivers": [
                     "rmctl/driver.batch",
                     "rmctl/driver.container",
+                    "rmctl/driver.container-limits",
                     "rmctl/driver.container-options",
                     "rmctl/driver.control",
                     "rmctl/driver.edge",

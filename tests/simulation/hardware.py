@@ -108,6 +108,7 @@ def boot(request: MachineRequest, address: str) -> BootedAgent | None:
                 (
                     "process",
                     "batch",
+                    "container-limits",
                     "container-options",
                     "edge",
                     "env-references",

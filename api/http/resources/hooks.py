@@ -11,6 +11,7 @@ from rmctl.api.http.resources import (
     deletion_checks,
     job_writes,
     migrations,
+    pulled_images,
     scaled_counts,
     traffic,
     volumes,
@@ -78,6 +79,8 @@ class Hooks(NamedTuple):
     """The fields that the server sets when it creates the resource, and that the first apply removes."""
     kept_counts: Callable[[Document, Document, Mapping[str, str], str], Mapping[str, int]] = lambda *_: {}
     """Finds the entries whose stored count an apply keeps."""
+    with_kept_fields: Callable[[Document, Document], Document] = lambda _live, fields: fields
+    """Adds the other stored fields that an apply keeps to a manifest's."""
     advice: Callable[[Tx, Any, Lookups], Iterable[str]] = lambda *_: ()
     """Describes the effect of an applied spec on resources that already exist."""
     has_user: bool = False
@@ -129,6 +132,7 @@ HOOKS = {
         retry_hint=lambda bundle: "" if bundle.status.broken is None else retry_command(bundle),
         deletion_warnings=affected_jobs.warn_of_protected_jobs,
         kept_counts=scaled_counts.find_kept,
+        with_kept_fields=pulled_images.with_live_pulls,
         advice=volumes.describe_existing_data,
         revivable=True,
         has_user=True,

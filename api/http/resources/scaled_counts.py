@@ -14,22 +14,22 @@ def find_kept(live: Document, desired: Document, rows: Mapping[str, str], manage
 
     A count is kept unless this manifest has one, or the previous one had. Removing it from a file is a change.
     """
-    stored, wanted = _entries(live), _entries(desired)
+    stored, wanted = entries_of(live), entries_of(desired)
     omitted = {
         name: stored[name]["count"]
         for name, entry in wanted.items()
         if "count" not in entry and "count" in stored.get(name, ())
         if ("tasks" in entry) == ("tasks" in stored[name])  # an array's count has another meaning
     }
-    earlier = [_entries(manifest) for manifest in _earlier_manifests(rows, manager)] if omitted else []
+    earlier = [entries_of(manifest) for manifest in _earlier_manifests(rows, manager)] if omitted else []
     return {name: count for name, count in omitted.items() if not any("count" in old.get(name, ()) for old in earlier)}
 
 
 def with_counts(fields: Document, counts: Mapping[str, int]) -> Document:
-    if not counts or not _entries(fields):
+    if not counts or not entries_of(fields):
         return fields
     jobs = [
-        {**entry, "count": counts[entry["jobName"]]} if _name(entry) in counts else entry
+        {**entry, "count": counts[entry["jobName"]]} if entry_name(entry) in counts else entry
         for entry in fields["spec"]["jobs"]
     ]
     return {**fields, "spec": {**fields["spec"], "jobs": jobs}}
@@ -46,17 +46,17 @@ def _earlier_manifests(rows: Mapping[str, str], manager: str) -> Iterator[Docume
     owners = managed_fields.parse_managers(rows)
     yield managed_fields.parse_last_applied(rows, manager) or owners.get(manager, {})
     for name, fields in owners.items():
-        if name != manager and _entries(fields):
+        if name != manager and entries_of(fields):
             yield managed_fields.parse_last_applied(rows, name)
 
 
-def _entries(fields: Document) -> dict[str, Document]:
+def entries_of(fields: Document) -> dict[str, Document]:
     """Return the entries by name. The manifest has not been validated yet."""
     spec = fields.get("spec")
     jobs = spec.get("jobs") if isinstance(spec, dict) else None
-    return {name: entry for entry in jobs if (name := _name(entry))} if isinstance(jobs, list) else {}
+    return {name: entry for entry in jobs if (name := entry_name(entry))} if isinstance(jobs, list) else {}
 
 
-def _name(entry: Any) -> str:
+def entry_name(entry: Any) -> str:
     name = entry.get("jobName") if isinstance(entry, dict) else None
     return name if isinstance(name, str) else ""

@@ -224,7 +224,11 @@ def _merge(
     others = {name: fields for name, fields in owners.items() if name != manager}
     current, hooks = field_ownership.owned_fields(live), hooks_of(live.ref.kind)
     counts = hooks.kept_counts(current, desired, rows, manager)
-    conflicts = merge.conflicts(current, scaled_counts.with_counts(desired, counts), others)
+
+    def with_kept(fields: Document) -> Document:
+        return hooks.with_kept_fields(current, scaled_counts.with_counts(fields, counts))
+
+    conflicts = merge.conflicts(current, with_kept(desired), others)
     skipped, taken, rejected = field_ownership.partition_conflicts(
         conflicts, managed_fields.parse_last_applied(rows, manager), desired
     )
@@ -234,11 +238,11 @@ def _merge(
         raise _ownership_conflict(submission.ref, rejected)
     applied = merge.without_paths(desired, [conflict.path for conflict in skipped])
     owned = owners.get(manager, hooks.unowned_fields)
-    merged = merge.three_way(current, owned, scaled_counts.with_counts(applied, counts), others)
+    merged = merge.three_way(current, owned, with_kept(applied), others)
     return _MergeResult(
         field_ownership.update_last_applied(live, manager, desired, merged),
         changed_rows(field_ownership.after_apply(owners, manager, applied, [conflict.path for conflict in taken])),
-        field_ownership.retained_fields(skipped, scaled_counts.with_counts(desired, counts), current),
+        field_ownership.retained_fields(skipped, with_kept(desired), current),
         not merge.same(live.document, merged.get("spec") or {}),
         tuple(scaled_counts.describe(counts)),
     )

@@ -151,6 +151,7 @@ def test_the_inventory_is_stored_and_shown_in_the_node_status(tmp_path: Path):
         ("edge", VERSION, []),
         ("batch", VERSION, []),
         ("control", VERSION, []),
+        ("container-limits", VERSION, []),
         ("container-options", VERSION, []),
         ("env-references", VERSION, []),
         ("http-probes", VERSION, []),

@@ -261,6 +261,23 @@ def test_https_and_headers_reach_a_new_agent_and_no_old_one(probe: Document) -> 
     )
 
 
+def test_limits_reach_both_engine_apis_of_a_new_agent_and_no_old_one() -> None:
+    spec = spec_of(image="app", container={"cpuLimit": 0.25, "pidsLimit": 20})
+    assert "rmctl/driver.container-limits" in _agent_labels(spec)
+    assert "RM_AGENT_TOO_OLD_FOR_CONTAINER_LIMITS" in start_of(spec).env
+    request = from_wire(start_of(spec))
+    assert translate_settings("a", settings_of(request, {}, [], "10.0.0.1"))["resource_limits"] == {
+        "cpu": {"period": 100_000, "quota": 25_000},
+        "pids": {"limit": 20},
+    }
+
+
+def test_a_container_without_limits_needs_no_new_agent_and_can_be_adopted_by_an_old_one() -> None:
+    spec = spec_of(image="app", container={"init": True})
+    assert "rmctl/driver.container-limits" not in _agent_labels(spec)
+    assert from_wire(start_of(spec)).to_document()["container"]["options"] == {"init": True}
+
+
 def test_a_plain_http_probe_needs_no_new_agent() -> None:
     spec = spec_of(liveness={"http": "/", "headers": {}})
     assert "rmctl/driver.http-probes" not in _agent_labels(spec)

@@ -64,6 +64,7 @@ EXAMPLES = {
     **resource_routes(f"{API}/namespaces/{{project}}"),
     ("POST", f"{API}/batch"): Example({"documents": [BUNDLE], "fieldManager": "t", "project": "default"}),
     ("POST", f"{API}/plan"): Example({"documents": [BUNDLE], "fieldManager": "t", "project": "default"}),
+    ("POST", f"{API}/batch/pull"): Example({"documents": [BUNDLE], "fieldManager": "t", "project": "default"}),
     ("POST", f"{API}/batch/delete"): Example(REFS),
     ("POST", f"{API}/undo"): Example(REFS),
     **action("control", Example({"action": "signal", "signal": "USR1"}, "jobs", JOB)),

@@ -125,7 +125,7 @@ ROUTES = {
         GET:/ui/{kind}/{name} GET:/ui/{plural} GET:/undo/guards/{id} GET:/workload GET:/{plural}
     """,
     "ana operator admin": """
-        POST:/namespaces/{project}/{plural}/{name}/control
+        POST:/namespaces/{project}/{plural}/{name}/control POST:/batch/pull
         POST:/batch POST:/batch/delete GET:/namespaces/{project}/secrets DELETE:/namespaces/{project}/secrets/{name}
         DELETE:/namespaces/{project}/secrets/{name}/{key} POST:/namespaces/{project}/{plural}
         DELETE,PATCH,PUT:/namespaces/{project}/{plural}/{name} POST:/namespaces/{project}/{plural}/{name}/reconcile
