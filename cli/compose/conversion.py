@@ -10,7 +10,7 @@ from rmctl.cli.compose.local_files import DiskFiles, LocalFiles
 from rmctl.cli.compose.nodes import entries_of
 from rmctl.cli.compose.project import Loaded, Project
 from rmctl.cli.compose.result import Conversion
-from rmctl.cli.compose.translation import lifecycle, mounts, names, networking, options, process, routes
+from rmctl.cli.compose.translation import lifecycle, mounts, names, networking, options, overrides, process, routes
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.passwords import MIN_SEARCHED_LENGTH, from_variables
 from rmctl.cli.compose.translation.setting import Rejected, Setting
@@ -18,7 +18,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec, UpdateRule
 from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE
 from rmctl.resources.kinds.manifest_rules import new_value_errors
-from rmctl.resources.records.blobs import blob_digest
+from rmctl.resources.records.blobs import ROOT, blob_digest
 from rmctl.resources.validation import Invalid, parse
 
 JOB_STEPS = (
@@ -31,6 +31,7 @@ JOB_STEPS = (
     options.translate_options,
     options.translate_security_options,
     options.translate_resources,
+    options.translate_limits,
     networking.translate_network_mode,
     networking.translate_extra_hosts,
     mounts.translate_volumes,
@@ -46,6 +47,7 @@ BUNDLE_STEPS = (
     networking.translate_aliases,
     networking.check_networks,
     mounts.check_nested_volumes,
+    overrides.apply_overrides,
 )
 FIELD_ORDER = (
     *("jobName", "image", "count", "after", "command", "workingDir", "env", "secretEnv", "files", "container"),
@@ -152,14 +154,23 @@ def _translate_jobs(bundle: BundleDraft) -> None:
 
 
 def _spec(bundle: BundleDraft, pool: str | None) -> Document:
-    jobs = [{key: job.entry[key] for key in sorted(job.entry, key=FIELD_ORDER.index)} for job in bundle.jobs.values()]
-    grace = max((job.get("readiness", {}).get("graceSeconds", 0) for job in jobs), default=0)
+    jobs = [
+        {key: job.entry[key] for key in FIELD_ORDER if key in job.entry} | job.entry for job in bundle.jobs.values()
+    ]
+    grace = max(map(_readiness_grace, jobs), default=0)
     update = {"readyTimeoutSeconds": grace} if grace > UpdateRule().ready_timeout_seconds else None
     named = bundle.named_volumes
     volumes = [{"name": name, "use": named[name].name} if name in named else name for name in sorted(bundle.volumes)]
     spec: Document = {"pool": pool, "network": "private", "persistentVolumes": True, "volumes": volumes}
     spec |= {"update": update, "jobs": jobs}
     return {key: value for key, value in spec.items() if value}
+
+
+def _readiness_grace(entry: Document) -> float:
+    match entry:
+        case {"readiness": {"graceSeconds": int(seconds) | float(seconds)}}:
+            return seconds
+    return 0
 
 
 def _origins(bundle: BundleDraft) -> Iterator[tuple[str, tuple[Location, KeyPath]]]:
@@ -192,8 +203,15 @@ def _validate(bundle: BundleDraft, conversion: Conversion) -> list[Finding]:
 
 
 def _with_placeholders(entry: Document, job: JobDraft) -> Document:
-    files = {
-        path: {"blob": blob_digest("0" * 64)} if path in job.directories else "" if "from" in source else source
-        for path, source in entry.get("files", {}).items()
-    }
+    files = entry.get("files", {})
+    if isinstance(files, dict):
+        files = {path: _placeholder(job, path) if _is_local(source) else source for path, source in files.items()}
     return {"image": "rejected", **entry, "files": files}
+
+
+def _is_local(source: object) -> bool:
+    return isinstance(source, dict) and "from" in source
+
+
+def _placeholder(job: JobDraft, path: str) -> Document | str:
+    return {"blob": blob_digest("0" * 64)} if path in job.directories or path == ROOT else ""

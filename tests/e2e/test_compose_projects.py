@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import textwrap
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,7 +12,14 @@ from typing import Any
 import pytest
 
 from tests.support.cli_runs import CliResult
-from tests.support.container_nodes import IMAGE, NETWORK_PROGRAMS, ContainerFleet, ContainerNode, a_container_fleet
+from tests.support.container_nodes import (
+    IMAGE,
+    NETWORK_PROGRAMS,
+    ContainerFleet,
+    ContainerNode,
+    a_container_fleet,
+    a_container_node,
+)
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.needs(*NETWORK_PROGRAMS)
@@ -155,7 +163,9 @@ def test_a_killed_service_returns_at_its_address_across_an_agent_restart(fleet: 
     shop.assert_serving()
 
 
-def test_projects_are_isolated_and_leave_nothing_behind(shop: Project, new_project: Callable[[str], Project]) -> None:
+def test_projects_share_only_published_ports_and_leave_nothing_behind(
+    shop: Project, new_project: Callable[[str], Project]
+) -> None:
     copy = new_project("shop2")
     shop.write(db="volumes: [data:/data]", rest="volumes: {data: }")
     copy.write(db="volumes: [data:/data]", rest="volumes: {data: }", db_page="db of shop2", port=PORT + 1)
@@ -165,10 +175,30 @@ def test_projects_are_isolated_and_leave_nothing_behind(shop: Project, new_proje
     assert (len(host.networks()), len(host.volumes())) == (2, 2)
     assert (shop.fetch("web", "db"), copy.fetch("web", "db")) == ("db", "db of shop2")
     assert [project.shell("web", f"nc -w 1 {address} 80 </dev/null").code for project in (shop, copy)] == [0, 1]
+    until(lambda: copy.fetch("db", f"{host.address}:{PORT}"), lambda page: page == "web")
+    assert copy.shell("db", f"nc -w 1 {shop.address('web')} 80 </dev/null").code == 1
 
     shop.delete()
     copy.delete()
     until(host.leftovers, lambda names: not names)
+
+
+@pytest.mark.night
+@pytest.mark.parametrize("backend", ["netavark", "cni"])
+def test_a_published_port_stays_reachable_when_its_network_comes_up_again(tmp_path: Path, backend: str) -> None:
+    with a_container_node(backend=backend) as host, a_container_fleet() as fleet:
+        fleet.agent("main", "--capacity", "2", host=host)
+        data, blog = Project(fleet, tmp_path / "data"), Project(fleet, tmp_path / "blog")
+        data.write(db=f'ports: ["127.0.0.1:{PORT + 2}:80"]')
+        blog.write(db='extra_hosts: ["host.docker.internal:host-gateway"]', port=PORT + 1)
+        blog.apply()
+        for _ in range(2):
+            data.apply()
+            until(lambda: blog.fetch("db", f"host.docker.internal:{PORT}"), lambda page: page == "web")
+            targets = (f"{data.address('web')} 80", f"{data.address('db')} 80", f"{host.address} {PORT + 2}")
+            assert [blog.shell("db", f"nc -w 1 {target} </dev/null").code for target in targets] == [1, 1, 1]
+            data.delete()
+        assert host.run("iptables-save").stdout.count("--ctstate DNAT") == 1
 
 
 def test_a_volume_passes_data_between_services_and_is_only_deleted_on_request(shop: Project) -> None:
@@ -234,6 +264,18 @@ def test_container_options_take_effect(shop: Project) -> None:
 
 
 @pytest.mark.night
+def test_limits_on_cpus_and_processes_reach_the_kernel_and_the_plan(shop: Project) -> None:
+    shop.write()
+    shop.apply()
+    shop.write(db="deploy: {resources: {limits: {cpus: '0.5', pids: 20}}}", web="cpus: 64\npids_limit: -1")
+    assert shop.ok("plan", "-f", "compose.yaml").count("restart") >= 2
+    shop.apply()
+    script = "cd /sys/fs/cgroup; cat cpu.max pids.max cpu/cpu.cfs_quota_us cpu/cpu.cfs_period_us pids/pids.max"
+    limits = [shop.shell(job, script).out.split() for job in ("db", "web")]
+    assert limits == [["50000", "100000", "20"], ["6400000", "100000", "max"]]
+
+
+@pytest.mark.night
 def test_an_added_capability_needs_the_agents_permission(fleet: ContainerFleet, shop: Project) -> None:
     shop.write(db="cap_add: [NET_ADMIN]")
     plan = shop.rmctl("plan", "-f", "compose.yaml")
@@ -245,6 +287,28 @@ def test_an_added_capability_needs_the_agents_permission(fleet: ContainerFleet, 
         shop.apply()
         codes = [shop.shell(job, "ip link set eth0 mtu 1400").code for job in ("db", "web")]
         assert codes == [0, 2]
+    finally:
+        fleet.kill_agent("main")
+        fleet.restart_agent("main", "--capacity", "2")
+
+
+@pytest.mark.night
+def test_a_refused_device_works_with_the_lines_from_the_refusal(fleet: ContainerFleet, shop: Project) -> None:
+    shop.write(db="devices: [/dev/fuse]")
+    refusal = shop.rmctl("apply", "-f", "compose.yaml")
+    overrides, devices = re.findall("`(.*?)`", refusal.err)
+    (file := shop.directory / "devices.json").write_text(devices)
+    fleet.kill_agent("main")
+    fleet.restart_agent("main", "--capacity", "2", "--add-devices", str(file))
+    try:
+        shop.write(db=f"{overrides}\ncpus: 0.5")
+        shop.apply()
+        assert [shop.shell(job, "test -c /dev/fuse").code for job in ("db", "web")] == [0, 1]
+        assert "50000" in shop.shell("db", "cd /sys/fs/cgroup; cat cpu.max cpu/cpu.cfs_quota_us").out
+
+        shop.write(db="x-rmctl: {container: {capAdd: [NET_ADMIN]}}")
+        plan = shop.rmctl("plan", "-f", "compose.yaml")
+        assert (plan.code, "--allow NET_ADMIN" in plan.out) == (6, True), plan.out + plan.err
     finally:
         fleet.kill_agent("main")
         fleet.restart_agent("main", "--capacity", "2")

@@ -422,6 +422,36 @@ def test_containers_have_routes_and_addresses_and_the_web_app_example_runs(lan: 
 
 
 @pytest.mark.night
+@pytest.mark.needs(*NETWORK_PROGRAMS)
+def test_traefik_labels_split_a_host_between_two_containers(lan: Lan) -> None:
+    def service(name: str, rule: str) -> dict[str, object]:
+        router, redirect = f"traefik.http.routers.{name}", "traefik.http.middlewares.secure.redirectscheme.scheme=https"
+        labels = [f"{router}.rule={rule}", f"{router}.middlewares=secure", f"{router}.entrypoints=web,websecure"]
+        httpd = ["sh", "-c", f"mkdir /api; echo {name} | tee /index.html /api/index.html; exec httpd -f -h /"]
+        return {
+            "image": IMAGE,
+            "command": httpd,
+            "init": True,
+            "expose": [80],
+            "networks": ["proxy"],
+            "labels": [*labels, redirect],
+        }
+
+    machine = lan.add_machine("a")
+    with a_container_node(machine.ip, enter=machine.enter) as engine, ExitStack() as jobs:
+        jobs.callback(Fleet.end, lan)  # while the engine is still there to stop them
+        lan.join("a", "edge=yes", flags=("--engine", f"unix:{engine.socket}"))
+        lan.apply("edge", "edge", {"nodes": "edge=yes", "acme": lan.start_pebble(**{HOST: machine.ip})})
+        rules = {"web": f"Host(`{HOST}`)", "api": f"Host(`{HOST}`) && PathPrefix(`/api`)"}
+        services = {name: service(name, rule) for name, rule in rules.items()}
+        project = {"name": "blog", "services": services, "networks": {"proxy": {"external": True}}}
+        lan.ok("apply", "-f", "-", "--wait", stdin=json.dumps(project))
+        lan.wait(f"route/{HOST}", "Serving")
+        until(lambda: lan.fetch(machine.ip, HOST, path="/api/")[:2], lambda answer: answer == (200, "api\n"))
+        assert lan.fetch(machine.ip, HOST)[:2] == (200, "web\n")
+
+
+@pytest.mark.night
 def test_a_renewed_secret_reloads_its_job(lan: Lan) -> None:
     lan.join("a")
     pids = set()

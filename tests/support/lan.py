@@ -195,13 +195,13 @@ class Lan(Fleet):
             raise
         return connection
 
-    def fetch(self, ip: str, host: str, timeout: float = 5.0) -> tuple[int, str, bytes]:
+    def fetch(self, ip: str, host: str, timeout: float = 5.0, path: str = "/") -> tuple[int, str, bytes]:
         """Return the status, the body and the certificate. The status is 0 if there is no response."""
         try:
             connection = self.connect(ip, host, timeout)
             with connection.sock as stream:
                 certificate = stream.getpeercert(binary_form=True)
-                connection.request("GET", "/")
+                connection.request("GET", path)
                 response = connection.getresponse()
                 return response.status, response.read().decode(), certificate
         except OSError as error:

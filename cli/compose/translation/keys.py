@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 
 from rmctl.cli.compose.findings import Finding, error, warning
 from rmctl.cli.compose.nodes import Mapping, Scalar, plain
+from rmctl.cli.compose.translation.devices import explain_devices, request_lines
 from rmctl.cli.compose.translation.setting import Setting
 from rmctl.resources.suggestions import closest, did_you_mean
 
@@ -31,7 +32,7 @@ class Ignored:
 class Unsupported:
     """A key that is an error, unless its value is empty or one of `defaults`."""
 
-    remedy: str = "remove it"
+    remedy: str | Callable[[Setting], str] = "remove it"
     defaults: tuple[str | bool, ...] = (False,)
 
 
@@ -45,13 +46,16 @@ class Each:
 Table = dict[str, "Accepted | Ignored | Unsupported | Each | Table"]
 CONVERTED, NO_EFFECT = Accepted.CONVERTED, Accepted.NO_EFFECT
 
-USE_NAMES = "put the services in one project, where they reach each other by name"
+USE_PUBLISHED_PORTS = (
+    "to reach a service of another project, list its port in its `ports`, and connect to that port at its node's "
+    'address, which on the same node is host.docker.internal with `extra_hosts: ["host.docker.internal:host-gateway"]`'
+)
 USE_CAPABILITIES = "use cap_add for the capabilities that the service needs"
-USE_DEVICES = "remove it, and for a GPU add requirements.devices to the output of `rmctl convert`"
+USE_DEVICES = f"for a GPU, {request_lines('gpu')}"
 USE_NODE_STORAGE = "mount the storage on the node, and use its absolute path"
 USE_A_SERVICE = "run the command in its own service, and order the services with depends_on"
 LABELS = Ignored("rmctl does not set labels")
-LIMIT = Ignored("rmctl enforces only the memory limit")
+LIMIT = Ignored("rmctl enforces only the limits on memory, cpus and pids")
 TERMINAL = Ignored("jobs have no terminal or standard input, so an interactive shell exits immediately")
 ROLLOUT = Ignored("rmctl uses its own rollout rules")
 BACKOFF = Ignored("rmctl restarts a job with backoff, up to an hourly limit")
@@ -68,7 +72,7 @@ DEPLOY: Table = {
     "mode": Ignored("the service runs on the bundle's node", ("replicated",)),
     "placement": Ignored(
         "all services run on one node, which can be any node in the pool; "
-        "to choose it, set `node: NAME` on a job in the output of `rmctl convert`"
+        "to choose it, add `x-rmctl: {node: NAME}` or `x-rmctl: {nodeSelector: KEY=VALUE}` to a service"
     ),
     "endpoint_mode": ADDRESSING,
     "labels": LABELS,
@@ -76,7 +80,7 @@ DEPLOY: Table = {
     "rollback_config": ROLLOUT,
     "restart_policy": {"condition": CONVERTED, "delay": BACKOFF, "max_attempts": BACKOFF, "window": BACKOFF},
     "resources": {
-        "limits": {"memory": CONVERTED, "cpus": LIMIT, "pids": LIMIT},
+        "limits": dict.fromkeys(("memory", "cpus", "pids"), CONVERTED),
         "reservations": {
             "cpus": CONVERTED,
             "memory": Ignored("rmctl reserves the memory limit"),
@@ -118,7 +122,7 @@ SERVICE: Table = {
     **dict.fromkeys(("user", "working_dir", "init", "read_only", "stop_signal", "stop_grace_period"), CONVERTED),
     **dict.fromkeys(("container_name", "hostname", "links", "network_mode", "dns", "extra_hosts"), CONVERTED),
     **dict.fromkeys(("cap_add", "cap_drop", "security_opt", "sysctls", "shm_size", "tmpfs"), CONVERTED),
-    **dict.fromkeys(("restart", "scale", "mem_limit"), CONVERTED),
+    **dict.fromkeys(("restart", "scale", "mem_limit", "cpus", "pids_limit"), CONVERTED),
     "ulimits": Each({"soft": CONVERTED, "hard": CONVERTED}),
     "depends_on": Each(dict.fromkeys(("condition", "required", "restart"), CONVERTED)),
     "healthcheck": HEALTHCHECK,
@@ -132,8 +136,8 @@ SERVICE: Table = {
     "profiles": NO_EFFECT,
     **dict.fromkeys(("labels", "label_file", "annotations"), LABELS),
     **dict.fromkeys(("tty", "stdin_open"), TERMINAL),
-    **dict.fromkeys(("cpus", "cpuset", "cpu_count", "cpu_percent", "cpu_shares", "cpu_quota", "cpu_period"), LIMIT),
-    **dict.fromkeys(("cpu_rt_period", "cpu_rt_runtime", "blkio_config", "pids_limit", "storage_opt"), LIMIT),
+    **dict.fromkeys(("cpuset", "cpu_count", "cpu_percent", "cpu_shares", "cpu_quota", "cpu_period"), LIMIT),
+    **dict.fromkeys(("cpu_rt_period", "cpu_rt_runtime", "blkio_config", "storage_opt"), LIMIT),
     **dict.fromkeys(("mem_reservation", "mem_swappiness", "memswap_limit", "oom_kill_disable", "oom_score_adj"), LIMIT),
     "logging": Ignored("rmctl collects the output for `rmctl logs`"),
     "attach": Ignored("rmctl collects the output for `rmctl logs`", (True,)),
@@ -141,11 +145,13 @@ SERVICE: Table = {
     "develop": Ignored("rmctl does not watch files"),
     "pull_refresh_after": Ignored("rmctl does not refresh images periodically"),
     "privileged": Unsupported(USE_CAPABILITIES),
-    **dict.fromkeys(("devices", "device_cgroup_rules", "gpus"), Unsupported(USE_DEVICES)),
+    "devices": Unsupported(explain_devices),
+    "device_cgroup_rules": Unsupported("remove it, and list each device under `devices` to see how to request it"),
+    "gpus": Unsupported(USE_DEVICES),
     "runtime": Unsupported(USE_DEVICES, ("runc",)),
     **dict.fromkeys(("ipc", "cgroup"), Unsupported(defaults=("private",))),
     "isolation": Unsupported(defaults=("default",)),
-    "external_links": Unsupported(USE_NAMES),
+    "external_links": Unsupported(f"remove it; {USE_PUBLISHED_PORTS}"),
     "mac_address": FIXED_ADDRESS,
     "volumes_from": Unsupported("mount the same named volume in both services"),
     "group_add": Unsupported("set the group with user: UID:GID"),
@@ -159,7 +165,7 @@ NETWORK: Table = {
     "name": CONVERTED,
     "driver": Unsupported("use the bridge driver", ("bridge", "default")),
     "driver_opts": Unsupported(),
-    "external": Unsupported(USE_NAMES),
+    "external": Unsupported(f"remove it; {USE_PUBLISHED_PORTS}"),
     "internal": Ignored("the services can reach other hosts"),
     **dict.fromkeys(("ipam", "enable_ipv6", "attachable"), ADDRESSING),
     "enable_ipv4": Ignored(ADDRESSING.reason, (True,)),
@@ -204,7 +210,7 @@ def check_keys(parent: Setting, table: Table = TOP_LEVEL) -> Iterator[Finding]:
             case Ignored(reason, defaults) if _has_effect(setting, defaults):
                 yield warning(*where, f"ignored: {reason}")
             case Unsupported(remedy, defaults) if _has_effect(setting, defaults):
-                yield error(*where, f"not supported; {remedy}")
+                yield error(*where, f"not supported; {remedy if isinstance(remedy, str) else remedy(setting)}")
             case None if not setting.key.startswith("x-"):
                 similar = closest(setting.key, table)
                 yield error(*where, f"unknown key{did_you_mean(similar)}" if similar else "unknown key; remove it")

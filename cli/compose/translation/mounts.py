@@ -17,6 +17,9 @@ from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES
 from rmctl.resources.records.container_options import mount_point
 
 SECRETS_DIRECTORY = "/run/secrets"
+SHARE_INSTEAD = (
+    "to share a directory with the host, mount its absolute path on the node, and give the agent --share PATH"
+)
 TIME_ZONE_FILES = ("/etc/localtime", "/etc/timezone")
 
 
@@ -106,9 +109,12 @@ def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
     target = _claim(job, mount["target"].text, mount)
     if source.startswith("/"):
         bundle.warn(mount, f"{shown} is a path on the node, so its agent must share it with --share")
+        if mount["bind"]["create_host_path"].is_false:
+            bundle.warn(mount["bind"]["create_host_path"], "ignored: the agent creates a missing path below a share")
         job.put("container.volumes", target, source + _mode(mount), mount)
         return
-    local = _inspect_in_project(bundle, source, mount["source"], "use an absolute path on the node, or a named volume")
+    remedy = "use an absolute path on the node, which its agent shares with --share, or a named volume"
+    local = _inspect_in_project(bundle, source, mount["source"], remedy)
     if local.kind is PathKind.MISSING and mount["bind"]["create_host_path"].is_false:
         raise Rejected(mount, f"{shown} does not exist")
     if local.kind is PathKind.MISSING and mount["read_only"].flag and not _has_writer(bundle, source):
@@ -116,7 +122,7 @@ def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
     if local.kind in (PathKind.MISSING, PathKind.EMPTY_DIRECTORY):
         name = _bundle_volume(bundle, source, mount)
         state = "does not exist" if local.kind is PathKind.MISSING else "is empty"
-        bundle.warn(mount, f'{shown} {state}; using the volume "{name}" on the node instead')
+        bundle.warn(mount, f'{shown} {state}; using the volume "{name}" on the node instead; {SHARE_INSTEAD}')
         job.put("container.volumes", target, name + _mode(mount), mount)
         return
     is_read_only = mount["read_only"].flag
@@ -128,7 +134,7 @@ def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
         entry = _file_entry(bundle, source, local, mount["source"], is_read_only=is_read_only)
     job.put("files", target, entry, mount)
     if not is_read_only:
-        fill = ", which `rmctl volume import` can fill" if local.kind is PathKind.DIRECTORY else ""
+        fill = f", which `rmctl volume import` can fill; {SHARE_INSTEAD}" if local.kind is PathKind.DIRECTORY else ""
         bundle.warn(mount, f"{shown} is copied to the node and cannot store data; add :ro, or use a named volume{fill}")
 
 

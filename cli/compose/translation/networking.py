@@ -8,6 +8,7 @@ from itertools import groupby
 
 from rmctl.cli.compose.nodes import value_of
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
+from rmctl.cli.compose.translation.keys import USE_PUBLISHED_PORTS
 from rmctl.cli.compose.translation.setting import Rejected, Setting
 
 LOOPBACK = "127.0.0.1"
@@ -130,4 +131,4 @@ def check_networks(bundle: BundleDraft) -> None:
         )
     for network in networks.children:
         if bundle.has_custom_name(network):
-            bundle.warn(network["name"], "ignored: the network is private to this bundle")
+            bundle.warn(network["name"], f"ignored: the network is private to this bundle; {USE_PUBLISHED_PORTS}")

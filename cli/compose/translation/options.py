@@ -7,13 +7,14 @@ import re
 
 from rmctl.cli.compose.nodes import Mapping
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
-from rmctl.cli.compose.translation.keys import USE_CAPABILITIES
 from rmctl.cli.compose.translation.setting import Rejected, Setting
 
 MIB = 1024 * 1024
 DEFAULT_VCPUS = 0.1
 MIN_VCPUS = 0.001
 NO_NEW_PRIVILEGES = re.compile(r"no-new-privileges(?:[:=](true|false))?")
+UNCONFINED = re.compile(r"(seccomp|apparmor)[:=]unconfined|label[:=]disable")
+"""Options that only lift a restriction, so that ignoring them exposes nothing."""
 TEXT_OPTIONS = {"user": "user", "hostname": "hostname", "stop_signal": "stopSignal"}
 FLAG_OPTIONS = {"init": "init", "read_only": "readOnly"}
 LIST_OPTIONS = {"cap_add": "capAdd", "dns": "dns"}
@@ -83,9 +84,12 @@ def translate_security_options(bundle: BundleDraft, job: JobDraft) -> None:
     for option in job.service["security_opt"].children:
         with bundle.reporting():
             match = NO_NEW_PRIVILEGES.fullmatch(option.text)
-            if match is None:
-                raise Rejected(option, f"{option.quoted} is not supported; {USE_CAPABILITIES}")
-            job.set("container.noNewPrivileges", match[1] != "false", option)
+            if match is not None:
+                job.set("container.noNewPrivileges", match[1] != "false", option)
+            elif UNCONFINED.fullmatch(option.text):
+                bundle.warn(option, f"{option.quoted} is ignored: the engine's default profile applies")
+            else:
+                raise Rejected(option, f"{option.quoted} is not supported; remove it to use the engine's default")
 
 
 def translate_resources(_bundle: BundleDraft, job: JobDraft) -> None:
@@ -95,3 +99,10 @@ def translate_resources(_bundle: BundleDraft, job: JobDraft) -> None:
     vcpus = MIN_VCPUS if 0 < cpus.number < MIN_VCPUS else round(cpus.number, 3)
     job.set("requirements.requiredCapacity", vcpus or DEFAULT_VCPUS, cpus)
     job.set("requirements.requiredMemoryMiB", max(math.ceil(memory.number / MIB), 0), memory)  # -1 means no limit
+
+
+def translate_limits(_bundle: BundleDraft, job: JobDraft) -> None:
+    limits = job.service["deploy"]["resources"]["limits"]
+    for field, nested, key in (("cpuLimit", "cpus", "cpus"), ("pidsLimit", "pids", "pids_limit")):
+        limit = limits[nested] if limits[nested].number else job.service[key]
+        job.set(f"container.{field}", round(limit.number, 3), limit)

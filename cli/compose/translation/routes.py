@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import chain
 
 from rmctl.cli.compose.findings import Finding
@@ -12,11 +12,16 @@ from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.keys import LABELS, check_keys
 from rmctl.cli.compose.translation.setting import Rejected, Setting
 from rmctl.cli.compose.translation.traefik import Router
+from rmctl.cli.compose.translation.traefik_rules import Match
 from rmctl.resources.kinds.job_entry import LOOPBACK, MAX_JOBS_PER_BUNDLE, container_port, host_port
-from rmctl.resources.kinds.route import check_host
+from rmctl.resources.kinds.route import check_host, check_path
 from rmctl.resources.ports import MAX_PORT, port_numbers
 
 HOST_LABEL, PORT_LABEL = "rmctl.host", "rmctl.port"
+PUBLIC = (
+    "the edge has one entry point, so the route is public; "
+    "to keep the service private, remove its routers, and publish a port instead"
+)
 DERIVED_PORTS = range(20_000, 29_000)
 """Below the ports of gangs and the kernel's ephemeral ports. A change would restart existing jobs."""
 
@@ -32,31 +37,46 @@ def translate_routes(bundle: BundleDraft) -> None:
     proxies = traefik.proxy_networks(bundle.document)
     for network in proxies:
         bundle.warn(network["external"], "ignored: the edge replaces Traefik, and serves its hosts over HTTPS")
-    backends: dict[str, tuple[str, int]] = {}
+    redirects = traefik.https_redirects(bundle.document) if proxies else set()
+    backends: dict[Match, tuple[str, int]] = {}
     for job in sorted(bundle.jobs.values(), key=lambda job: job.name):  # reordering the file must not change a port
-        if proxies and traefik.IMAGE.fullmatch(job.entry.get("image", "")):
-            bundle.warn(job.service, "the edge replaces Traefik, and needs ports 80 and 443; remove this service")
-        for router in _routers(bundle, job, has_traefik=bool(proxies)):
+        if traefik.IMAGE.fullmatch(job.entry.get("image", "")):
+            _warn_of_traefik(bundle, job, is_replaced=bool(proxies))
+        for router in _routers(bundle, job, redirects, has_traefik=bool(proxies)):
             with bundle.reporting():
                 target = _target_port(job, router)
-                for host in _hosts(router):
-                    service, port = backends.setdefault(host, (job.service.key, target))
+                for match in _matches(router):
+                    service, port = backends.setdefault(match, (job.service.key, target))
                     if (service, port) != (job.service.key, target):
-                        problem = f'"{host}" already leads to port {port} of "{service}"; use another host'
-                        raise Rejected(router.rule, problem)
-                    job.add("routes", {"host": host, "port": _publish(bundle, job, target, router.rule)}, router.rule)
+                        problem = f'"{match.host}{match.path}" already leads to port {port} of "{service}"'
+                        raise Rejected(router.rule, f"{problem}; use another host")
+                    route = {"host": match.host} | ({"path": match.path} if match.path else {})
+                    job.add("routes", {**route, "port": _publish(bundle, job, target, router.rule)}, router.rule)
 
 
-def _routers(bundle: BundleDraft, job: JobDraft, *, has_traefik: bool) -> Iterator[Router]:
+def _warn_of_traefik(bundle: BundleDraft, job: JobDraft, *, is_replaced: bool) -> None:
+    if is_replaced:
+        bundle.warn(job.service, "the edge replaces Traefik, and needs ports 80 and 443; remove this service")
+    elif any(traefik.router_names(traefik.labels_of(other.service)) for other in bundle.jobs.values()):
+        remedy = f"remove this service, and give the others the label {HOST_LABEL}, or use Traefik's file provider"
+        bundle.warn(job.service, f"Traefik will find no routers, because rmctl does not set labels; {remedy}")
+
+
+def _routers(bundle: BundleDraft, job: JobDraft, redirects: Collection[str], *, has_traefik: bool) -> Iterator[Router]:
     labels = traefik.labels_of(job.service)
     converted = {name for name in labels if has_traefik and traefik.CONVERTED.fullmatch(name)}
+    converted |= traefik.defining_labels(labels, redirects)
     with bundle.reporting():
         if (hosts := labels.get(HOST_LABEL)) is not None and hosts.text:
             converted |= {HOST_LABEL, PORT_LABEL}
-            yield Router(hosts, hosts.text.split(","), labels.get(PORT_LABEL, job.service["labels"][PORT_LABEL]))
+            port = labels.get(PORT_LABEL, job.service["labels"][PORT_LABEL])
+            yield Router(hosts, [Match(host) for host in hosts.text.split(",")], port)
     for name in traefik.router_names(labels) if has_traefik else ():
         with bundle.reporting():
-            yield traefik.read_router(job.service, labels, name)
+            if (router := traefik.read_router(job.service, labels, name, redirects)) is not None:
+                for label in traefik.unusual_entry_points(labels, name):
+                    bundle.warn(label, f"{label.quoted} is ignored: {PUBLIC}")
+                yield router
     for name in sorted(labels.keys() - converted):
         if name in (f"{HOST_LABEL}s", "rmctl.hostname", "rmctl.domain", PORT_LABEL):
             converted.add(name)
@@ -69,9 +89,9 @@ def _routers(bundle: BundleDraft, job: JobDraft, *, has_traefik: bool) -> Iterat
             bundle.warn(label, f"ignored: {LABELS.reason}")
 
 
-def _hosts(router: Router) -> list[str]:
+def _matches(router: Router) -> list[Match]:
     try:
-        return [check_host(host.strip()) for host in router.hosts]
+        return [Match(check_host(host.strip()), check_path(path or "/").rstrip("/")) for host, path in router.matches]
     except ValueError as problem:
         raise Rejected(router.rule, str(problem)) from None
 

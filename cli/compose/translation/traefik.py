@@ -6,11 +6,12 @@ Source: https://doc.traefik.io/traefik/routing/providers/docker/
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from rmctl.cli.compose.nodes import entries_of, value_of
 from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.cli.compose.translation.traefik_rules import Match, UnsupportedRule, parse_rule
 
 Labels = dict[str, Setting]
 
@@ -18,21 +19,27 @@ ROUTER = re.compile(r"traefik\.(?:(?:http|tcp|udp)\.routers\.[^.]+|(?:[^.]+\.)?f
 PORT = re.compile(r"traefik\.http\.services\.([^.]+)\.loadbalancer\.server\.port")
 CONVERTED = re.compile(
     r"traefik\.(enable|(docker|swarm)\.network|(tcp|udp)\..*|(.*\.)?frontend\..*"
-    r"|http\.routers\.[^.]+\.(rule|service|entrypoints|middlewares|tls(\..*)?)"
+    r"|http\.routers\.[^.]+\.(rule|service|(entrypoints|middlewares)(\[\d+\])?|tls(\..*)?)"
     r"|http\.services\.[^.]+\.loadbalancer\.server\.(port|scheme|url))"
 )
 """The labels that are translated or rejected, or whose purpose the edge serves by itself."""
+FALSE = ("false", "f", "0")
 IMAGE = re.compile(r"(docker\.io/)?(library/)?traefik([:@].*)?")
-NAME = r"""[`"]([^`"]*)[`"]"""
-HOST = rf"[\s(]*Host\(\s*{NAME}\s*(?:,\s*{NAME}\s*)*\)[\s)]*"
-HOST_RULE = re.compile(rf"{HOST}(?:(?:\|\||,){HOST})*", re.IGNORECASE)
+MIDDLEWARE = re.compile(r"traefik\.http\.middlewares\.([^.]+)\.(.+)")
+HTTPS_REDIRECT = {
+    "redirectscheme.scheme": ("https",),
+    "redirectscheme.port": ("443",),
+    "redirectscheme.permanent": ("true", "false"),
+}
+"""The values with which a middleware does what the edge does by itself."""
+PLAIN_ENTRY_POINTS = frozenset({"web", "http"})
+PUBLIC_ENTRY_POINT = re.compile(r"web([-_]?secured?)?|https?")
 PLAIN_HTTP = "the edge sends plain HTTP to the container; serve HTTP on the port, and remove the label"
 NO_MIDDLEWARES = (
-    "the edge has no middlewares, but it redirects HTTP to HTTPS by itself; "
-    "move any other behavior, such as authentication, into the service, and remove the label"
+    "the edge has no middlewares, except for a redirect to HTTPS that this file defines; "
+    "move any other behavior, such as authentication, into the service, and remove it from the label"
 )
 UNSUPPORTED = {
-    "middlewares": ("", NO_MIDDLEWARES),
     "tls.options": ("default", "the edge has no TLS options, such as client certificates; remove the label"),
     "server.scheme": ("http", PLAIN_HTTP),
     "server.url": ("", PLAIN_HTTP),
@@ -41,10 +48,10 @@ UNSUPPORTED = {
 
 
 class Router(NamedTuple):
-    """Host names that lead to one container port. `port` is the label that names it, which may be unset."""
+    """Hosts and paths that lead to one container port. `port` is the label that names it, which may be unset."""
 
     rule: Setting
-    hosts: list[str]
+    matches: list[Match]
     port: Setting
 
 
@@ -56,7 +63,7 @@ def labels_of(service: Setting) -> Labels:
 
 def router_names(labels: Labels) -> list[str]:
     """Return the label prefix of each router, such as `traefik.http.routers.app`, unless the service is disabled."""
-    if _value(labels, "traefik.enable").lower() in ("false", "f", "0"):
+    if _value(labels, "traefik.enable").lower() in FALSE:
         return []
     return list(dict.fromkeys(match[0] for name in labels if (match := ROUTER.match(name))))
 
@@ -75,8 +82,35 @@ def proxy_networks(document: Setting) -> list[Setting]:
     return list(proxies.values())
 
 
-def read_router(service: Setting, labels: Labels, name: str) -> Router:
-    """Raises Rejected unless the edge can do everything that the router does."""
+def https_redirects(document: Setting) -> set[str]:
+    """Return the names of the middlewares that only redirect to HTTPS. Any service of the file can define one."""
+    redirects, others = set(), set()
+    for service in document["services"].children:
+        labels = labels_of(service)
+        for name, key, value in ((*match.groups(), _value(labels, match[0])) for match in _middleware_labels(labels)):
+            if value.lower() not in HTTPS_REDIRECT.get(key, ()):
+                others.add(name)
+            elif key == "redirectscheme.scheme":
+                redirects.add(name)
+    return redirects - others
+
+
+def defining_labels(labels: Labels, middlewares: Collection[str]) -> set[str]:
+    return {match[0] for match in _middleware_labels(labels) if match[1] in middlewares}
+
+
+def _middleware_labels(labels: Labels) -> Iterator[re.Match[str]]:
+    return filter(None, map(MIDDLEWARE.fullmatch, labels))
+
+
+def unusual_entry_points(labels: Labels, router: str) -> Iterator[Setting]:
+    """Yield the labels that name an entry point which may be meant to keep a router off the internet."""
+    entry_points = _list(labels, f"{router}.entrypoints")
+    return (label for name, label in entry_points.items() if not PUBLIC_ENTRY_POINT.fullmatch(name))
+
+
+def read_router(service: Setting, labels: Labels, name: str, redirects: Collection[str]) -> Router | None:
+    """Return None for a router that only redirects. Raises Rejected unless the edge can do all that the router does."""
     first = next(label for key, label in labels.items() if key.startswith(f"{name}."))
     if name.endswith(".frontend") and ".routers." not in name:
         raise Rejected(first, "Traefik 1 rules are not supported; replace the traefik labels with rmctl.host")
@@ -84,21 +118,55 @@ def read_router(service: Setting, labels: Labels, name: str) -> Router:
         raise Rejected(first, "TCP and UDP routers are not supported; remove the router, and list its port in ports")
     if (rule := labels.get(f"{name}.rule")) is None:
         raise Rejected(first, f"the router has no rule; add the label {name}.rule=Host(`NAME`), or remove the router")
-    if not HOST_RULE.fullmatch(rule.text):
+    middlewares = _list(labels, f"{name}.middlewares")
+    for middleware, label in middlewares.items():
+        if _without_provider(middleware) not in redirects:
+            raise Rejected(label, NO_MIDDLEWARES)
+    if middlewares and _receives_only_http(labels, name):
+        return None
+    try:
+        matches = parse_rule(rule.text)
+    except UnsupportedRule:
+        supported = "only Host(`NAME`) rules are supported, with an optional PathPrefix(`/PATH`)"
         remedy = "give the service its own host name, or route the host to a proxy service in this file"
-        raise Rejected(rule, f"only Host(`NAME`) rules are supported, got {rule.quoted}; {remedy}")
+        raise Rejected(rule, f"{supported}, got {rule.quoted}; {remedy}") from None
     balancer = f"traefik.http.services.{_backend_name(labels, name)}.loadbalancer"
     for label, problem in _unsupported(labels, name, balancer):
         raise Rejected(label, problem)
     port = f"{balancer}.server.port"
-    return Router(rule, re.findall(NAME, rule.text), labels.get(port, service["labels"][port]))
+    return Router(rule, matches, labels.get(port, service["labels"][port]))
+
+
+def _receives_only_http(labels: Labels, router: str) -> bool:
+    """An entry point can add TLS to a router, unless the file evidently sets it on each router that has it."""
+    if _has_tls(labels, router):
+        return False
+    entry_points = _list(labels, f"{router}.entrypoints").keys()
+    if entry_points and entry_points <= PLAIN_ENTRY_POINTS:
+        return True
+    return any(_has_tls(labels, other) for other in router_names(labels))
+
+
+def _has_tls(labels: Labels, router: str) -> bool:
+    is_enabled = _value(labels, f"{router}.tls").lower() not in ("", *FALSE)
+    return is_enabled or any(key.startswith(f"{router}.tls.") for key in labels)
+
+
+def _list(labels: Labels, name: str) -> dict[str, Setting]:
+    """Return the lower-case items of a list, each with its label. A label has all of them, or one after an index."""
+    lists = (label for key, label in labels.items() if key.partition("[")[0] == name)
+    return {item: label for label in lists for item in label.text.lower().replace(",", " ").split()}
+
+
+def _without_provider(name: str) -> str:
+    return name.removesuffix("@docker").removesuffix("@swarm")
 
 
 def _backend_name(labels: Labels, router: str) -> str:
     """Return the name of the Traefik service that a router uses."""
     names = [match[1] for key in labels if (match := PORT.fullmatch(key))]
     if (chosen := labels.get(f"{router}.service")) is not None:
-        if (name := chosen.text.lower().removesuffix("@docker").removesuffix("@swarm")) not in names:
+        if (name := _without_provider(chosen.text.lower())) not in names:
             problem = "has no loadbalancer.server.port label on this service; add one, or remove the router"
             raise Rejected(chosen, f"{chosen.quoted} {problem}")
         return name

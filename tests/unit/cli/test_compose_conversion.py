@@ -49,6 +49,9 @@ def test_a_project_becomes_one_private_bundle(shop: Shop) -> None:
             {"container": {"capAdd": ["CHOWN"], "capDrop": ["ALL"], "noNewPrivileges": True}},
         ),
         ("security_opt: [no-new-privileges=false]", {}),
+        ("cpus: 1.5\npids_limit: -1", {"container": {"cpuLimit": 1.5, "pidsLimit": -1}}),
+        ("deploy: {resources: {limits: {cpus: '0.5', pids: 20}}}", {"container": {"cpuLimit": 0.5, "pidsLimit": 20}}),
+        ("cpus: 0\npids_limit: 0", {}),
         (
             "shm_size: 1500k\nsysctls: {net.core.somaxconn: 777}\nulimits: {core: 0, nofile: {soft: 1, hard: 2}}",
             {
@@ -102,7 +105,9 @@ def test_a_key_becomes_a_field(shop: Shop, keys: str, expected: Document) -> Non
         ("working_dir: app", 'error 4 services.web.working_dir: expected an absolute path, got "app"'),
         ("restart: often", "error 4 services.web.restart: expected always, unless-stopped, on-failure or no, got"),
         ("network_mode: none", 'error 4 services.web.network_mode: "none" is not supported'),
-        ("security_opt: ['seccomp:unconfined']", 'error 4 services.web.security_opt: "seccomp:unconfined" is not'),
+        ("security_opt: ['seccomp:own.json']", 'error 4 services.web.security_opt: "seccomp:own.json" is not'),
+        ("cpus: 0.001", "error 4 services.web.cpus: expected 0.01 to 8192 vCPUs, got 0.001"),
+        ("pids_limit: -2", "error 4 services.web.pids_limit: expected 1 to 4194304 processes, or -1 for no limit"),
         ("ports: ['80']", "error 4 services.web.ports: rmctl does not choose host ports"),
         ("ports: ['80-89:80']", "error 4 services.web.ports: rmctl does not choose host ports"),
         ("ports: ['10.0.0.1:80:80']", 'error 4 services.web.ports: cannot publish on "10.0.0.1"'),
@@ -180,6 +185,7 @@ def test_a_service_keeps_every_host_name(shop: Shop) -> None:
             DB,
             "warning 4 services.web.depends_on.db.restart: ignored",
         ),
+        ("security_opt: [label=disable]", "", 'warning 4 services.web.security_opt: "label=disable" is ignored'),
         ("links: [db]\nnetwork_mode: bridge", DB, "warning 4 services.web.links: has no host name"),
         (
             "build: {context: ., secrets: [a, b]}",
@@ -233,7 +239,7 @@ def test_too_many_services_are_rejected_before_any_is_translated(shop: Shop) -> 
 def test_a_placement_constraint_draws_a_warning_that_names_the_equivalent(shop: Shop) -> None:
     (warning,) = findings(shop.service("deploy: {placement: {constraints: [node.hostname==b]}}"))
     assert warning.startswith("warning 4 services.web.deploy.placement: ignored: ")
-    assert "set `node: NAME` on a job" in warning
+    assert "add `x-rmctl: {node: NAME}`" in warning
 
 
 @pytest.mark.parametrize(

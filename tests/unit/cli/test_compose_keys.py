@@ -22,15 +22,15 @@ SERVICE_KEYS = {
         "pull_policy": "always", "read_only": "true", "restart": "always", "scale": "2", "secrets": "[token]",
         "security_opt": "[no-new-privileges]", "shm_size": "1g", "stop_grace_period": "1m", "stop_signal": "SIGINT",
         "sysctls": "[net.core.somaxconn=1]", "tmpfs": "/tmp", "ulimits": "{nofile: 9}", "user": "www",
-        "volumes": "[/data]", "working_dir": "/app",
+        "volumes": "[/data]", "working_dir": "/app", "cpus": "1", "pids_limit": "1",
     },
     WARNING: {
         "annotations": "[a=b]", "attach": "false", "blkio_config": "{weight: 10}", "build": ".", "cpu_count": "1",
         "cpu_percent": "1", "cpu_period": "1", "cpu_quota": "1", "cpu_rt_period": "1", "cpu_rt_runtime": "1",
-        "cpu_shares": "1", "cpus": "1", "cpuset": "'0'", "develop": "{watch: [{path: ., action: rebuild}]}",
+        "cpu_shares": "1", "cpuset": "'0'", "develop": "{watch: [{path: ., action: rebuild}]}",
         "label_file": "a.env", "labels": "[a=b]", "logging": "{driver: none}", "mem_reservation": "1g",
         "mem_swappiness": "0", "memswap_limit": "1g", "oom_kill_disable": "true", "oom_score_adj": "1",
-        "pids_limit": "1", "platform": "linux/amd64", "profiles": "[debug]", "pull_refresh_after": "1h",
+        "platform": "linux/amd64", "profiles": "[debug]", "pull_refresh_after": "1h",
         "stdin_open": "true", "storage_opt": "{size: 1G}", "tty": "true",
     },
     ERROR: {

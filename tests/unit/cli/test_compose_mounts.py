@@ -11,6 +11,11 @@ from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.validation import parse
 from tests.support.compose_conversion import Shop, fields, findings
 
+INSTEAD = (
+    "on the node instead; "
+    "to share a directory with the host, mount its absolute path on the node, and give the agent --share PATH"
+)
+
 
 @pytest.fixture
 def shop(tmp_path: Path) -> Shop:
@@ -29,8 +34,8 @@ def test_volumes_belong_to_the_bundle_the_job_or_the_node(shop: Shop) -> None:
     assert conversion.document["spec"]["volumes"] == ["db-data", "logs", "my-data"]
     assert findings(conversion) == [
         'warning 7 services.web.volumes: "/srv//media/" is a path on the node, so its agent must share it with --share',
-        'warning 8 services.web.volumes: "./db/data" is empty; using the volume "db-data" on the node instead',
-        'warning 9 services.web.volumes: "./logs" does not exist; using the volume "logs" on the node instead',
+        f'warning 8 services.web.volumes: "./db/data" is empty; using the volume "db-data" {INSTEAD}',
+        f'warning 9 services.web.volumes: "./logs" does not exist; using the volume "logs" {INSTEAD}',
         'warning 10 services.web.volumes: "/etc/localtime" is ignored: set TZ in environment to choose a time zone',
     ]
 

@@ -22,6 +22,7 @@ ROUTER = "traefik.http.routers.app"
 RULE = f"{ROUTER}.rule=Host(`a.example.com`)"
 SERVER = "traefik.http.services.app.loadbalancer.server"
 PROXY = "networks: {proxy: {external: true}}"
+REDIRECT = "traefik.http.middlewares.secure.redirectScheme.scheme=https"
 IGNORED_PROXY = "warning 7 networks.proxy.external: ignored: the edge replaces Traefik, and serves its hosts over HTTPS"
 
 
@@ -34,7 +35,9 @@ def routed(conversion: Conversion, index: int = 0) -> tuple[list[str], list[str]
     """Return a job's host ports and its routes as HOST:PORT, once the server's checks have accepted the bundle."""
     expand("shop", parse(BundleSpec, conversion.document["spec"]), {})
     job = fields(conversion, index)
-    return job.get("requiredHostPorts", []), [f"{route['host']}:{route['port']}" for route in job.get("routes", [])]
+    return job.get("requiredHostPorts", []), [
+        f"{route['host']}{route.get('path', '')}:{route['port']}" for route in job.get("routes", [])
+    ]
 
 
 def behind_traefik(shop: Shop, *labels: str, ports: str = "expose: [80]", rest: str = PROXY) -> Conversion:
@@ -111,6 +114,62 @@ def test_a_host_rule_becomes_routes(shop: Shop, rule: str) -> None:
     assert routed(conversion) == ([f"{WEB_PORT}:3000/tcp"], [f"a.example.com:{WEB_PORT}", f"b.example.com:{WEB_PORT}"])
 
 
+@pytest.mark.parametrize(
+    ("rule", "routes"),
+    [
+        ("Host(`a.com`) && PathPrefix(`/api/`)", ["a.com/api"]),
+        ("PathPrefix(`/`) && Host(`a.com`)", ["a.com"]),
+        ("Host(`a.com`) && (PathPrefix(`/x`) || PathPrefix(`/y`, `/z`))", ["a.com/x", "a.com/y", "a.com/z"]),
+        ("Host(`a.com`) || Host(`b.com`) && PathPrefix(`/x`)", ["a.com", "b.com/x"]),
+    ],
+)
+def test_a_path_prefix_becomes_the_path_of_a_route(shop: Shop, rule: str, routes: list[str]) -> None:
+    conversion = behind_traefik(shop, f"{ROUTER}.rule={rule}")
+    assert findings(conversion) == [IGNORED_PROXY]
+    assert routed(conversion)[1] == [f"{route}:{WEB_PORT}" for route in routes]
+
+
+def test_two_services_share_a_host_by_path(shop: Shop) -> None:
+    labels = json.dumps([f"{RULE.replace('app', 'api')} && PathPrefix(`/api`)"])
+    api = f"  api: {{image: app, networks: [proxy], ports: ['81:80'], labels: {labels}}}"
+    conversion = behind_traefik(shop, RULE, rest=f"{api}\n{PROXY}")
+    assert [routed(conversion, index)[1] for index in (0, 1)] == [
+        [f"a.example.com:{WEB_PORT}"],
+        ["a.example.com/api:81"],
+    ]
+
+
+@pytest.mark.parametrize("extra", ["traefik.http.routers.plain.entrypoints=web", f"{ROUTER}.tls=true"])
+def test_a_router_that_only_redirects_to_https_exposes_nothing(shop: Shop, extra: str) -> None:
+    plain = (RULE.replace("app", "plain"), "traefik.http.routers.plain.middlewares=secure@docker", REDIRECT)
+    conversion = behind_traefik(shop, *plain, extra, f"{RULE} && PathPrefix(`/api`)")
+    assert (findings(conversion), routed(conversion)[1]) == ([IGNORED_PROXY], [f"a.example.com/api:{WEB_PORT}"])
+
+
+def test_a_router_that_also_receives_https_keeps_its_route(shop: Shop) -> None:
+    conversion = behind_traefik(shop, RULE, f"{ROUTER}.middlewares=secure", REDIRECT)
+    assert (findings(conversion), routed(conversion)[1]) == ([IGNORED_PROXY], [f"a.example.com:{WEB_PORT}"])
+
+
+@pytest.mark.parametrize(
+    "label", ["traefik.http.middlewares.secure.redirectscheme.port=8443", f"{ROUTER}.middlewares=secure,auth"]
+)
+def test_a_redirect_does_not_excuse_other_behavior(shop: Shop, label: str) -> None:
+    conversion = behind_traefik(shop, RULE, f"{ROUTER}.middlewares=secure", REDIRECT, label)
+    assert [finding.path[-1] for finding in conversion.findings if finding.is_error] == [f"{ROUTER}.middlewares"]
+
+
+@pytest.mark.parametrize(("names", "warnings"), [("lan", 1), ("https,vpn", 1), ("web, web-secure", 0)])
+def test_an_unusual_entry_point_draws_a_warning(shop: Shop, names: str, warnings: int) -> None:
+    conversion = behind_traefik(shop, RULE, f"{ROUTER}.entryPoints={names}")
+    assert sum("so the route is public" in finding for finding in findings(conversion)) == warnings
+
+
+def test_the_files_own_traefik_is_said_to_find_no_routers(shop: Shop) -> None:
+    warning = findings(shop.service(f"labels: ['{RULE}']", "  proxy: {image: 'traefik:v3'}"))[-1]
+    assert warning.startswith("warning 5 services.proxy: Traefik will find no routers")
+
+
 def test_each_router_uses_the_port_of_its_traefik_service(shop: Shop) -> None:
     app = (RULE, f"{ROUTER}.service=app@docker", f"{SERVER}.port=80")
     admin = [label.replace("app", "admin").replace("a.example", "b.example").replace("80", "81") for label in app]
@@ -131,7 +190,13 @@ def test_a_disabled_service_gets_no_route(shop: Shop) -> None:
     [
         (f"{ROUTER}.middlewares=auth", "the edge has no middlewares"),
         (f"{ROUTER}.tls.options=mtls@file", "the edge has no TLS options"),
-        (f"{ROUTER}.rule=Host(`a.example.com`) && PathPrefix(`/api`)", "only Host(`NAME`) rules are supported"),
+        (f"{ROUTER}.middlewares[0]=auth", "the edge has no middlewares"),
+        (f"{ROUTER}.rule=Host(`a.example.com`) && Path(`/api`)", "only Host(`NAME`) rules are supported"),
+        (f"{ROUTER}.rule=Host(`a.example.com`) && !PathPrefix(`/api`)", "only Host(`NAME`) rules are supported"),
+        (f"{ROUTER}.rule=Host(`a.example.com`) || PathPrefix(`/api`)", "only Host(`NAME`) rules are supported"),
+        (f"{ROUTER}.rule=Host(`a.example.com`) && Host(`b.example.com`)", "only Host(`NAME`) rules are supported"),
+        (f"{ROUTER}.rule={'(' * 2000}", "only Host(`NAME`) rules are supported"),
+        (f"{ROUTER}.rule=Host(`a.example.com`) && PathPrefix(`/{{id}}`)", '"/{id}" must be a path such as /api/v1'),
         (f"{ROUTER}.rule=HostRegexp(`.+`)", "only Host(`NAME`) rules are supported"),
         (f"{ROUTER}.service=api@internal", '"api@internal" has no loadbalancer.server.port label on this service'),
         (f"{SERVER}.scheme=https", "the edge sends plain HTTP to the container"),
