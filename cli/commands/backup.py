@@ -205,6 +205,11 @@ def _print_next_steps(data_dir: Path, *, from_postgres: bool, to_postgres: bool)
         print_info(
             "This backup is from PostgreSQL. Never run a server on the old database again, or jobs will run twice."
         )
+        if not to_postgres:
+            print_info(
+                "It was restored to SQLite. To stay on PostgreSQL, create an empty database, and repeat this command "
+                "with --store URL."
+            )
         if not (data_dir / "secrets" / "key").exists():
             print_info(
                 safe(f"To decrypt its secrets, copy secrets/key from the original servers to {data_dir}/secrets.")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import socket
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -60,7 +61,11 @@ class ServerBackups:
         if not (may_run and is_due):
             return None
         try:
-            self._open(epoch, may_create=state.good_at is None)
+            host = socket.gethostname()
+            # Only the leader takes backups, so a server whose backup has never ended is lost.
+            lost_hosts = self._store.write(partial(scheduled_backups.add_lock_holder, host=host)) - {host}
+            self._change_password(lost_hosts)
+            self._open(epoch, lost_hosts, may_create=state.good_at is None)
             verified = self._save(host_of(epoch))
             self._store.write(partial(backups.record_backup, verified=verified, where=settings.to))
             state = state._replace(good_at=now, error="")
@@ -71,6 +76,7 @@ class ServerBackups:
             self._record(state._replace(error=str(error)))
             return RETRY_SECONDS
         log.info("backed up the server", to=settings.to, revision=verified.revision)
+        self._store.write(scheduled_backups.clear_lock_holders)
         self._record(state)
         return None
 
@@ -88,7 +94,16 @@ class ServerBackups:
     def _record(self, state: ScheduledBackups) -> None:
         self._store.write(partial(scheduled_backups.put, state=state))
 
-    def _open(self, epoch: epochs.Epoch, *, may_create: bool) -> None:
+    def _change_password(self, lost_hosts: set[str]) -> None:
+        if self._settings.old_password_file is None:
+            return
+        old, new = Path(self._settings.old_password_file), Path(self._settings.password_file)
+        if old.is_file() and old.read_bytes().strip() != new.read_bytes().strip() and self._repository.opens_with(old):
+            self._repository.unlock(lost_hosts, old)
+            self._repository.change_password(old)
+            log.info("changed the password of the backup repository", to=self._settings.to)
+
+    def _open(self, epoch: epochs.Epoch, lost_hosts: set[str], *, may_create: bool) -> None:
         """Refuse another database's repository, so that an empty or stale server's backup is never the latest."""
         try:
             snapshots = self._repository.snapshots()
@@ -105,7 +120,7 @@ class ServerBackups:
                 f"{self._settings.to} holds the backups of another database: "
                 "restore them with rmctl restore --from, or set backup.to to a new location"
             )
-        self._repository.run("unlock")
+        self._repository.unlock(lost_hosts)
 
     def _save(self, host: str) -> backups.VerifiedBackup:
         staging = self._directory / backups.DIRECTORY / "staged"

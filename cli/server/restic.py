@@ -7,10 +7,13 @@ import os
 import shutil
 import signal
 import subprocess
-from datetime import datetime
+from collections.abc import Collection
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from rmctl.resources.records import locks
 from rmctl.resources.records.copies import GOOD_TAG
 from rmctl.store.errors import Refused
 from rmctl.store.maintenance.epochs import Epoch
@@ -41,7 +44,7 @@ class Repository:
 
     def __init__(self, url: str, password_file: Path) -> None:
         self.url = url
-        self._options = (f"--repo={url}", f"--password-file={password_file.absolute()}", "--no-cache", "--quiet")
+        self._password_file = password_file.absolute()
         self._process: subprocess.Popen[str] | None = None
         self._interrupted = False
 
@@ -50,14 +53,34 @@ class Repository:
         listed = json.loads(self.run("snapshots", "--no-lock", "--json", f"--tag={GOOD_TAG}")) or ()
         return sorted(Snapshot(datetime.fromisoformat(s["time"]), s["short_id"], s["hostname"]) for s in listed)
 
-    def run(self, command: str, *arguments: str, cwd: Path | None = None) -> str:
+    def unlock(self, lost_hosts: Collection[str], password_file: Path | None = None) -> None:
+        """Remove the stale locks, and those of servers on `lost_hosts`."""
+        run = partial(self.run, password_file=password_file)
+        run("unlock")
+        ids = run("list", "locks", "--no-lock").split() if lost_hosts else ()
+        held = [json.loads(run("cat", "lock", lock_id, "--no-lock")) for lock_id in ids]
+        if locks.are_abandoned(held, lost_hosts.__contains__, datetime.now(UTC)):
+            run("unlock", "--remove-all")
+
+    def opens_with(self, password_file: Path) -> bool:
+        try:
+            self.run("cat", "config", "--no-lock", password_file=password_file)
+        except Refused:
+            return False
+        return True
+
+    def change_password(self, old_file: Path) -> None:
+        self.run("key", "passwd", f"--new-password-file={self._password_file}", password_file=old_file)
+
+    def run(self, command: str, *arguments: str, cwd: Path | None = None, password_file: Path | None = None) -> str:
         if self._interrupted:
             raise Refused("the server was stopped")
         if shutil.which("restic") is None:
             raise Refused("restic is not installed on this machine")
         if self.url.startswith("s3:") and not all(map(os.environ.get, S3_KEYS)):
             raise Refused(f"{self.url} needs {' and '.join(S3_KEYS)} in the environment")
-        argv, pipe = ("restic", command, *self._options, *arguments), subprocess.PIPE
+        options = (f"--repo={self.url}", f"--password-file={password_file or self._password_file}", "--no-cache")
+        argv, pipe = ("restic", command, *options, "--quiet", *arguments), subprocess.PIPE
         with subprocess.Popen(argv, cwd=cwd, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, text=True) as process:
             self._process = process
             try:

@@ -145,6 +145,8 @@ class Backup(BackupPolicy):
 
     password_file: Annotated[Text, Field(min_length=1)]
     """The file that contains the repository's password."""
+    old_password_file: Annotated[Text, Field(min_length=1)] | None = None
+    """The file with the previous password. If that still opens the repository, the next backup changes it."""
 
 
 class Experimental(Frozen):

@@ -12,6 +12,7 @@ from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 
 NAME = "scheduled-backup"
+LOCK_HOLDERS = "backup-lock-holders"
 
 
 class ScheduledBackups(NamedTuple):
@@ -35,6 +36,17 @@ def put(tx: Tx, state: ScheduledBackups) -> None:
 
 def remove(tx: Tx) -> None:
     meta.remove(tx, NAME)
+
+
+def add_lock_holder(tx: Tx, host: str) -> set[str]:
+    """Record that `host` is about to lock the repository. Returns all hosts that have since the last good backup."""
+    hosts = {host, *(meta.find(tx, LOCK_HOLDERS) or ())}
+    meta.put(tx, LOCK_HOLDERS, sorted(hosts))
+    return hosts
+
+
+def clear_lock_holders(tx: Tx) -> None:
+    meta.remove(tx, LOCK_HOLDERS)
 
 
 def find_overdue(tx: Tx) -> Problem | None:

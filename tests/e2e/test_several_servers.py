@@ -139,7 +139,8 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
     run("secret", "set", "shop", "later", stdin="set on PostgreSQL")
     run("backup", backup, "--replace")
     run("server", "stop")
-    assert "Never run a server on the old database again" in fleet.rmctl("restore", backup).err
+    advice = fleet.rmctl("restore", backup).err
+    assert ("Never run a server on the old database again" in advice, "with --store URL" in advice) == (True, True)
     fleet.server()
     assert resume() == pid
     values = json.loads((fleet.directory / "secrets" / "default" / "shop.json").read_text())

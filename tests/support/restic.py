@@ -48,6 +48,12 @@ def add_snapshot(path: Path, at: datetime, host: str, *tags: str) -> str:
     return sha256(sealed).hexdigest()[:8]
 
 
+def add_lock(path: Path, at: datetime, host: str, *, exclusive: bool = False) -> None:
+    """Leave the lock of a restic on another machine in a repository from `create_repository`."""
+    sealed = _seal(MASTER_KEY, {"time": at.isoformat(), "exclusive": exclusive, "hostname": host, "pid": 1})
+    (path / "locks" / sha256(sealed).hexdigest()).write_bytes(sealed)
+
+
 def _seal(key: bytes, document: object) -> bytes:
     nonce = os.urandom(16)
     text = Cipher(algorithms.AES(key[:32]), modes.CTR(nonce)).encryptor().update(json.dumps(document).encode())

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.cli.server.backups import RETRY_SECONDS, ServerBackups
-from rmctl.cli.server.restic import host_of
+from rmctl.cli.server.restic import Repository, host_of
 from rmctl.cli.server.settings import Backup, read
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.durations import HOUR
@@ -20,7 +20,7 @@ from rmctl.resources.validation import Invalid, parse
 from rmctl.store import events, pauses
 from rmctl.store.db import meta
 from rmctl.store.maintenance import backups, epochs, scheduled_backups
-from tests.support.restic import PASSWORD, add_snapshot, create_repository, snapshots_in
+from tests.support.restic import PASSWORD, add_lock, add_snapshot, create_repository, snapshots_in
 from tests.support.stores import open_store
 
 MIDNIGHT = 1_798_070_400.0
@@ -37,6 +37,8 @@ class Site(Threads):
         create_repository(self.repository)
         self.store = open_store(self.data, self)
         settings = {"to": str(self.repository), "passwordFile": str(self.password), "keep": {"last": 1}}
+        self.old_password = directory / "old-password"
+        settings["oldPasswordFile"] = str(self.old_password)
         self._backups = ServerBackups(self.store, self, self.data, parse(Backup, settings))
 
     def now(self) -> float:
@@ -104,6 +106,30 @@ def test_a_failing_backup_becomes_overdue_until_one_succeeds(site: Site) -> None
     assert site.store.write(scheduled_backups.find_overdue).since == MIDNIGHT + 26 * HOUR
     site.password.write_text(PASSWORD)
     assert (site.at(26.2), site.store.write(scheduled_backups.find_overdue)) == ((pytest.approx(26.2), ""), None)
+
+
+@pytest.mark.needs("restic")
+@pytest.mark.parametrize(
+    ("host", "exclusive", "minutes", "is_removed"),
+    [("lost", False, 0, True), ("lost", True, 7, True), ("lost", True, 1, False), ("laptop", False, 7, False)],
+)
+def test_only_the_lock_of_a_lost_server_is_removed(
+    site: Site, host: str, exclusive: bool, minutes: int, is_removed: bool
+) -> None:
+    site.store.write(lambda tx: scheduled_backups.add_lock_holder(tx, "lost"))
+    add_lock(site.repository, datetime.now(UTC) - timedelta(minutes=minutes), host, exclusive=exclusive)
+    good_at, error = site.at(0)
+    assert (good_at == 0, "lock" in error) == (is_removed, not is_removed)
+
+
+@pytest.mark.night
+@pytest.mark.needs("restic")
+def test_the_next_backup_changes_the_password(site: Site) -> None:
+    site.old_password.write_text(PASSWORD)
+    site.password.write_text("new\n")
+    assert site.at(0) == (0, "")
+    repository = Repository(str(site.repository), site.password)
+    assert (len(repository.snapshots()), repository.opens_with(site.old_password)) == (1, False)
 
 
 def test_the_workflow_database_is_staged_with_the_commits_in_its_log(site: Site, tmp_path: Path) -> None:
