@@ -214,6 +214,7 @@ def list_early_exits(tx: Tx, node: str, since: float, within: float) -> tuple[In
 def put_instance(tx: Tx, instance: Instance, *, trim: bool = True) -> None:
     """Store an instance. If `trim` is False, the caller must ensure that `trim_instances` follows an exit."""
     values = {**instance.__dict__, "ports": canonical(list(instance.ports)), "ready": int(instance.ready)}
+    values["image_volumes"] = canonical(list(instance.image_volumes)) if instance.image_volumes else None
     del values["cpu_seconds"], values["peak_memory_bytes"], values["cut_connections"]
     INSTANCES.put(tx, _upsert_instance, values, instance)
     if trim and not instance.alive:
@@ -281,7 +282,8 @@ def _parse_inventory(text: str) -> tuple[Inventory, Mapping[str, Any]]:
 
 def _read_instance(row: Row[Any]) -> Instance:
     ports = () if row.ports == "[]" else tuple(json.loads(row.ports))
-    return Instance(**{**row._mapping, "ports": ports, "ready": bool(row.ready)})
+    paths = () if row.image_volumes is None else tuple(json.loads(row.image_volumes))
+    return Instance(**{**row._mapping, "ports": ports, "ready": bool(row.ready), "image_volumes": paths})
 
 
 FACTS = CachedTable(node_facts.c.node, _read_facts, order_by=["node"])

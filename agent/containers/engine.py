@@ -194,14 +194,6 @@ class Engine:
         except (LookupError, AttributeError, TypeError) as error:
             raise EngineUnreachable(f"{self._path} returned an invalid container list") from error
 
-    def list_volumes(self, label: str) -> tuple[str, ...]:
-        """Return the names of the volumes with the label (`KEY=VALUE`). Raises EngineError."""
-        response = self._request_json("GET", "/volumes", {"filters": json.dumps({"label": [label]})})
-        try:
-            return tuple(volume["Name"] for volume in response["Volumes"] or ())
-        except (LookupError, TypeError) as error:
-            raise EngineUnreachable(f"{self._path} returned an invalid volume list") from error
-
     def describe_volumes(self) -> dict[str, Mapping[str, str]]:
         """Return the labels of every volume, by name. Raises EngineError."""
         response = self._request_json("GET", "/volumes")

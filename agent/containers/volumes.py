@@ -1,4 +1,4 @@
-"""Transfers ownership of a container's empty volumes to the container's user.
+"""Tells whether a container's volumes are empty, and transfers ownership of the empty ones to its user.
 
 This goes through the engine's archive API, so it needs neither root nor any program in the image. Like every module
 that the shim imports, this one uses only the standard library.
@@ -40,6 +40,14 @@ def chown_empty_volumes(engine: Engine, container: str, paths: Iterable[str]) ->
         except EngineError:  # the parent may be read-only, as it is with `readOnly`
             entry.name = "/"  # the volume itself; Docker skips an entry named "."
             engine.extract_archive(container, path, archive_of(entry))
+
+
+def has_files(engine: Engine, container: str, path: str) -> bool:
+    """Return True if there is anything but directories at `path`, or too much to tell. Raises EngineError."""
+    archive = engine.read_archive(container, path, MAX_LISTING_BYTES)
+    with suppress(tarfile.TarError), tarfile.open(fileobj=BytesIO(archive), mode="r:") as tar:
+        return len(archive) == MAX_LISTING_BYTES or any(not entry.isdir() for entry in tar)
+    return True
 
 
 def archive_of(*entries: tarfile.TarInfo) -> bytes:

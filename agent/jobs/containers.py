@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
 import ipaddress
 import json
 import math
 import posixpath
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from rmctl.agent.container_options import ContainerOptions
@@ -44,8 +42,6 @@ CPU_PERIOD_MICROSECONDS = 100_000
 """The limit is sent as a quota, because Docker rejects a `NanoCpus` above the number of the node's CPUs."""
 INSTANCE, OWNER, JOB = "rmctl.instance", "rmctl.agent", "rmctl.job"
 """Container and volume labels. The owner is the agent's data directory, because agents may share an engine."""
-IMAGE_VOLUME = "IMAGE-"
-"""Begins the name of a volume that stands in for an image's `VOLUME`. Names in a spec are lowercase."""
 
 
 def runner_input(
@@ -78,9 +74,7 @@ def runner_input(
             "exited": str(own.path / SELF_CONTAINED),
             "has_gpus": bool(gpus_of(request.devices)),
             "secrets": [env[name] for name in request.referenced_secrets],
-            "volumes": {
-                name: labels if f".{IMAGE_VOLUME}" in name else {OWNER: owner} for name in engine_volumes(request)
-            },
+            "volumes": {name: {OWNER: owner} for name in engine_volumes(request)},
             "container": {
                 **settings_of(request, env, binds, address, cpu_list, endpoint, access),
                 "Image": image,
@@ -95,13 +89,10 @@ def engine_volumes(request: StartRequest) -> list[str]:
     return [volume_name(request, split_mode(source)[0]) for source in sources]
 
 
-def with_image_volumes(request: StartRequest, paths: Iterable[str]) -> StartRequest:
-    """Give the job a volume for each of its image's `VOLUME` paths at which it mounts nothing else."""
-    container = request.container
-    taken = {*map(posixpath.normpath, (*container.volumes, *container.options.tmpfs)), JOB_DIRECTORY}
-    free = {posixpath.normpath(f"/{path.lstrip('/')}") for path in paths if ":" not in path} - taken
-    added = {path: IMAGE_VOLUME + hashlib.sha256(path.encode()).hexdigest()[:12] for path in sorted(free)}
-    return replace(request, container=replace(container, volumes={**container.volumes, **added}))
+def mount_points(request: StartRequest, engine_volume: str) -> list[str]:
+    """Return the paths at which the job mounts an engine volume."""
+    names = {path: split_mode(source)[0] for path, source in request.container.volumes.items()}
+    return [posixpath.normpath(path) for path, name in names.items() if volume_name(request, name) == engine_volume]
 
 
 def volume_name(request: StartRequest, name: str) -> str:

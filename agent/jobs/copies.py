@@ -19,11 +19,20 @@ from anyio import to_thread
 from rmctl.agent.containers.engine import Engine
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import CopyBusy, JobRejected
-from rmctl.agent.jobs.containers import IMAGE_VOLUME, OWNER, engine_volumes
+from rmctl.agent.jobs.containers import OWNER, engine_volumes
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, read_json, replace_json, sync_directory
 from rmctl.agent.start_request import StartRequest
-from rmctl.resources.records.copies import COPY_MISSING, COPY_NOT_SEALED, COPY_OPENED, CopyRef, CopyReport, CopyState
+from rmctl.resources.records.copies import (
+    COPY_MISSING,
+    COPY_NOT_SEALED,
+    COPY_OPENED,
+    CopyRef,
+    CopyReport,
+    CopyState,
+    parse_legacy_name,
+)
+from rmctl.resources.records.image_volumes import MOUNT_PREFIX, stored_name
 
 LABELS = {"project": "rmctl.project", "volume": "rmctl.volume", "id": "rmctl.copy"}
 """These identify a copy whose record is lost."""
@@ -97,7 +106,7 @@ class Copies:
         if self._volumes is None:
             return None
         own = (name for name, labels in self._volumes.items() if labels.get(OWNER) == self._owner)
-        names = {*self._records, *(name for name in own if f".{IMAGE_VOLUME}" not in name)}
+        names = {*self._records, *own}
         copies = filter(None, map(self.find, sorted(names)))
         return tuple(replace(copy, used_at=self._used_at.get(copy.copy.name)) for copy in copies)
 
@@ -108,7 +117,7 @@ class Copies:
             return replace(record, missing=labels is None and record.state != "filling", problem=problem)
         if labels is None:
             return None
-        ref = CopyRef(name, **{field: labels.get(label, "") for field, label in LABELS.items()})
+        ref = _identify(name, labels)
         return CopyReport(ref, "filled", opened=False) if ref.is_temporary else CopyReport(ref)
 
     def get(self, name: str) -> CopyReport:
@@ -160,13 +169,13 @@ class Copies:
         if state not in ("filled", "current"):
             raise CopyBusy(f'cannot mount volume "{ref.volume}": its copy "{ref.name}" is {state}')
 
-    async def create(self, ref: CopyRef) -> None:
-        """Create a copy to be filled, unless it exists. The caller holds its lock."""
+    async def create(self, ref: CopyRef, *, is_current: bool = False) -> None:
+        """Create a copy, unless it exists. It is to be filled, unless it `is_current`. The caller holds its lock."""
         known = self.find(ref.name)
         if known is not None and known.opened:
             raise JobRejected(COPY_OPENED, f'refusing to overwrite the copy "{ref.name}", which a job has opened')
         if known is None or known.missing:
-            await self._save(CopyReport(ref, "filling", opened=False))
+            await self._save(CopyReport(ref) if is_current else CopyReport(ref, "filling", opened=False))
         labels = {OWNER: self._owner} | {label: getattr(ref, field) for field, label in LABELS.items()}
         await self._images.call(partial(Engine.create_volume, name=ref.name, labels=labels))
         self._writes += 1
@@ -248,3 +257,12 @@ class Copies:
         with suppress(FileNotFoundError):
             path.unlink()
             sync_directory(self._directory)
+
+
+def _identify(name: str, labels: Mapping[str, str]) -> CopyRef:
+    """Before version 0.4.0, the volume for an image's `VOLUME` had no labels of a copy."""
+    ref = CopyRef(name, **{field: labels.get(label, "") for field, label in LABELS.items()})
+    legacy = parse_legacy_name(name)
+    if ref.volume or legacy is None or not legacy.volume.startswith(MOUNT_PREFIX):
+        return ref
+    return CopyRef(name, legacy.project, stored_name(f"{legacy.bundle}.{legacy.role}.{legacy.job}", legacy.volume))

@@ -1,4 +1,4 @@
-"""Removes a deleted job's directory, and the volumes of its image, at the supervisor's request.
+"""Removes a deleted job's directory, and retires the volumes of its image, at the supervisor's request.
 
 Both are named after the job, so a new job with the same name does not start until they are out of its way. A directory
 that awaits removal is renamed to `jobs/.deleted-N-NAME`.
@@ -15,11 +15,12 @@ import anyio
 import structlog
 from anyio import to_thread
 
-from rmctl.agent.containers.engine import Engine, EngineError
+from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.purge import purge
-from rmctl.agent.jobs import containers, directories, owners
-from rmctl.agent.start_request import StartRequest
+from rmctl.agent.jobs import directories, image_volumes, owners
+from rmctl.agent.jobs.copies import Copies
+from rmctl.agent.start_request import StartRequest, job_of
 from rmctl.agent.tasks import wait_in_thread
 
 RETRY_SECONDS = 60.0
@@ -32,11 +33,12 @@ log = structlog.get_logger()
 class JobData:
     """Removes job data from the agent's data directory, `data`. Jobs are identified by their directory names."""
 
-    def __init__(self, data: Path, images: ImageManager, *, has_owners: bool = False) -> None:
+    def __init__(self, data: Path, images: ImageManager, copies: Copies, *, has_owners: bool = False) -> None:
         self._data = data
         self._has_owners = has_owners
         self._jobs = data / "jobs"
         self._images = images
+        self._copies = copies
         self._unreleased: dict[str, bool] = {}
         """The `has_volumes` flag of each deleted job whose data still occupies its name.
 
@@ -65,7 +67,7 @@ class JobData:
             try:
                 await self._release(name)
             except EngineError as error:
-                raise EngineError(f"cannot remove the volumes of a deleted job with the same name: {error}") from error
+                raise EngineError(f"cannot retire the volumes of a deleted job with the same name: {error}") from error
             except OSError as error:
                 reason = f"cannot remove the directory of a deleted job with the same name: {error.strerror}"
                 raise OSError(error.errno, reason) from error
@@ -106,7 +108,7 @@ class JobData:
         if name not in self._unreleased:
             return None
         if self._unreleased[name]:
-            await self._images.call(partial(_remove_image_volumes, name=name))
+            await image_volumes.retire_all(*job_of(name), self._copies)
         if self._has_owners:
             await wait_in_thread(owners.remove_job_directory, self._data, name)
         renamed = await to_thread.run_sync(self._rename_directory, name)
@@ -139,12 +141,6 @@ class JobData:
 
     def _lock(self, name: str) -> anyio.Lock:
         return self._locks.setdefault(name, anyio.Lock(fast_acquire=True))
-
-
-def _remove_image_volumes(engine: Engine, name: str) -> None:
-    for volume in engine.list_volumes(f"{containers.JOB}={name}"):
-        if f".{containers.IMAGE_VOLUME}" in volume:
-            engine.remove_volume(volume)
 
 
 def _log_failure(part: str, name: str, error: Exception) -> None:

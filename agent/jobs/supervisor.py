@@ -27,6 +27,7 @@ from rmctl.agent.jobs import (
     containers,
     directories,
     environment,
+    image_volumes,
     launch_context,
     logs,
     masking,
@@ -140,7 +141,7 @@ class Supervisor:
         self._files = InstanceFiles(data, self._memory, address, images)
         self.blobs = self._files.blobs
         self.copies = Copies(data, images, self.instances)
-        self.job_data = JobData(data, images, has_owners=self._has_owners)
+        self.job_data = JobData(data, images, self.copies, has_owners=self._has_owners)
         self.networks = PrivateNetworks(data, network_range, images, self._list_running)
         self._permissions = permissions
         self._agent_env = dict(os.environ)
@@ -235,12 +236,20 @@ class Supervisor:
             instance.attach(stored.facts.pid or 0)
             self._files.shared.adopt(stored.request)
             self._watch(instance)
+            if stored.request.image and not stored.request.slot and self._tasks is not None:
+                self._tasks.start_soon(supervised, self._report_image_volumes, instance)
         else:
             if stored.request.account is not None:
                 scopes.kill(stored.request.instance)
             instance.ended.set()
             if not directory.exit_acknowledged:
                 await self._report(stored.facts)
+
+    async def _report_image_volumes(self, instance: JobInstance) -> None:
+        """The paths are not stored with an instance, and the agent that started it may not have known them."""
+        with suppress(EngineError, OSError):
+            if (paths := await image_volumes.list_paths(instance.request, self._images)) and instance.facts.alive:
+                await instance.change(image_volumes=paths)
 
     async def start(
         self,
@@ -370,10 +379,24 @@ class Supervisor:
         """Launch once the job directory is not being written or removed. Slots then launch concurrently."""
         async with self._directory_lock(instance.request.directory_name):
             await self.job_data.prepare(instance.request)
+            if instance.request.image and not instance.request.slot:
+                await self._attach_image_volumes(instance, prepared)
             await self.copies.open(instance.request, self.orphans)
             if not instance.request.slot:
                 return await self._launch(instance, prepared)
         return await self._launch(instance, prepared)
+
+    async def _attach_image_volumes(self, instance: JobInstance, prepared: Prepared) -> None:
+        """Raises EngineError and OSError. For a job that keeps no such volumes, the paths are only informational."""
+        request = instance.request
+        try:
+            paths = await image_volumes.list_paths(request, self._images, (file.path for file in prepared.files))
+        except EngineError:
+            if request.container.keep_image_volumes:
+                raise
+            paths = ()
+        instance.request = await image_volumes.attach(request, paths, self.copies)
+        instance.facts = replace(instance.facts, image_volumes=paths)
 
     async def _discard(self, instance: JobInstance, cause: ExitCause, reason: str) -> None:
         """Discard an instance whose job never ran."""
@@ -460,7 +483,7 @@ class Supervisor:
         """Remove a deleted job's data once its instances have exited, unless a newer job is already using it.
 
         The instances are removed last, because they identify the data as belonging to the deleted job. Without one
-        that does, the server may never have known the job, so its image's volumes are kept.
+        that does, the server may never have known the job, so its image's volumes stay current.
         """
         name = directory_name(project or "default", job)
         deleted = [
@@ -574,13 +597,11 @@ class Supervisor:
                 await to_thread.run_sync(self._job_directory(request).chmod, 0o777)
             if request.image:
                 endpoint = await self._join_network(instance)
-                paths = await self._list_image_volumes(request)
                 runner_input = self._runner_input(
                     instance,
                     prepared.secrets,
                     mounts,
                     endpoint,
-                    paths - mounts.keys(),
                     cpus,
                     access,
                     has_socket=has_socket,
@@ -675,27 +696,19 @@ class Supervisor:
         instance.target = replace(instance.target, private_address=endpoint.address)
         return endpoint
 
-    async def _list_image_volumes(self, request: StartRequest) -> set[str]:
-        """Return the paths of the image's volumes, if the job keeps them. Raises EngineError."""
-        if not request.container.keep_image_volumes:
-            return set()
-        image = self._images.name_for_engine(request.image, request.container.image_digest)
-        return set(await self._images.call(partial(Engine.volumes_of_image, reference=image)))
-
     def _runner_input(
         self,
         instance: JobInstance,
         secrets: Mapping[str, str],
         mounts: Mapping[str, str],
         endpoint: Endpoint | None,
-        image_volumes: Iterable[str],
         cpus: Iterable[int],
         access: DeviceAccess,
         *,
         has_socket: bool,
     ) -> str:
         """Return the container runner's input. Raises JobRejected if the engine has disappeared."""
-        request, engine = containers.with_image_volumes(instance.request, image_volumes), self._images.find_socket()
+        request, engine = instance.request, self._images.find_socket()
         if engine is None:
             raise JobRejected(NO_RUNTIME, f"image {request.image}: this node has no container engine")
         socket = f"{SOCKET_DIRECTORY}/{SOCKET}" if has_socket else ""

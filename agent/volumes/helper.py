@@ -27,7 +27,7 @@ from rmctl.agent.shim.files import PRIVATE_DIRECTORY
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quantities import format_bytes
-from rmctl.resources.records.copies import OPERATION_FAILED, RESTIC, RSYNC
+from rmctl.resources.records.copies import OPERATION_FAILED, RESTIC, RSYNC, helper_host_prefix
 
 IMAGE = "localhost/rmctl-helper:1"
 LABEL = "rmctl.helper"
@@ -80,7 +80,7 @@ class Helpers:
         self._owner = str(data)
         self._images = images
         self._copies = copies
-        self._host_name = f"rmctl-{fingerprint([os.uname().nodename, self._owner, node])[:12]}"
+        self._host_name = helper_host_prefix(node) + fingerprint([os.uname().nodename, self._owner])[:12]
         """restic clears the lock of a killed process immediately only if it has the same host name."""
         self._active: set[str] = set()
         self._has_leftovers = self._directory.exists()

@@ -17,11 +17,13 @@ from anyio.abc import TaskStatus
 from rmctl.agent.containers.engine import EngineError, EngineUnreachable
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import CopyBusy, JobRejected, JoinRejected
+from rmctl.agent.jobs.containers import mount_points
 from rmctl.agent.jobs.streams import Stream
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
 from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
 from rmctl.agent.tasks import supervised
 from rmctl.agent.volumes import archives, drill, restic, rsync
+from rmctl.agent.volumes.completeness import Omissions
 from rmctl.agent.volumes.helper import Failed, Helper, Helpers
 from rmctl.api.stream_calls import PULL_TICKET, AgentCall, Disconnected
 from rmctl.resources.records import copy_requests
@@ -37,6 +39,7 @@ from rmctl.resources.records.copy_requests import (
     VolumeStream,
 )
 from rmctl.resources.records.effect import UNSUPPORTED
+from rmctl.resources.records.image_volumes import find_job
 from rmctl.resources.streams import StreamError
 
 LIST_INTERVAL_SECONDS = 60.0
@@ -68,6 +71,9 @@ class CopyOperations:
         self._supervisor = supervisor
         self._copies = supervisor.copies
         self.helpers = Helpers(supervisor.data, supervisor.node, images, self._copies)
+        self._omissions = Omissions(images, self._copies, self.helpers)
+        self._omitted_before_stop: dict[str, str] = {}
+        """What each copy's backup was about to lack. A stop discards a `VOLUME` that its job does not keep."""
         self._operations: dict[str, Operation] = {}
         self._work: dict[anyio.CancelScope, tuple[str, anyio.Event]] = {}
         """The copy that each running task uses, and the event that is set when the task has let go of it."""
@@ -140,6 +146,8 @@ class CopyOperations:
                 await self._interrupt(name)
                 await self._copies.remove(name, only_if)
                 self._operations.pop(name, None)
+            case SetCopy(state="retired") if find_job(request.copy.volume) and self._copies.list_users(name):
+                raise CopyBusy("its job is using it")  # the server may not know yet that the job has come back
             case SetCopy(state="sealed" | "current" | "retired" as state):
                 await self._interrupt(name)
                 await self._copies.set_state(request.copy, state)
@@ -166,7 +174,16 @@ class CopyOperations:
         async with self._using(name), self._open_repository(request.repository, name) as helper:
             if not request.survey:
                 self._copies.note(name, size_bytes=await helper.measure())
-            return await restic.back_up(helper, request, instance, partial(self._copies.note, name))
+            if request.prepare_only and not request.survey:
+                self._omitted_before_stop[name] = await self._find_omission(helper, name)
+            find_omission = partial(self._find_omission, helper, name)
+            return await restic.back_up(helper, request, instance, partial(self._copies.note, name), find_omission)
+
+    async def _find_omission(self, helper: Helper, name: str) -> str:
+        earlier = self._omitted_before_stop.pop(name, "")
+        users = (instance for instance in self._supervisor.instances() if mount_points(instance.request, name))
+        is_sealed = self._copies.get(name).state == "sealed"
+        return await self._omissions.find(helper, name, users) or (earlier if is_sealed else "")
 
     async def _check(self, request: CheckCopy) -> CheckResult:
         async with self._using(request.copy.name):
@@ -183,7 +200,7 @@ class CopyOperations:
                 async with self._open_repository(request.repository, name, filling=True) as helper:
                     self._report_progress(helper, name, "wchar")
                     snapshot = await restic.get_snapshot(helper, request.snapshot)
-                    await restic.restore(helper, snapshot)
+                    await restic.restore(helper, snapshot, request.directory)
                     size = await helper.measure()
             elif request.source:
                 async with self.helpers.open(name, writable=True, tool=RSYNC) as helper:
@@ -211,7 +228,7 @@ class CopyOperations:
         match request.action:
             case "history" if request.repository:
                 async with self._open_repository(request.repository) as helper:
-                    for snapshot in await restic.list_snapshots(helper):
+                    for snapshot in await restic.list_snapshots(helper, incomplete=request.incomplete):
                         await stream.send(f"{snapshot.encode()}\n".encode())
             case "export" if request.repository:
                 async with self._open_repository(request.repository) as helper:

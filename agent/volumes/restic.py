@@ -4,21 +4,32 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from pathlib import PurePosixPath
 from typing import Any
+from urllib.parse import quote, unquote
 
 import structlog
 
 from rmctl.agent.errors import JobRejected
 from rmctl.agent.jobs import exec as commands
 from rmctl.agent.jobs.instance import JobInstance
-from rmctl.agent.volumes import archives
+from rmctl.agent.volumes import archives, completeness
 from rmctl.agent.volumes.helper import MAX_ERROR_BYTES, Failed, Helper, Helpers, Write, summarize
-from rmctl.resources.records import retention
-from rmctl.resources.records.copies import GOOD_TAG, MANUAL_TAG, NOT_RESTORABLE, RESTIC, Snapshot, check_repository
+from rmctl.resources.records import locks, retention
+from rmctl.resources.records.copies import (
+    GOOD_TAG,
+    INCOMPLETE_TAG,
+    MANUAL_TAG,
+    NOT_RESTORABLE,
+    RESTIC,
+    Snapshot,
+    check_repository,
+    helper_host_prefix,
+)
 from rmctl.resources.records.copy_requests import BackUp, Repository
 from rmctl.resources.streams import Channel, Exec
 
@@ -42,6 +53,19 @@ RESTIC_PROGRESS_FPS=0.5 restic backup "$@" 2>&1 >/io/out | tee /tmp/errors >&2 |
     { [[ $? = 3 ]] && ! grep -aqv -e 'no such file or directory' -e 'at least one source file' /tmp/errors; }
 """
 """restic exits 3 if it skips a file, which is harmless only if a job has just deleted it."""
+SAVE_ARCHIVE = f"""
+rm -f /tmp/archive; mkfifo /tmp/archive
+{{ trap 'cat >/dev/null' EXIT; tar --list --quoting-style=literal; }} </tmp/archive |
+    sed -E 's#^([.]/|/)+##; s#/.*##' | uniq >/tmp/names &
+tee /tmp/archive </io/in | {{ {SAVE} }}
+wait $!
+"""
+"""Also writes the archive's top-level names to /tmp/names."""
+LIST_LOCKS = r"""
+for id in $(restic list locks --no-lock -q); do restic cat lock --no-lock -q "$id" | tr -d '\n'; echo; done
+"""
+TRY_OLD_KEY = "RESTIC_PASSWORD=$OLD_PASSWORD restic cat config --no-lock >/dev/null 2>&1 && echo opened || :"
+REPLACE_KEY = 'restic key passwd --new-password-file <(printf %s "$NEW_PASSWORD")'
 PERCENTAGE = re.compile(rb"^\[[\d:]+\] ([\d.]+)%", re.MULTILINE)
 SAVED = re.compile(rb"^snapshot (\w+) saved$", re.MULTILINE)
 OPEN_SECONDS = 45.0
@@ -54,6 +78,8 @@ TAR_BLOCK_BYTES = 512
 
 Note = Callable[[int], None]
 """Receives the number of bytes that have been backed up."""
+FindOmission = Callable[[], Awaitable[str]]
+"""Returns what a backup of the volume's files would lack, or an empty string."""
 
 log = structlog.get_logger()
 
@@ -78,18 +104,61 @@ async def open_repository(
         if scheme == "sftp":
             await helper.run("configure ssh", SET_UP_SSH)
         try:
+            if (old := repository.values.get("oldPassword")) not in (None, "", repository.values["password"]):
+                await _fall_back_to(helper, old)
             yield helper
         except Failed as failure:
-            raise Failed(re.sub(r"(?<![\w/])/repository", lambda _: url, failure.detail)) from None
+            detail = re.sub(r"(?<![\w/])/repository", lambda _: url, failure.detail)
+            if "wrong password" in detail:
+                detail += "; to change the password, set the secret's key oldPassword to the previous one"
+            raise Failed(detail) from None
 
 
-async def back_up(helper: Helper, request: BackUp, instance: JobInstance | None, note: Note) -> Snapshot:
+async def _fall_back_to(helper: Helper, old: str) -> None:
+    """Use the old password for as long as it opens the repository, which it still does after an interrupted change."""
+    helper.env["OLD_PASSWORD"] = old
+    if await helper.run("open the repository", TRY_OLD_KEY, stall_seconds=OPEN_SECONDS):
+        helper.env |= {"NEW_PASSWORD": helper.env["RESTIC_PASSWORD"], "RESTIC_PASSWORD": old}
+
+
+async def _change_password(helper: Helper) -> None:
+    if (new := helper.env.get("NEW_PASSWORD")) is None:
+        return
+    if new != new.strip() or new.startswith("\ufeff"):  # restic trims it here, but not in RESTIC_PASSWORD
+        raise Failed("cannot change the repository's password: the new one begins or ends with whitespace")
+    await helper.run("change the repository's password", REPLACE_KEY, stall_seconds=OPEN_SECONDS)
+    helper.env["RESTIC_PASSWORD"] = helper.env.pop("NEW_PASSWORD")
+
+
+async def _remove_abandoned_locks(helper: Helper, nodes: tuple[str, ...]) -> None:
+    """If this fails, the backup runs into the lock, and reports it."""
+    prefixes = tuple(map(helper_host_prefix, nodes))
+    with suppress(Failed):
+        listed = await helper.run("list the locks", LIST_LOCKS, stall_seconds=OPEN_SECONDS)
+        held = [json.loads(line) for line in listed.splitlines()]
+        if locks.are_abandoned(held, lambda host: host.startswith(prefixes), datetime.now(UTC)):
+            log.info("removing the locks of failed backups", nodes=nodes)
+            await helper.run("unlock the repository", "restic unlock --remove-all", stall_seconds=OPEN_SECONDS)
+
+
+async def back_up(
+    helper: Helper, request: BackUp, instance: JobInstance | None, note: Note, find_omission: FindOmission
+) -> Snapshot:
     """Take a backup, with the dump command running in `instance`. A failure after that is only a warning."""
     created = await helper.run("open the repository", PREPARE, stall_seconds=OPEN_SECONDS)
+    if request.failed_on:
+        await _remove_abandoned_locks(helper, request.failed_on)
+    await _change_password(helper)
     if request.prepare_only:  # this changes nothing, but fails if another program holds a lock
         await helper.run("lock the repository", "restic tag --host=none --add=none", stall_seconds=OPEN_SECONDS)
-    snapshot = Snapshot("", 0, 0, "files", "") if request.prepare_only else await _save(helper, request, instance, note)
+        snapshot = Snapshot("", 0, 0, "files", "")
+    else:
+        snapshot = await _save(helper, request, instance, note, find_omission)
     snapshot = replace(snapshot, is_first=bool(created))
+    if snapshot.incomplete and not request.trigger:  # an older server would take it for a good one
+        raise Failed(f"backup {snapshot.id[:8]} is incomplete: {snapshot.warning}")
+    if snapshot.incomplete:
+        return snapshot
     if request.survey:
         snapshot = replace(snapshot, others=sum(each.host != request.host for each in await list_snapshots(helper)))
     return await tidy(helper, request, snapshot, datetime.now(UTC))
@@ -110,14 +179,17 @@ async def tidy(helper: Helper, request: BackUp, snapshot: Snapshot, now: datetim
 
 
 async def _remove_expired(helper: Helper, request: BackUp, now: datetime) -> tuple[tuple[str, float], ...]:
+    """An incomplete backup expires like a manual one, once good backups have filled every rule."""
     try:
         keep = retention.parse_flags(request.keep)
     except ValueError as error:
         raise Failed(f"cannot remove old backups: {error}; upgrade this agent") from None
     backups = [
-        retention.Candidate(_time_of(document), document["id"], MANUAL_TAG in document["tags"])
+        retention.Candidate(
+            _time_of(document), document["id"], MANUAL_TAG in document["tags"] or not _is_good(document)
+        )
         for document in await _list_documents(helper)
-        if _is_good(document) and document.get("hostname") == request.host
+        if _is_finished(document) and document.get("hostname") == request.host
     ]
     expired = retention.select_expired(backups, keep, now)
     await _forget(helper, "remove old backups", [backup.id for backup in expired])
@@ -129,7 +201,7 @@ async def _remove_incomplete(helper: Helper, now: datetime) -> int:
     incomplete = [
         document["id"]
         for document in await _list_documents(helper)
-        if _is_ours(document) and not _is_good(document) and _time_of(document) < recent
+        if _is_ours(document) and not _is_finished(document) and _time_of(document) < recent
     ]
     await _forget(helper, "remove incomplete snapshots", incomplete)
     return len(incomplete)
@@ -141,7 +213,9 @@ async def _forget(helper: Helper, action: str, ids: list[str]) -> None:
         await helper.run(action, 'restic forget "$@" >/dev/null', *ids)
 
 
-async def _save(helper: Helper, request: BackUp, instance: JobInstance | None, note: Note) -> Snapshot:
+async def _save(
+    helper: Helper, request: BackUp, instance: JobInstance | None, note: Note, find_omission: FindOmission
+) -> Snapshot:
     """restic saves a snapshot even if a file or the dump fails, so it is tagged as good only afterwards."""
     kind = "files" if not request.dump_command else "tar" if request.tar else "dump"
     options: tuple[str, ...] = (
@@ -156,19 +230,28 @@ async def _save(helper: Helper, request: BackUp, instance: JobInstance | None, n
         printed[:] = (printed + data)[-MAX_ERROR_BYTES:]
         note(dump.size_bytes or int(size * max(map(float, PERCENTAGE.findall(printed)), default=0) / 100))
 
+    piped, tags, mismatch = (*options, "--stdin", "--stdin-filename=dump"), [], ""
     if kind == "files":
         await helper.run("back up the volume", SAVE, *options, "volume", output=follow)
+    elif kind == "dump":
+        await helper.run("back up the dump", f"exec </io/in{SAVE}", *piped, feed=dump.run, output=follow)
     else:
-        options = (*options, "--stdin", "--stdin-filename=dump")
-        await helper.run("back up the dump", f"exec </io/in{SAVE}", *options, feed=dump.run, output=follow)
+        directory = completeness.Directory.of(dump.get_instance(), request.copy.name, request.dump_path)
+        before = await directory.list_entries(helper)
+        await helper.run("back up the dump", SAVE_ARCHIVE, *piped, feed=dump.run, output=follow)
+        archived = completeness.lines_of(await helper.run("list the archive", "sort -u /tmp/names"))
+        mismatch = await completeness.find_mismatch(helper, directory, before, archived)
+        if not mismatch:
+            tags.append(f"directory={quote(directory.relative)}")
+    problem = "" if kind == "dump" else await find_omission() or mismatch  # a plain dump is loaded by its own program
     saved = b"".join(SAVED.findall(printed)).decode() or "(unknown)"
-    tags = f"--add={GOOD_TAG},bytes={size or dump.size_bytes}"
+    tags += (INCOMPLETE_TAG if problem else GOOD_TAG, f"bytes={size or dump.size_bytes}")
     if request.trigger == "manual":
-        tags += f",{MANUAL_TAG}"
-    await helper.run("tag the backup", 'restic tag "$@"', tags, saved)
+        tags.append(MANUAL_TAG)
+    await helper.run("tag the backup", 'restic tag "$@"', f"--add={','.join(tags)}", saved)
     for document in await _list_documents(helper):
         if document.get("original", "").startswith(saved):  # tagging changes the ID
-            return _snapshot(document)
+            return replace(_snapshot(document), warning=problem)
     raise Failed(f"cannot tag the backup: snapshot {saved} is not in the repository")
 
 
@@ -180,13 +263,16 @@ class _Dump:
         self._errors = self._head = self._tail = b""
         self.size_bytes = 0
 
-    async def run(self, write: Write) -> None:
-        self._write, program = write, self._request.dump_command[0]
+    def get_instance(self) -> JobInstance:
         if self._instance is None or not self._instance.facts.alive:
-            raise Failed(f"cannot run the dump command {program}: its job is no longer running")
-        ended = await commands.run(self._instance, Exec(self._request.dump_command), self)
+            raise Failed(f"cannot run the dump command {self._request.dump_command[0]}: its job is no longer running")
+        return self._instance
+
+    async def run(self, write: Write) -> None:
+        self._write, program, instance = write, self._request.dump_command[0], self.get_instance()
+        ended = await commands.run(instance, Exec(self._request.dump_command), self)
         if code := ended.code or ended.signal:
-            errors = summarize(self._instance.mask.apply(self._errors))
+            errors = summarize(instance.mask.apply(self._errors))
             raise Failed(f"the dump command {program} exited with {code}" + (errors and f": {errors}"))
         if not self.size_bytes:
             raise Failed(f"the dump command {program} wrote nothing to its standard output")
@@ -206,9 +292,10 @@ class _Dump:
         await self._write(data)
 
 
-async def list_snapshots(helper: Helper) -> list[Snapshot]:
-    """Return the good snapshots, oldest first."""
-    return sorted(map(_snapshot, filter(_is_good, await _list_documents(helper))), key=lambda snapshot: snapshot.at)
+async def list_snapshots(helper: Helper, *, incomplete: bool = False) -> list[Snapshot]:
+    """Return the good snapshots, and the `incomplete` ones if asked, oldest first."""
+    documents = filter(_is_finished if incomplete else _is_good, await _list_documents(helper))
+    return sorted(map(_snapshot, documents), key=lambda snapshot: snapshot.at)
 
 
 async def _list_documents(helper: Helper) -> list[dict[str, Any]]:
@@ -225,6 +312,10 @@ def _is_good(document: dict[str, Any]) -> bool:
     return GOOD_TAG in document.get("tags", ())
 
 
+def _is_finished(document: dict[str, Any]) -> bool:
+    return not {GOOD_TAG, INCOMPLETE_TAG}.isdisjoint(document.get("tags", ()))
+
+
 def _time_of(document: dict[str, Any]) -> datetime:
     return datetime.fromisoformat(document["time"])
 
@@ -233,31 +324,45 @@ def _snapshot(document: dict[str, Any]) -> Snapshot:
     tags = {name: value for name, _, value in (tag.partition("=") for tag in document["tags"])}
     at, size = _time_of(document).timestamp(), tags.get("bytes", "")
     kind: Any = next((kind for kind in ("tar", "dump") if kind in tags), "files")
-    return Snapshot(document["id"], at, int(size) if size.isdecimal() else 0, kind, document.get("hostname", ""))
+    return Snapshot(
+        document["id"],
+        at,
+        int(size) if size.isdecimal() else 0,
+        kind,
+        document.get("hostname", ""),
+        incomplete=GOOD_TAG not in tags,
+        directory=unquote(tags.get("directory", "")),
+    )
 
 
 async def get_snapshot(helper: Helper, wanted: str) -> Snapshot:
-    """`wanted` is `latest`, or the beginning of an ID."""
-    snapshots = await list_snapshots(helper)
+    """`wanted` is `latest`, which is never an incomplete backup, or the beginning of an ID."""
+    snapshots = await list_snapshots(helper, incomplete=wanted != "latest")
     matches = snapshots[-1:] if wanted == "latest" else [each for each in snapshots if each.id.startswith(wanted)]
     if len(matches) != 1:
         raise Failed(f'{len(matches) or "no"} good backups match "{wanted}"; list them with `rmctl volume history`')
     return matches[0]
 
 
-async def restore(helper: Helper, snapshot: Snapshot) -> None:
-    """Replace whatever an interrupted attempt has left in /data/volume."""
+async def restore(helper: Helper, snapshot: Snapshot, directory: str = "") -> None:
+    """Replace whatever an interrupted attempt has left in /data/volume. `directory` is a dump's default."""
     if snapshot.kind == "dump":
         raise JobRejected(NOT_RESTORABLE, f"backup {snapshot.id[:8]} is a dump; export it, and load it in the job")
+    directory = snapshot.directory or directory or "."
+    if ".." in PurePosixPath(directory).parts:
+        raise JobRejected(NOT_RESTORABLE, f'backup {snapshot.id[:8]} is for "{directory}", which is outside the volume')
     await helper.require_space(snapshot.size_bytes)
-    unpack = f'{archives.UNPACK}\nrestic dump --no-lock "$1" /dump | unpack'
+    unpack = f'{archives.UNPACK}\nrestic dump --no-lock "$1" /dump | unpack "$2"'
     script = f"find /data/volume -mindepth 1 -delete\n{RESTORE_FILES if snapshot.kind == 'files' else unpack}"
-    await helper.run(f"restore backup {snapshot.id[:8]}", script, snapshot.id)
+    await helper.run(f"restore backup {snapshot.id[:8]}", script, snapshot.id, directory)
 
 
 async def export(helper: Helper, snapshot: Snapshot, output: Write) -> None:
-    """Files are restored into the helper first, because restic's own archives lose hard links and the top directory."""
-    if snapshot.kind == "files":
+    """Files are restored into the helper first, because restic's own archives lose hard links and the top directory.
+
+    So is the dump of a subdirectory, which an import would otherwise unpack at the top of the volume.
+    """
+    if snapshot.kind == "files" or snapshot.directory not in ("", "."):
         await restore(helper, snapshot)
         await archives.pack(helper, output)
     else:

@@ -19,7 +19,7 @@ printf '%s\n' 'log file = /dev/null' 'reverse lookup = no' '[volume]' 'path = /d
 rsync --server --daemon --config=/tmp/rsyncd.conf . >/io/out </io/in
 """
 PULL = r"""
-rsync -aHXS --numeric-ids --delete --blocking-io --rsh="bash -c 'cat <&0 >/io/out & exec cat /io/in'" \
+rsync -aHAXS --numeric-ids --delete --blocking-io --rsh="bash -c 'cat <&0 >/io/out & exec cat /io/in'" \
     "$@" source::volume/ /data/volume/
 """
 FILES_CHANGED = (23, 24)

@@ -671,6 +671,7 @@ class Instance(_message.Message):
     UNPINNED_REASON_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     CONSUMPTION_FIELD_NUMBER: _builtins.int
+    IMAGE_VOLUMES_FIELD_NUMBER: _builtins.int
     job_uid: _builtins.str
     job: _builtins.str
     instance_id: _builtins.str
@@ -708,6 +709,10 @@ class Instance(_message.Message):
     def consumption(self) -> Global___Consumption:
         """Set once the instance has exited, if its shim measured it."""
 
+    @_builtins.property
+    def image_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The VOLUME paths of its image at which it mounts nothing else."""
+
     def __init__(
         self,
         *,
@@ -733,10 +738,11 @@ class Instance(_message.Message):
         unpinned_reason: _builtins.str = ...,
         progress: Global___SlotProgress | None = ...,
         consumption: Global___Consumption | None = ...,
+        image_volumes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "consumption", b"consumption", "exit", b"exit", "handover", b"handover", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "at", b"at", "attempt", b"attempt", "consumption", b"consumption", "cpus", b"cpus", "detail", b"detail", "exit", b"exit", "handover", b"handover", "image_digest", b"image_digest", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "not_ready", b"not_ready", "pid", b"pid", "ports", b"ports", "progress", b"progress", "ran_seconds", b"ran_seconds", "ready_at", b"ready_at", "reason", b"reason", "started_at", b"started_at", "state", b"state", "unpinned_reason", b"unpinned_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "at", b"at", "attempt", b"attempt", "consumption", b"consumption", "cpus", b"cpus", "detail", b"detail", "exit", b"exit", "handover", b"handover", "image_digest", b"image_digest", "image_volumes", b"image_volumes", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "not_ready", b"not_ready", "pid", b"pid", "ports", b"ports", "progress", b"progress", "ran_seconds", b"ran_seconds", "ready_at", b"ready_at", "reason", b"reason", "started_at", b"started_at", "state", b"state", "unpinned_reason", b"unpinned_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__handover: _TypeAlias = _typing.Literal["handover"]  # noqa: Y015
     _WhichOneofArgType__handover: _TypeAlias = _typing.Literal["_handover", b"_handover"]  # noqa: Y015
@@ -3103,16 +3109,22 @@ class Copies(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     COPIES_FIELD_NUMBER: _builtins.int
+    IMAGE_COPIES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Copy]: ...
+    @_builtins.property
+    def image_copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Copy]:
+        """The copies for the VOLUME paths of images. They are separate so that a server before 0.4.0 ignores them."""
+
     def __init__(
         self,
         *,
         copies: _abc.Iterable[Global___Copy] | None = ...,
+        image_copies: _abc.Iterable[Global___Copy] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "image_copies", b"image_copies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,7 @@ from typing import get_args
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import MAX_PROBLEM_LENGTH
 from rmctl.resources.records.copies import CopyRef, CopyReport, CopyState, Mount
+from rmctl.resources.records.image_volumes import find_job
 
 STATES: Mapping[str, CopyState] = {state: state for state in get_args(CopyState)}
 MAX_TIME = 2.0**33
@@ -28,12 +29,17 @@ def mounts_to_wire(mounts: Mapping[str, Mount]) -> dict[str, wire.Mount]:
 
 
 def copies_to_wire(reports: Iterable[CopyReport]) -> wire.Copies:
-    return wire.Copies(copies=[wire.Copy(**vars(report) | {"copy": ref_to_wire(report.copy)}) for report in reports])
+    message = wire.Copies()
+    for report in reports:
+        field = message.copies if find_job(report.copy.volume) is None else message.image_copies
+        field.append(wire.Copy(**vars(report) | {"copy": ref_to_wire(report.copy)}))
+    return message
 
 
 def copies_from_wire(message: wire.Copies) -> tuple[CopyReport, ...]:
     """Raises ValueError with the field name."""
-    if unknown := {copy.state for copy in message.copies} - STATES.keys():
+    copies = (*message.copies, *message.image_copies)
+    if unknown := {copy.state for copy in copies} - STATES.keys():
         raise ValueError(f"copy.state: expected one of {', '.join(STATES)}, got {min(unknown)[:64]!r}")
     return tuple(
         CopyReport(
@@ -46,5 +52,5 @@ def copies_from_wire(message: wire.Copies) -> tuple[CopyReport, ...]:
             copy.problem[:MAX_PROBLEM_LENGTH],
             copy.used_at if 0 < copy.used_at < MAX_TIME else None,
         )
-        for copy in message.copies
+        for copy in copies
     )

@@ -13,6 +13,7 @@ from rmctl.resources.devices import CLASS, CLASS_RULE, ID, ID_RULE, Device
 from rmctl.resources.records.agent_report import Driver, Instance, InstanceState, Inventory, Nic
 from rmctl.resources.records.exits import CAUSES
 from rmctl.resources.records.floating import MAX_RANK, Rank
+from rmctl.resources.records.image_volumes import MAX_PATHS, is_reportable
 from rmctl.resources.records.images import DIGEST
 from rmctl.resources.records.permissions import PERMISSIONS
 from rmctl.resources.records.resource_usage import Consumption
@@ -76,6 +77,7 @@ def instance_to_wire(facts: Instance) -> wire.Instance:
         detail=facts.not_ready_detail,
         handover=facts.handover,
         image_digest=facts.image_digest or "",
+        image_volumes=facts.image_volumes[:MAX_PATHS],
         cpus=facts.cpus or "",
         unpinned_reason=facts.unpinned_reason or "",
     )
@@ -122,6 +124,7 @@ def instance_from_wire(message: wire.Instance, node: str, *, now: float) -> Inst
         job=message.job,
         handover=_handover(message.handover) if message.HasField("handover") else None,
         image_digest=_digest(message.image_digest),
+        image_volumes=tuple(path for path in message.image_volumes[:MAX_PATHS] if is_reportable(path)),
         cause=CAUSES.get(message.exit.cause),
         cut_connections=message.exit.cut_connections,
         cpus=_cpu_list(message.cpus),

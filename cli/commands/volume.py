@@ -21,7 +21,7 @@ from rmctl.cli.errors import ApiStatusError, CliError, SeveralErrors, Stalled, U
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.progress import LiveProgress, Progress, open_progress, transfer_bar
 from rmctl.cli.output.tables import table_lines
-from rmctl.cli.output.terminal import out, out_lines, print_info, supports_color
+from rmctl.cli.output.terminal import out, out_lines, print_info, supports_color, warn
 from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import Document, name, namespace, spec, status
 from rmctl.resources.durations import format_duration
@@ -30,7 +30,12 @@ from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.copies import Snapshot
 
 DECOMPRESSORS = {b"\x1f\x8b": "zcat", b"\x28\xb5\x2f\xfd": "zstdcat", b"\xfd7zXZ": "xzcat"}
-BUNDLE_RESTORES_SINCE = "0.4.0"
+BUNDLE_RESTORES_SINCE = INCOMPLETE_BACKUPS_SINCE = "0.4.0"
+CONTENTS = {
+    "files": "a tar archive of the volume's files",
+    "tar": "a tar archive from the dump command",
+    "dump": "the output of the dump command, which is not a tar archive",
+}
 
 app = command_group()
 Name = Annotated[str, typer.Argument(metavar="NAME", help="the volume, such as shop/pg")]
@@ -49,19 +54,24 @@ def backup(context: typer.Context, volume: Name) -> int:
 
 @app.command()
 def history(context: typer.Context, volume: Name, node: Via = None) -> int:
-    """List a volume's good backups. Their origin changes whenever the volume starts over with other data."""
+    """List a volume's backups. Their origin changes whenever the volume starts over with other data."""
     session, target = _arguments(context, volume)
     snapshots = _snapshots(session, target, node)
     if output_format := session.output("json", "yaml"):
         items = [
             {"id": s.id, "at": rfc3339(s.at), "sizeBytes": s.size_bytes, "kind": s.kind, "origin": s.host}
+            | ({"incomplete": True} if s.incomplete else {})
             for s in snapshots
         ]
         emit({"items": items}, output_format)
     else:
-        rows = [(s.id[:8], rfc3339(int(s.at)), format_bytes(s.size_bytes), s.kind, s.host) for s in snapshots]
+        rows = [(s.id[:8], rfc3339(int(s.at)), format_bytes(s.size_bytes), _kind(s), s.host) for s in snapshots]
         out_lines(table_lines([("ID", "TIME", "SIZE", "KIND", "ORIGIN"), *rows]))
     return 0
+
+
+def _kind(snapshot: Snapshot) -> str:
+    return f"{snapshot.kind} (incomplete)" if snapshot.incomplete else snapshot.kind
 
 
 @app.command()
@@ -119,22 +129,34 @@ def _split_by_backups(session: Session, bundle: Target) -> tuple[list[Target], l
     return [each for each in policies if policies[each]], [each for each in policies if not policies[each]]
 
 
-def _choose_snapshot(session: Session, volume: Target, wanted: str, node: str | None) -> Snapshot:
-    matching = [s for s in _snapshots(session, volume, node) if wanted in ("latest", s.id[: max(len(wanted), 8)])]
+def _get_snapshot(session: Session, volume: Target, wanted: str, node: str | None) -> Snapshot:
+    """An incomplete backup is never the latest."""
+    snapshots = _snapshots(session, volume, node)
+    if wanted == "latest":
+        matching = [snapshot for snapshot in snapshots if not snapshot.incomplete]
+    else:
+        matching = [snapshot for snapshot in snapshots if wanted == snapshot.id[: max(len(wanted), 8)]]
     if not matching:
         problem = f"{volume} has no good backup" + f' "{wanted}"' * (wanted != "latest")
         raise ApiStatusError(404, "NotFound", problem, hint=session.command("volume history", volume))
-    if (snapshot := matching[-1]).kind == "dump":
+    if matching[-1].incomplete:
+        warn(f"backup {matching[-1].id[:8]} is incomplete, so it may not bring back the data of {volume}")
+    return matching[-1]
+
+
+def _choose_snapshot(session: Session, volume: Target, wanted: str, node: str | None) -> Snapshot:
+    if (snapshot := _get_snapshot(session, volume, wanted, node)).kind == "dump":
         export = session.command("volume export", volume, "--from", snapshot.id[:8])
-        load = f"{export} | {session.command('exec -i JOB -- COMMAND')}"
+        load = f"{export} | {session.command('exec -i --timeout 0 JOB -- COMMAND')}"
         hint = f"start empty with `{session.command('volume reset', volume)}`, and then run `{load}`"
         raise UsageError(f"backup {snapshot.id[:8]} is a dump, which only its own program can load", hint=hint)
     return snapshot
 
 
 def _snapshots(session: Session, volume: Target, node: str | None) -> list[Snapshot]:
+    fields = {} if session.client.server.predates(INCOMPLETE_BACKUPS_SINCE) else {"incomplete": True}
     try:
-        with _open(session, volume, "history", node=node) as stream:
+        with _open(session, volume, "history", node=node, **fields) as stream:
             return [Snapshot.parse(line) for line in b"".join(read_output(stream)).decode().splitlines()]
     except ApiStatusError as error:
         if error.code < 500:
@@ -222,11 +244,17 @@ def export(
     live: Annotated[bool, typer.Option("--live", help="read the files even though jobs are using them")] = False,
     node: Via = None,
 ) -> int:
-    """Write a volume's files to stdout as a tar archive, or write one of its backups."""
+    """Write a volume's files to stdout as a tar archive, or write one of its backups. Says which kind it writes."""
     session, target = _arguments(context, volume)
     session.output()
     if sys.stdout.isatty():
         raise UsageError("refusing to write an archive to a terminal", hint="redirect the output to a file")
+    if snapshot is None:
+        print_info(f"writing {CONTENTS['files']}")
+    else:
+        chosen = _get_snapshot(session, target, snapshot, node)
+        snapshot = chosen.id
+        print_info(f"writing backup {chosen.id[:8]} of {rfc3339(int(chosen.at))}: {CONTENTS[chosen.kind]}")
     done, total = 0, sum(copy.get("sizeBytes", 0) for copy in volumes.copies_in(fetch(session, target), "current"))
     with (
         _open(session, target, "export", snapshot=snapshot, live=live, node=node) as stream,

@@ -9,6 +9,8 @@ from rmctl.resources.commands import set_secret
 from rmctl.resources.kinds.volume import VolumeSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.quoting import quoted
+from rmctl.resources.records.image_volumes import find_job
+from rmctl.resources.validation import FieldError
 
 WITH_BUCKET = re.compile(r"s3:(https?://)?+[^/]+/[^/]")
 
@@ -17,6 +19,8 @@ def validate_volume(ref: Ref, spec: VolumeSpec, lookups: Lookups) -> ErrorsAndWa
     backup, warnings = spec.backup, []
     if backup is None:
         return []
+    if find_job(ref.name) is not None:
+        return [FieldError("spec.backup", "an image's VOLUME cannot be backed up; mount a named volume at its path")]
     if backup.dump is None and not backup.stop:
         warnings.append("spec.backup: files that change during a backup may be inconsistent; set dump, or stop: true")
     if problem := _location_problem(backup.to):

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rmctl.controllers.fleet import adoption
+from rmctl.controllers.fleet.image_volumes import list_moving
 from rmctl.controllers.fleet.volumes import Group, Site, list_users, new_id, retired_days
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.commands import Name, command
@@ -24,6 +25,7 @@ from rmctl.resources.names import Ref, volume_name
 from rmctl.resources.quoting import quoted
 from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.image_volumes import find_job
 from rmctl.resources.resource import Resource
 from rmctl.store import events, nodes, queue, resources
 from rmctl.store.capacity import volumes as stored_copies
@@ -84,6 +86,9 @@ def begin(
     force: bool = False,
 ) -> Operation:
     """Request an operation. If `node` is None, the reconciler chooses one. Raises VolumeRefused or NotFound."""
+    if find_job(ref.name) is not None and (action != "adopt" or engine_volume is not None):
+        problem = f"stands in for an image's VOLUME; to {action} its data, mount a named volume at that path"
+        raise VolumeRefused(ref, problem, f"{command('volume export', Name(ref))} | rmctl volume import NAME")
     if action == "import" or engine_volume is not None:
         ensure(tx, ref, VolumeStatus(persistent=True))
     volume, status = _get_idle(tx, ref)
@@ -107,6 +112,8 @@ def begin(
             status = status.with_copy(copy)
         else:
             copy = _adoptable_copy(tx, volume, copy_id)
+        if volume.image_job is not None:
+            _check_job_can_follow(tx, ref, copy)
         operation = updated(operation, node=copy.node, copy_id=copy.id)
         status = updated(status, persistent=status.persistent or copy.deleted)
     _store(tx, volume, updated(status, operation=operation))
@@ -195,13 +202,22 @@ def _check_replaceable(ref: Ref, site: Site) -> None:
         raise VolumeRefused(ref, f"is on {site.name}, whose agent is too old to replace its data; upgrade the agent")
 
 
+def _check_job_can_follow(tx: Tx, ref: Ref, copy: Copy) -> None:
+    """An image's `VOLUME` does not take its job off a node."""
+    for job in list_users(ref, Reader(tx, 0.0)):
+        if not job.deleting and job.status.node not in (None, copy.node):
+            problem = f"has copy {copy.id} on {copy.node}, but {job.ref} is on {job.status.node}; move the job first"
+            raise VolumeRefused(ref, problem, command("migrate", Name(job.ref), "--to", copy.node))
+
+
 def _begin_move(tx: Tx, volume: Volume, operation: Operation) -> Operation:
     assert volume.node is not None
     group = Group.of(volume, Reader(tx, 0.0))
     problem = f"it is already on {volume.node}" if operation.node == volume.node else ""
     if problem := problem or group.move_problem(_site(tx, volume.node)):
         raise VolumeRefused(volume.ref, f"cannot move: {problem}")
-    members = [_get_idle(tx, member.ref) for member in group.volumes_on(volume.node)]
+    nested = (each for job in group.jobs for each in list_moving(job, volume.node, Reader(tx, 0.0)).values())
+    members = [_get_idle(tx, member.ref) for member in (*group.volumes_on(volume.node), *nested)]
     operation = updated(operation, group=tuple(member.name for member, _ in members))
     for member, status in members:
         _store(tx, member, updated(status, operation=operation))
@@ -308,7 +324,9 @@ def check_unused(tx: Tx, volume: Volume) -> None:
         if not (job.deleting or owner is None or owner.deleting):
             reset = command("volume reset", Name(volume.ref))
             hint = f"{reset}   # to start it empty"
-            if volume.spec.backup is not None:
+            if volume.image_job is not None:
+                hint = f"{command('delete', volume.ref, '--copy ID')}   # to remove a retired copy"
+            elif volume.spec.backup is not None:
                 hint = f"to turn off its backups, apply it without spec.backup; to start it empty, run `{reset}`"
             raise VolumeRefused(volume.ref, f"is in use by {job.ref}", hint)
 

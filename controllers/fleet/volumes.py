@@ -17,6 +17,7 @@ from rmctl.resources.labels import BUNDLE_LABEL, USES_VOLUMES
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.copies import RSYNC, SHARED, VOLUMES_DRIVER, CopyRef, CopyReport, legacy_name
+from rmctl.resources.records.image_volumes import find_job
 from rmctl.resources.version import is_older
 
 TIME_DIGITS = 11
@@ -100,7 +101,9 @@ def old_engine_name(volume: Ref) -> str | None:
 
 
 def list_users(volume: Ref, reader: Reader) -> list[Job]:
-    """Return the jobs that name the volume, including those that are being deleted."""
+    """Return the jobs that name the volume, including those that are being deleted, or whose image declares it."""
+    if (name := find_job(volume.name)) is not None:
+        return list(filter(None, [reader.by_name(Job, name, volume.project)]))
     owners = reader.by_label(Job, BUNDLE_LABEL, volume.name.partition(".")[0], volume.project)
     jobs = {job.name: job for job in (*owners, *reader.by_label(Job, USES_VOLUMES, "true", volume.project))}
     return [jobs[name] for name in sorted(jobs) if volume.name in jobs[name].spec.volumes.values()]

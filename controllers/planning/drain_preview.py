@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 
 from rmctl.controllers.fleet import drains
+from rmctl.controllers.fleet.image_volumes import describe_move
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes import list_users
 from rmctl.controllers.kinds.drain import report
@@ -169,6 +170,8 @@ def _with_warnings(planned: _Planned, victims: Mapping[str, str]) -> DrainedJobP
         warnings.insert(0, f"is protected until {rfc3339(job.status.protection.until)}, but will be stopped anyway")
     if planned.terms.forced and planned.start_problem:
         warnings.append(f"would stay down once it is evicted, because {planned.start_problem}")
+    if job is not None and not job.deleting and (planned.preview.target or planned.terms.forced):
+        warnings.append(describe_move(job))
     if victims:
         warnings.append(f"would preempt {name_victims(victims)}")
     return replace(planned.preview, warning=", and ".join(filter(None, warnings)))

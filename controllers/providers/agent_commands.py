@@ -376,9 +376,7 @@ def start_command(
             name: Mount(CopyRef(mount["name"], request["project"], mount["volume"], mount["id"]), mount["create"])
             for name, mount in mounts.items()
         },
-        keep_image_volumes=spec.persistent_volumes
-        and spec.migration_strategy == "stopThenStart"
-        and effect.kind != "StartSlots",
+        keep_image_volumes=spec.keeps_image_volumes,
         **values,
     )
 

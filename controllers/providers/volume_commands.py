@@ -20,7 +20,7 @@ from rmctl.resources.records.copy_requests import (
 from rmctl.resources.records.effect import EffectRecord, Rejected
 
 COPY_EFFECTS = frozenset(kind.__name__ for kind in (FillCopy, SetCopy, BackUp, CheckCopy, RemoveCopy))
-SECRET_KEYS = ("password", "accessKey", "secretKey", "sshKey", "knownHosts")
+SECRET_KEYS = ("password", "oldPassword", "accessKey", "secretKey", "sshKey", "knownHosts")
 Secrets = Callable[[str, str, str], str | None]
 """Returns the value for (project, secret, key)."""
 

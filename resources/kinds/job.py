@@ -223,6 +223,11 @@ class JobSpec(EntryFields, Work, Spec):
         return self.network is not None or bool(self.bundle_volumes)
 
     @property
+    def keeps_image_volumes(self) -> bool:
+        """Whether the data in its image's `VOLUME` paths outlives an instance. No two instances can share it."""
+        return self.persistent_volumes and self.migration_strategy == "stopThenStart" and self.tasks is None
+
+    @property
     def own_volumes(self) -> tuple[str, ...]:
         """The named volumes that belong to this job rather than to its replica."""
         names = () if self.container is None or self.drill is not None else self.container.named_volumes
@@ -837,6 +842,8 @@ class JobStatus(Status):
     """The node that holds the job's named volumes. The job cannot run on any other node."""
     volumes: tuple[str, ...] = ()
     """The stored names of the volumes that the job names, and of its own volumes that it no longer mounts."""
+    image_volumes: tuple[str, ...] = ()
+    """The `VOLUME` paths of its image at which the job mounts nothing else, as of its last instance."""
     resuming: bool = False
     """Whether the job was stopped for a volume, a new address or a switch, and may restart on its cordoned node."""
     shares_replica: bool = False

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from rmctl.resources.backups import BackupPolicy
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.drill import DrillFailure, DrillProgress, Proof, Verify
 from rmctl.resources.kinds.job_entry import Command, JobName
-from rmctl.resources.model import Bool, Frozen, Instant, Number, updated
+from rmctl.resources.model import Bool, Frozen, Instant, Number, Text, updated
+from rmctl.resources.quoting import quoted
+from rmctl.resources.records.image_volumes import find_job
 from rmctl.resources.resource import Resource, Spec, Status
 
 VOLUME_FINALIZER = "rmctl/copies"
@@ -25,6 +27,12 @@ OperationPhase = Literal[
 ]
 
 
+def _check_path(path: str) -> str:
+    if not path.startswith("/") or ".." in path.split("/") or not path.isprintable():
+        raise ValueError(f'expected an absolute path without "..", such as /data/pgdata, got {quoted(path)}')
+    return path
+
+
 class Dump(Frozen):
     """A command whose output is backed up instead of the volume's files."""
 
@@ -34,6 +42,15 @@ class Dump(Frozen):
     """The program and its arguments."""
     tar: Bool = False
     """Whether the output is a tar archive of the volume, which can be restored like any other backup."""
+    path: Annotated[Text, Field(max_length=1024), AfterValidator(_check_path)] | None = None
+    """The directory in the job's container that the archive represents, such as `PGDATA`. It must be in the volume, and
+    defaults to its mount point. If the archive does not match it, the backup is incomplete."""
+
+    @model_validator(mode="after")
+    def _has_archive(self) -> Dump:
+        if self.path is not None and not self.tar:
+            raise InvalidField("path", "requires tar: true")
+        return self
 
 
 class VolumeBackup(BackupPolicy):
@@ -41,7 +58,7 @@ class VolumeBackup(BackupPolicy):
 
     secret: JobName
     """The secret with the key `password`, plus `accessKey` and `secretKey` for S3, or `sshKey` and `knownHosts` for
-    SFTP."""
+    SFTP. To change the password, set `oldPassword` to the previous one until the next backup has succeeded."""
     dump: Dump | None = None
     """Back up this command's output. If none of the volume's users is running, the files are backed up instead."""
     stop: Bool = False
@@ -125,7 +142,7 @@ class Copy(Frozen):
 
 
 class Backup(Frozen):
-    """A good backup."""
+    """A backup in the repository."""
 
     id: str
     """The ID of the restic snapshot."""
@@ -135,6 +152,8 @@ class Backup(Frozen):
     """The size of the data."""
     kind: str = "files"
     """`files`, `tar` or `dump`. A plain `dump` can be exported, but not restored."""
+    incomplete: Bool | None = None
+    """Set if the backup would not bring back its jobs' data. Such a backup is used only if it is named by its ID."""
 
 
 class BackupFailure(Frozen):
@@ -228,6 +247,8 @@ class VolumeStatus(Status):
     """All known copies, oldest first."""
     tracked_since: Instant | None = None
     """When this server began to track the copies. It cannot know whether an older copy had been replaced."""
+    image_path: str | None = None
+    """For a volume that stands in for an image's `VOLUME`, that path, once its job has reported it."""
     users: tuple[str, ...] = ()
     """The jobs that name the volume, as BUNDLE/ROLE/JOB."""
     hold: str = ""
@@ -317,7 +338,22 @@ class Volume(Resource[VolumeSpec, VolumeStatus]):
     """A volume resource."""
 
     @property
+    def image_job(self) -> str | None:
+        """The job, as BUNDLE.ROLE.JOB, if the volume stands in for a `VOLUME` of its image."""
+        return find_job(self.name)
+
+    @property
+    def awaits_job_on(self) -> str | None:
+        """For an image's `VOLUME`, the node on which a copy is waiting for the job to open it."""
+        operation, current = self.status.operation, self.status.current
+        if operation is not None and operation.action == "adopt":
+            return operation.node
+        return None if current is None or current.claim else current.node
+
+    @property
     def is_persistent(self) -> bool:
+        if self.image_job is not None:
+            return False
         return self.status.persistent or not self.spec.implicit or self.spec.backup is not None
 
     @property
@@ -339,6 +375,8 @@ class Volume(Resource[VolumeSpec, VolumeStatus]):
 
     def needs(self, node: str) -> bool:
         """Return True if the volume keeps this node's cloud instance from being terminated."""
+        if self.image_job is not None:
+            return False
         copies = (copy for copy in self.status.copies if copy.node == node and copy.state != "removing")
         return any(self.keeps(copy) or copy.state != "retired" for copy in copies if copy.created)
 

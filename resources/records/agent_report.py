@@ -153,6 +153,8 @@ class Instance:
     """The logical CPUs that the instance is pinned to, such as `2-3,6`."""
     unpinned_reason: str | None = None
     """Why the instance is not pinned despite requesting cores. Older agents report neither this nor `cpus`."""
+    image_volumes: tuple[str, ...] = ()
+    """The `VOLUME` paths of its image at which it mounts nothing else. Agents before 0.4.0 report none."""
     cpu_seconds: float = field(default=0.0, compare=False)
     peak_memory_bytes: int = field(default=0, compare=False)
     """Both are set in the report of an exit. They are added to the job's totals, and not stored with the instance."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 from dataclasses import asdict, dataclass
@@ -14,6 +15,8 @@ SHARED = "_shared"
 """Stands for the job in the legacy name of a bundle volume. Job names contain no underscore."""
 GOOD_TAG = "good"
 """Marks a snapshot once every step has succeeded. restic also saves snapshots that are incomplete."""
+INCOMPLETE_TAG = "incomplete"
+"""Replaces `GOOD_TAG` on a backup that was saved, but would not bring back the data of its jobs."""
 MANUAL_TAG = "manual"
 """Marks a snapshot that `rmctl volume backup` requested."""
 REPOSITORY = re.compile(r"/[^\0\n]*|s3:(https?://)?\w[\w.:-]*/[\w./-]+|sftp:(\w[\w.-]*@)?\w[\w.-]*:[\w./-]+", re.ASCII)
@@ -82,7 +85,7 @@ class CopyReport:
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A good backup. A `tar` dump restores like `files`; any other `dump` can only be exported."""
+    """A backup. A `tar` dump restores like `files`; any other `dump` can only be exported."""
 
     id: str
     at: float
@@ -90,7 +93,7 @@ class Snapshot:
     kind: Literal["files", "tar", "dump"]
     host: str
     warning: str = ""
-    """Why the retention or maintenance that followed the backup failed."""
+    """Why a new backup is incomplete, or why the retention or maintenance that followed it failed."""
     is_first: bool = False
     """Whether the repository had to be created."""
     expired: tuple[tuple[str, float], ...] = ()
@@ -99,6 +102,9 @@ class Snapshot:
     """The number of incomplete snapshots that maintenance removed."""
     others: int = 0
     """The number of good backups of other hosts, if the request asked for it."""
+    incomplete: bool = False
+    directory: str = ""
+    """The directory in the volume that a `tar` dump is known to represent, such as `.`. It stays on the node."""
 
     @staticmethod
     def parse(text: str) -> Snapshot:
@@ -107,8 +113,9 @@ class Snapshot:
 
     def encode(self) -> str:
         """Newer fields are omitted if they are empty, because servers and clients of 0.3.0 reject unknown fields."""
-        newer = ("expired", "discarded", "others")
-        return json.dumps({name: v for name, v in asdict(self).items() if v or name not in newer})
+        newer = ("expired", "discarded", "others", "incomplete")
+        values = {name: value for name, value in asdict(self).items() if name != "directory"}
+        return json.dumps({name: value for name, value in values.items() if value or name not in newer})
 
 
 class CheckResult(NamedTuple):
@@ -142,6 +149,11 @@ def check_repository(text: str) -> str:
         forms = "an absolute path, s3:https://HOST/BUCKET or sftp:USER@HOST:PATH"
         raise ValueError(f"{json.dumps(text[:80], ensure_ascii=False)} is not a backup location; expected {forms}")
     return text
+
+
+def helper_host_prefix(node: str) -> str:
+    """Return how the host names of a node's helpers begin, which restic records in its locks."""
+    return f"rmctl-{hashlib.sha256(node.encode()).hexdigest()[:8]}-"
 
 
 def legacy_name(project: str, job: str, volume: str) -> str:

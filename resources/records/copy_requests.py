@@ -33,6 +33,8 @@ class FillCopy:
     source: str = ""
     final: bool = False
     size_bytes: int = 0
+    directory: str = ""
+    """Where in the copy to unpack a `tar` dump that does not record its directory."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +64,10 @@ class BackUp:
     """Empty if the server or the agent is of 0.3.0. The result then lists no removals."""
     survey: bool = False
     """With `prepare_only`, also count the good backups of other hosts."""
+    dump_path: str = ""
+    """The directory in the dump's container that a `tar` dump represents. Empty for the copy's mount point."""
+    failed_on: tuple[str, ...] = ()
+    """Other nodes on which a backup was aborted or lost, and may have left a lock."""
 
 
 @dataclass(frozen=True)
@@ -90,6 +96,8 @@ class VolumeStream:
     copy: CopyRef
     snapshot: str = ""
     repository: Repository | None = None
+    incomplete: bool = False
+    """Whether `history` lists incomplete backups too. A client of 0.3.0 would take one for the latest."""
 
 
 CopyRequest = FillCopy | SetCopy | BackUp | CheckCopy | RemoveCopy | VolumeStream

@@ -371,6 +371,7 @@ instances = Table(
     Column("cause", Text),
     Column("cpus", Text),
     Column("unpinned_reason", Text),
+    Column("image_volumes", Text),
     Index("ix_instances_node", "node"),
 )
 tasks = Table(

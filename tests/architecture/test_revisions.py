@@ -30,6 +30,7 @@ CHECKSUMS = {
     "0015_volumes.py": "2d0a9bf988530e86",
     "0016_counted_resources.py": "6e69e7696363b4cf",
     "0017_status_fields.py": "6c22c98f15a426ae",
+    "0018_image_volumes.py": "d07683fdea5462c1",
 }
 
 

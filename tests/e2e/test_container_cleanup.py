@@ -1,7 +1,8 @@
-"""A deleted container job leaves no data on its node, and none is inherited by a new job with the same name."""
+"""A deleted container job leaves only retired copies, and a new job with the same name inherits none of its data."""
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -37,6 +38,10 @@ async def run(world: World, job: StartJob) -> bytes:
     return (await world.tail(job, bool)).text
 
 
+def states(data: Path) -> list[str]:
+    return sorted(json.loads(path.read_text())["state"] for path in data.glob("copies/*.json"))
+
+
 async def forget(world: World, job: StartJob) -> None:
     await world.send(ForgetJob(f"forget-{job.job_uid}", "f", "default", job.job, job.job_uid))
 
@@ -51,7 +56,7 @@ async def test_files_of_other_users_are_removed_by_an_agent_without_privileges(
     await run(world, job)
     await forget(world, job)
     assert list((agent.data / "jobs").iterdir()) == [], agent.log_text
-    assert (site.podman("volume", "ls", "--quiet"), site.podman("ps", "--all", "--quiet")) == ("", "")
+    assert (states(agent.data), site.podman("ps", "--all", "--quiet")) == (["retired"], "")
     images = site.podman("images", "--all", "--format", "{{.Repository}}").split()
     assert sorted(images) == [f"{site.registry}/data", f"{site.registry}/shell"]
     assert (tmp_path / "kept" / "file").exists()
@@ -73,6 +78,6 @@ async def test_a_new_job_does_not_get_a_volume_that_outlasted_an_engine_outage(
     link.symlink_to(site.socket)
     new = replace(a_job(world, site, tmp_path), job=old.job)
     assert await run(world, new) == b"found:\n"
-    assert site.podman("volume", "ls", "--quiet").split() == [volume]
+    assert (volume in site.podman("volume", "ls", "--quiet"), states(agent.data)) == (True, ["current", "retired"])
     await forget(world, new)
-    assert site.podman("volume", "ls", "--quiet") == ""
+    assert states(agent.data) == ["retired", "retired"]

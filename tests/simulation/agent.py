@@ -633,6 +633,9 @@ class SimAgent:
             if process.alive:
                 self.machine.end(process, "stopped")
             return Rejected("a newer instance took over", STOPPED_FIRST)
+        if paths := self.world.image_volumes.get((process.command.spec.image or "").partition(":")[0]):
+            process.command = self.machine.volumes.attach(process.command, paths)
+            process.facts = replace(process.facts, image_volumes=paths)
         if (unavailable := self.machine.volumes.open(process.command)) is not None:
             del self.machine.processes[process.facts.id]
             self.world.watcher.ended(process)

@@ -8,6 +8,7 @@
 5. `restoreAfterSeconds` rolls data back only for a job that should run, and never under a running instance.
 6. Once faults stop, every operation ends and holds no user.
 7. The volumes of a bundle's restore all switch, or none does, and no job runs on a replaced copy once one has.
+8. A job that starts on the same node again finds its writes to an image's `VOLUME`, unless the node was written off.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Backup, Operation, Volume
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.image_volumes import find_job
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
@@ -47,6 +49,8 @@ class DataLaws(LossAware):
         self._expired: set[str] = set()
         self._group_outcomes: dict[str, bool] = {}
         """Whether the first volume to finish a bundle's restore had switched, by operation."""
+        self._image_copies: dict[tuple[str, str], tuple[str, FakeCopy, str]] = {}
+        """The node, copy and instance of the last start, by job UID and volume."""
         self._latest: dict[str, FakeCopy] = {}
         """The copy on which a job last started, by volume. Unset once the data has been replaced on request."""
 
@@ -136,6 +140,9 @@ class DataLaws(LossAware):
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         for mount in () if command.instance in self.written_off or command.spec.drill else command.mounts.values():
             name, copy = mount.copy.volume, agent.machine.volumes.by_name[mount.copy.name]
+            if find_job(name) is not None:
+                self._check_image_copy(agent, command, copy)
+                continue
             listed = self.volumes[name].status.find_copy(copy.ref.id)
             if listed is not None and listed.state == "retired" and name not in self.rewound:
                 self.world.fail(f"{command.job} starts on a retired copy of {name}")
@@ -145,6 +152,16 @@ class DataLaws(LossAware):
                     self.world.fail(f"{command.job} starts without {len(missing)} writes to {name}")
                 self._latest[name] = copy
                 self._check_single_copy(command, copy)
+
+    def _check_image_copy(self, agent: SimAgent, command: StartJob, copy: FakeCopy) -> None:
+        self.world.counts["starts on an image's VOLUME"] += 1
+        key = command.job_uid, copy.ref.volume
+        node, last, instance = self._image_copies.get(key, ("", copy, ""))
+        self._image_copies[key] = agent.name, copy, command.instance
+        is_excused = instance in self.written_off or node in self.world.client.abandoned
+        is_there = node == agent.name and last.ref.name in agent.machine.volumes.by_name
+        if is_there and not is_excused and (missing := last.writes - copy.writes):
+            self.world.fail(f"{command.job} starts again on {node} without {len(missing)} writes to {copy.ref.volume}")
 
     def _check_single_copy(self, command: StartJob, copy: FakeCopy) -> None:
         for node in self.world.nodes:
@@ -193,7 +210,7 @@ class DataLaws(LossAware):
 
     def explains(self, job: Job) -> bool:
         """Only an administrator can resolve volumes that are lost, unclaimed or on different nodes."""
-        volumes = list(self.volumes.values())
+        volumes = [volume for volume in self.volumes.values() if volume.status.unclaimed or not volume.image_job]
         ready = conditions.find(job.status.conditions, "Ready")
         is_waiting = ready is not None and ("volume/" in ready.message or ready.reason in ("WaitingForVolume", "NoFit"))
         is_split = len({volume.node for volume in volumes} - {None}) > 1

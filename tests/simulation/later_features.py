@@ -98,3 +98,11 @@ def held_restart(mix: EverythingMix) -> None:
 def drills(mix: EverythingMix) -> None:
     """Restore drills prove the backups."""
     mix.openings.append(partial(mix.later, partial(drill_features.run_drills, mix), 1.0))
+
+
+@register(TRAITS, 0.5)
+def image_volumes(mix: EverythingMix) -> None:
+    """The images declare a `VOLUME`, one of them below the shared volume's mount point."""
+    mix.world.image_volumes |= {"app": ("/cache",), "store": ("/cache", "/shared/data")}
+    if "volume" not in mix.traits and "volumes" not in mix.bundle:
+        mix.bundle["persistentVolumes"] = True

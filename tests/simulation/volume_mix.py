@@ -69,12 +69,12 @@ class VolumeMix(Mix):
 
         def resolve(tx: Tx) -> None:
             for volume in resources.list_all(tx, "volume"):
-                if volume.status.state in ("Lost", "Unclaimed"):
+                if volume.status.unclaimed or (volume.status.state == "Lost" and not volume.image_job):
                     chosen = next((copy.id for copy in reversed(volume.status.unclaimed)), None)
                     volume_requests.begin(tx, volume.ref, "adopt" if chosen else "reset", copy_id=chosen)
 
         def gather(tx: Tx) -> None:
-            if len({volume.node for volume in resources.list_all(tx, "volume")} - {None}) > 1:
+            if len({volume.node for volume in resources.list_all(tx, "volume") if not volume.image_job} - {None}) > 1:
                 volume_requests.begin(tx, SHARED, "move")
 
         for node in list(self.world.nodes) if self.world.groups else ():  # other groups' drains leave cordons behind

@@ -105,6 +105,8 @@ class World:
         self.outside = Simulated(self.scheduler, "outside")
         self.machines = Machines(self, self.profile.cloud(self.random) if self.profile.cloud else None)
         self.registry = Registry()
+        self.image_volumes: dict[str, tuple[str, ...]] = {}
+        """The `VOLUME` paths of each image, by its name without the tag."""
         self.outages: dict[str, float] = {}
         """The entries whose dependency is down, each with the seconds after which a new process exits."""
         self.lan, self.authority, self.secrets = Lan(self), SimAuthority(self), MemorySecrets()

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
+from rmctl.controllers.fleet.volumes import new_id
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.copies import (
@@ -20,10 +21,12 @@ from rmctl.resources.records.copies import (
     CopyRef,
     CopyReport,
     CopyState,
+    Mount,
     Snapshot,
 )
 from rmctl.resources.records.copy_requests import BackUp, CheckCopy, CopyRequest, FillCopy, RemoveCopy, SetCopy
 from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Rejected
+from rmctl.resources.records.image_volumes import MOUNT_PREFIX, find_job, mount_name, stored_name
 from rmctl.resources.version import VERSION
 
 COPY_DRIVERS = (Driver(VOLUMES_DRIVER, VERSION), Driver(RESTIC), Driver(RSYNC))
@@ -38,6 +41,8 @@ class FakeCopy:
     writes: frozenset[int] = frozenset()
     size_bytes: int | None = None
     used_at: float | None = None
+    job_uid: str = ""
+    """For an image's `VOLUME`, its last user. An agent retires it before it starts a new job with the same name."""
 
 
 @dataclass
@@ -71,9 +76,28 @@ class FakeCopies:
             copy.state, copy.opened = ("filled", False) if copy.ref.is_temporary else ("current", True)
             copy.used_at = None
 
+    def attach(self, start: StartJob, paths: Iterable[str]) -> StartJob:
+        """Return the command with a copy for each `VOLUME` of its image, as the agent's `image_volumes` chooses it."""
+        mounts = {name: mount for name, mount in start.mounts.items() if not name.startswith(MOUNT_PREFIX)}
+        for name in map(mount_name, paths if start.keep_image_volumes else ()):
+            volume, named = stored_name(start.job, name), start.mounts.get(name)
+            current = [copy for copy in self.by_name.values() if (copy.ref.volume, copy.state) == (volume, "current")]
+            own = (copy for copy in reversed(current) if copy.job_uid in ("", start.job_uid))
+            chosen = (named and self.by_name.get(named.copy.name)) or next(own, None)
+            if chosen is None:
+                copy_id = new_id(self.now(), start.instance)
+                chosen = FakeCopy(CopyRef(f"{volume}-{copy_id}", start.project, volume, copy_id), "current", True)
+                self.by_name[chosen.ref.name] = chosen
+            for copy in current:
+                copy.state = "retired"
+            chosen.state = "current" if chosen.state == "retired" else chosen.state
+            chosen.job_uid, mounts[name] = start.job_uid, Mount(chosen.ref)
+        return replace(start, mounts=mounts)
+
     def open(self, start: StartJob) -> Deferred | None:
         named = set(start.spec.container.named_volumes if start.spec.drill else start.spec.volumes)
-        assert start.mounts.keys() == named, f"{start.job} starts without naming all its copies"
+        mounted = {name for name in start.mounts if not name.startswith(MOUNT_PREFIX)}
+        assert mounted == named, f"{start.job} starts without naming all its copies"
         for mount in start.mounts.values():
             if mount.create:
                 self.by_name.setdefault(mount.copy.name, FakeCopy(mount.copy, "filled"))
@@ -96,6 +120,8 @@ class FakeCopies:
             case _ if copy is None:
                 return Rejected(f'the container engine has no volume "{name}"', COPY_MISSING)
             case SetCopy(state="sealed") if self.is_open(name):
+                return BUSY
+            case SetCopy(state="retired") if find_job(request.copy.volume) and self.is_open(name):
                 return BUSY
             case SetCopy():
                 self._set(request.copy, request.state)

@@ -27,6 +27,12 @@ from tests.support.waiting import until
 VOLUME_PROGRAMS = (*(name for name in NETWORK_PROGRAMS if name != "root"), "postgres", "restic", "rsync")
 IMAGE = "database:1"
 """Runs as user 999, declares `VOLUME /cache`, and expects the machine's /usr."""
+LAYOUTS = {
+    IMAGE: ("/data", "/cache"),
+    "database:17": ("/var/lib/postgresql/data", "/var/lib/postgresql/data"),
+    "database:18": ("/var/lib/postgresql/18/docker", "/var/lib/postgresql"),
+}
+"""Each image's PGDATA and VOLUME. The numbered ones have those of the official images."""
 START = """\
 test -e $PGDATA/PG_VERSION || initdb --no-sync --no-locale --wal-segsize=1 -U postgres >/dev/null
 rm -f $PGDATA/postmaster.pid
@@ -43,12 +49,12 @@ class DatabaseSite(ContainerFleet):
         self.backups = Path(engines.enter_context(tempfile.TemporaryDirectory(prefix="rmctl-backups-")))
         self.flags = ("--capacity=4", "--no-gpus", "--share=/usr", f"--share={self.backups}")
 
-    def add_node(self, name: str) -> None:
+    def add_node(self, name: str, image: str = IMAGE) -> None:
         if name not in self.hosts:
             self.hosts[name] = self._engines.enter_context(
                 a_rootless_node() if os.geteuid() else a_container_node(f"192.0.2.{len(self.hosts) + 1}")
             )
-            self.hosts[name].podman("load", stdin=image_archive())
+            self.hosts[name].podman("load", stdin=image_archive(image))
         self.agent(name, *self.flags, host=self.hosts[name])
 
     def cut_off(self, name: str) -> None:
@@ -163,8 +169,9 @@ def a_database_site() -> Iterator[DatabaseSite]:
 
 
 @cache
-def image_archive(*, standalone: bool = False) -> bytes:
+def image_archive(image: str = IMAGE, *, standalone: bool = False) -> bytes:
     """With `standalone`, the image can serve an existing cluster without the machine's /usr."""
+    pgdata, volume = LAYOUTS[image]
     files = {
         **(_server_files() if standalone else {}),
         "bin/busybox": Path("/bin/busybox").read_bytes(),
@@ -172,16 +179,20 @@ def image_archive(*, standalone: bool = False) -> bytes:
         "start": START.encode(),
     }
     links = {"bin/sh": "busybox", "lib": "usr/lib", "lib64": "usr/lib64"}
-    layer = _archive(files, links, ("data", "cache", "tmp"))
-    environment = [f"PATH={postgres.programs()}:/usr/bin:/bin", "PGDATA=/data", "PGHOST=/tmp"]
-    run = {"Env": environment, "Cmd": ["/bin/sh", "/start"], "User": "999:999", "Volumes": {"/cache": {}}}
+    layer = _archive(
+        files,
+        links,
+        ("data", "cache", "tmp") if image == IMAGE else tuple(sorted({"tmp", "var/lib/postgresql", volume[1:]})),
+    )
+    environment = [f"PATH={postgres.programs()}:/usr/bin:/bin", f"PGDATA={pgdata}", "PGHOST=/tmp"]
+    run = {"Env": environment, "Cmd": ["/bin/sh", "/start"], "User": "999:999", "Volumes": {volume: {}}}
     config = {
         "os": "linux",
         "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine],
         "config": run | {"StopSignal": "SIGINT"},
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]},
     }
-    manifest = [{"Config": "config.json", "RepoTags": [f"docker.io/library/{IMAGE}"], "Layers": ["layer.tar"]}]
+    manifest = [{"Config": "config.json", "RepoTags": [f"docker.io/library/{image}"], "Layers": ["layer.tar"]}]
     documents = {"config.json": json.dumps(config).encode(), "manifest.json": json.dumps(manifest).encode()}
     return _archive({"layer.tar": layer, **documents}, {}, ())
 

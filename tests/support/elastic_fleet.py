@@ -119,6 +119,8 @@ class Agent:
     def execute(self, command: Command) -> ApplyResult:
         match command:
             case StartJob():
+                paths = self.fleet.image_volumes.get(command.spec.image or "", ())
+                command = self.copies.attach(command, paths)
                 self.starts.append(command)
                 if refusal := self.fleet.refusal(self, command):
                     return refusal
@@ -127,7 +129,7 @@ class Agent:
                         return unavailable
                     self.report_copies()
                 fields = (command.job_uid, command.instance, command.instance_key, self.name, command.attempt)
-                self.instances[command.instance] = Instance(*fields, "starting", job=command.job)
+                self.instances[command.instance] = Instance(*fields, "starting", job=command.job, image_volumes=paths)
                 self.report(command.instance, **({"state": "prepared"} if command.prepare else self._ready()))
             case StartPrepared():
                 self.report(command.instance, **self._ready())
@@ -184,6 +186,8 @@ class ElasticFleet:
         self.copy_result: Callable[[Agent, CopyCommand], ApplyResult | None] = lambda _agent, _command: None
         """Returns the response to a command that must fail or take longer."""
         self.pull_result: ApplyResult | None = None
+        self.image_volumes: dict[str, tuple[str, ...]] = {}
+        """The `VOLUME` paths of each image."""
         self.storage = Storage(lambda name: self.agents[name].copies if name in self.agents else None)
         self.becomes_ready = True
         self.devices: Mapping[str, tuple[Device, ...]] = {}

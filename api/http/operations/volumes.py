@@ -18,7 +18,8 @@ from rmctl.api.http.resources.volumes import warn_of_retired_copies
 from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet import volume_requests
-from rmctl.controllers.fleet.volumes import copy_ref, list_neighbors, list_users
+from rmctl.controllers.fleet.image_volumes import describe_move
+from rmctl.controllers.fleet.volumes import Group, Site, copy_ref, list_neighbors, list_users
 from rmctl.controllers.providers.volume_commands import Secrets, with_secrets
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.disruption import find_start_problem
@@ -82,6 +83,7 @@ class DataRequest(Frozen):
     snapshot: SnapshotId | None = None
     node: Text | None = None
     live: Bool = False
+    incomplete: Bool = False
 
 
 class VolumeRoutes(RouteGroup):
@@ -105,7 +107,9 @@ class VolumeRoutes(RouteGroup):
                 raise conflict(ref, f"its UID is not {quoted(wanted.uid)}")
             if wanted.action == "retire":
                 return _retire(tx, ref, caller)
-            return _operate(tx, ref, caller, wanted), forced_move_warnings(tx, ref) if wanted.force else []
+            result = _operate(tx, ref, caller, wanted)
+            warnings = _warn_of_left_behind(tx, ref) if wanted.action == "move" else []
+            return result, warnings + (forced_move_warnings(tx, ref) if wanted.force else [])
 
         return await self._write(request, operate, wanted.dry_run)
 
@@ -159,6 +163,11 @@ def _restore(tx: Tx, bundle: Ref, caller: Caller, wanted: BundleRestoreRequest) 
     return operation.model_dump(mode="json", by_alias=True, exclude_none=True)
 
 
+def _warn_of_left_behind(tx: Tx, ref: Ref) -> list[str]:
+    jobs = Group.of(_get(tx, ref), Reader(tx, 0.0)).jobs
+    return [f"{job_display_name(job.name)} {text}" for job in jobs if (text := describe_move(job))]
+
+
 def forced_move_warnings(tx: Tx, ref: Ref) -> list[str]:
     """Name the jobs that a forced move of the volume stops although they cannot start again."""
     reader = Reader(tx, 0.0)
@@ -191,8 +200,10 @@ def locate(tx: Tx, ref: Ref, wanted: DataRequest, secrets: Secrets | None) -> tu
         access = with_secrets(Repository(volume.repository, volume.spec.backup.secret), ref.project, secrets)
         if isinstance(access, Rejected):
             raise conflict(ref, access.error)
-        stream = VolumeStream(wanted.action, CopyRef("", ref.project, ref.name), wanted.snapshot or "", access)
-        return volume, wanted.node or _reading_node(tx, volume), stream
+        node = wanted.node or _reading_node(tx, volume)
+        site = Site.of(node, resources.by_name(tx, Node, node), nodes.facts(tx, node), 0)
+        nothing, incomplete = CopyRef("", ref.project, ref.name), wanted.incomplete and site.is_current
+        return volume, node, VolumeStream(wanted.action, nothing, wanted.snapshot or "", access, incomplete)
     copy, operation = volume.status.current, volume.status.operation
     if wanted.action == "import":
         copy = volume.status.find_copy(operation.copy_id) if operation and operation.action == "import" else None

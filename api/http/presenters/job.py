@@ -9,6 +9,7 @@ from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, 
 from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
 from rmctl.api.http.presenters.usage import usage_section
 from rmctl.api.http.services import Explanation
+from rmctl.controllers.fleet import image_volumes
 from rmctl.controllers.messages import despite_protection, retry_command
 from rmctl.controllers.planning.improvement.survey import needs_gpus
 from rmctl.controllers.workloads.rollout_cause import helpful_undo
@@ -278,6 +279,12 @@ def _container_facts(job: Job) -> Iterator[Fact]:
     if spec.image and spec.container is not None and spec.container.volumes:
         volumes = joined(*(f"{source} at {path}" for path, source in spec.container.volumes.items()))
         yield Fact("Volumes", joined(volumes, job.data_node, separator=" on "))
+    for path in status.image_volumes:
+        if spec.keeps_image_volumes:
+            volume = image_volumes.ref_of(job, path)
+            yield Fact("Image volume", f"{path} is kept in {volume}, which is not backed up", volume, wide=True)
+        else:
+            yield Fact("Image volume", f"{path} is not kept: each start finds it empty", wide=True)
 
 
 def _schedule_facts(job: Job) -> Iterator[Fact]:

@@ -25,9 +25,14 @@ class VolumePresenter(Presenter[Volume]):
         status = self.resource.status
         retired = sum(copy.state == "retired" for copy in status.copies)
         users = status.users and f"used by {abridged(status.users, 2)}"
+        image = self.resource.image_job and f"image's VOLUME {status.image_path or ''}".strip()
         state = joined(_size(status.current), users or "") if self.ready.reason in ("InUse", "Unused") else ""
         return joined(
-            state or self.ready.message, self._backup(), f"{retired} retired" if retired else "", separator="; "
+            image or "",
+            state or self.ready.message,
+            self._backup(),
+            f"{retired} retired" if retired else "",
+            separator="; ",
         )
 
     def _backup(self) -> str:
@@ -47,6 +52,9 @@ class VolumePresenter(Presenter[Volume]):
         volume, status, last = self.resource, self.resource.status, self.resource.status.last_backup
         yield Fact("Node", volume.node, Ref("node", volume.node)) if volume.node else Fact("Node", "-")
         yield Fact("Size", _size(status.current) or "-")
+        if volume.image_job is not None:
+            job = job_ref(volume.image_job, volume.project)
+            yield Fact("Image volume", f"{status.image_path or 'a VOLUME'} of {job}", job, wide=True)
         yield Fact("Lifetime", "persistent" if status.persistent else "scoped to its job or bundle")
         yield Fact("Last backup", f"{last.id[:8]}, {self._ago(last.at)}" if last else "none of this data")
         if volume.repository:

@@ -18,6 +18,7 @@ from rmctl.api.http.resources.volumes import (
 from rmctl.api.http.services import CrowdedFinder
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
+from rmctl.controllers.fleet.image_volumes import describe_update
 from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.controllers.planning.change_warnings import JobWarning, change_warnings, stop_warnings
 from rmctl.controllers.runtime.reader import Reader
@@ -120,6 +121,10 @@ def interrupted_by_bundle(tx: Tx, bundle: Bundle, lookups: Lookups, find_crowded
     waiting = list_dependents(reader, bundle.project, bundle.name) if change.repeated_entries else ()
     warnings = change_warnings(change, waiting, find_crowded(tx, change))
     warnings += _protection_warnings(change.removed)
+    specs = {new_job.key: new_job.spec for new_job in new_jobs}
+    restarts = {*interrupted.restarts, *dependents}
+    texts = ((job, describe_update(job, specs.get(key), restarts=key in restarts)) for key, job in jobs.items())
+    warnings += tuple(JobWarning.of(job, text) for job, text in texts if text)[:MAX_NAMED]
     return Interrupted(restarted, affected(interrupted.ends), affected(deleted), volumes, reruns, warnings)
 
 

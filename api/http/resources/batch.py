@@ -131,6 +131,7 @@ def _response(
     warnings = [
         *pause_notices,
         *(prefix_warning(result.resource.ref, text) for result in written for text in result.warnings),
+        *(text for item in pruned.get("pruned", ()) for text in item.get("warnings", ())),
         *(() if preview is None else preview.warnings),
     ]
     body: Document = {"kind": "BatchResult", "apiVersion": "rmctl/v1", "items": list(map(result_document, written))}

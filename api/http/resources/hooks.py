@@ -72,6 +72,7 @@ class Hooks(NamedTuple):
     """The hint for a write that changed nothing."""
     validate_deletion: Callable[[Tx, Any, bool], None] = lambda *_: None
     """The flag is true for a forced removal, which does not wait for finalizers."""
+    creation_warnings: Callable[[Tx, Any], Iterable[str]] = lambda *_: ()
     deletion_warnings: Callable[[Tx, Any, Caller], Iterable[str]] = lambda *_: ()
     revivable: bool = False
     """Whether a new spec or an undo cancels a pending deletion."""
@@ -149,6 +150,7 @@ HOOKS = {
     "migration": Hooks(
         immutable=("job", "strategy", "targetNodeId", "overrideReservation", "force"),
         on_create=migrations.system_fields,
+        creation_warnings=migrations.warn_of_left_behind,
     ),
     "node": Hooks(
         validate=validate_node,

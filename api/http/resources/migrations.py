@@ -7,12 +7,15 @@ from typing import NamedTuple
 
 from rmctl.api.http.problems import conflict, invalid
 from rmctl.api.http.resources.job_writes import running_job_problem
+from rmctl.controllers.fleet.image_volumes import describe_move
+from rmctl.controllers.fleet.volumes import list_neighbors
+from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, MigrationSpec
+from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, Migration, MigrationSpec
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.names import Ref, job_key
+from rmctl.resources.names import Ref, job_display_name, job_key
 from rmctl.resources.validation import FieldError
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -64,6 +67,14 @@ def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
         hint = f"{command('get', other.ref, '-w')}, or {command('migration abort', Name(other.ref), '--reason TEXT')}"
         raise conflict(job.ref, f"is already being moved by {other.ref}", hint=hint)
     return SystemFields({JOB_UID_LABEL: job.uid}, (MIGRATION_FINALIZER,))
+
+
+def warn_of_left_behind(tx: Tx, migration: Migration) -> list[str]:
+    """Name the data that the job and its co-located jobs do not take along."""
+    key = job_key(migration.spec.job)
+    job = None if key is None else resources.by_name(tx, Job, key.wire, migration.project)
+    jobs = () if job is None else (job, *list_neighbors(job, Reader(tx, 0.0)))
+    return [f"{job_display_name(each.name)} {text}" for each in jobs if (text := describe_move(each))]
 
 
 def _target_errors(tx: Tx, job: Job, target: str | None) -> list[FieldError]:

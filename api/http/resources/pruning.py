@@ -18,6 +18,7 @@ from rmctl.api.http.resources.volumes import (
     list_jobs,
     lost_volumes,
     scoped,
+    warn_of_image_volumes,
 )
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.workloads.expansion import TEMPLATE_LABEL
@@ -113,6 +114,8 @@ def run(tx: Tx, prune: Prune | None, options: WriteOptions) -> Document:
         writes.delete(tx, ref, options.caller)
         ends = [{"job": job_display_name(job.name)} for job in jobs if job.status.phase in RUNNING_PHASES]
         lost = [volume.to_document() for volume in volumes[ref]]
+        if not prune.may_delete_volumes and (warnings := warn_of_image_volumes(jobs)):
+            item["warnings"] = warnings
         items.append(item | {"outcome": "pruned", "ends": ends, "deletesVolumes": lost})
     return {"pruned": items}
 

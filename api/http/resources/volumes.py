@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from rmctl.api.http.problems import Problem, bad_request, conflict
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
+from rmctl.controllers.fleet import image_volumes
 from rmctl.controllers.fleet.volume_requests import reclaim
 from rmctl.controllers.fleet.volumes import retired_days
 from rmctl.controllers.runtime.reader import Reader
@@ -101,6 +103,17 @@ def warn_of_lost_volumes(tx: Tx, deleted: AnyResource, with_volumes: Collection[
         yield f"{deleted.ref}: its volumes will be retired: {describe_volumes(lost)}; {retention}"
     if kept := [str(ref) for ref in _list_persistent(tx, deleted) if ref.name not in with_volumes]:
         yield f"{deleted.ref}: keeping {abridged(kept, MAX_NAMED)}, unless --delete-volumes is passed"
+    yield from warn_of_image_volumes(list_jobs(tx, deleted.uid), with_volumes)
+
+
+def warn_of_image_volumes(deleted: Iterable[Job], with_volumes: Collection[str] = ()) -> list[str]:
+    texts = ((job, _describe_deletion(job, with_volumes)) for job in deleted)
+    return [f"{job_display_name(job.name)} {text}" for job, text in texts if text][:MAX_NAMED]
+
+
+def _describe_deletion(job: Job, with_volumes: Collection[str]) -> str:
+    paths = (path for path in job.status.image_volumes if image_volumes.ref_of(job, path).name not in with_volumes)
+    return image_volumes.describe_left_behind(job, paths)
 
 
 def read_with_volumes(fields: Document, path: str) -> frozenset[str]:
@@ -207,4 +220,16 @@ def reclaim_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tuple[st
     named = _list_named(tx, restored, lookups) if isinstance(restored, Bundle) else {}
     in_use = {name for job in list_jobs(tx, restored.uid) if not job.deleting for name in job.spec.volumes.values()}
     empty = [str(ref) for ref in named if not reclaim(tx, ref) and ref.name not in in_use]
+    if isinstance(restored, Bundle) and restored.spec.persistent_volumes:
+        _reclaim_image_volumes(tx, restored, lookups)
     return (f"will start with empty volumes: {abridged(empty, MAX_NAMED)}",) if empty else ()
+
+
+def _reclaim_image_volumes(tx: Tx, bundle: Bundle, lookups: Lookups) -> None:
+    """Only the jobs that the undo brings back. The others have kept their data, or have left it behind by moving."""
+    staying = {job.name for job in list_jobs(tx, bundle.uid) if not job.deleting}
+    with suppress(Invalid):
+        returning = {job.key.wire for job in expected_jobs(bundle.ref, bundle.spec, lookups)} - staying
+        for volume in image_volumes.list_in_bundle(bundle.name, bundle.project, Reader(tx, 0.0)):
+            if volume.image_job in returning:
+                reclaim(tx, volume.ref)

@@ -145,6 +145,7 @@ def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refer
     )
     owners = field_ownership.after_apply({}, options.manager, field_ownership.owned_fields(written))
     managed_fields.put(tx, written.uid, options.manager, owners[options.manager])
+    warnings += hooks_of(written.ref.kind).creation_warnings(tx, written)
     return WriteResult(written, "created", (*warnings, *store_warnings, *_warn_of_pause(tx, written)))
 
 

@@ -36,6 +36,8 @@ def read_volume_moves(node: str, spec: DrainSpec, started: float | None, reader:
     """Return the movable volumes that are on the node, or whose move still has its source there."""
     moves = []
     for volume in reader.volumes_on(node) if spec.targets is None else ():
+        if volume.image_job is not None:  # it is left behind, or moves with a named volume
+            continue
         is_leaving = any(
             c.node == node and (c.state == "moved" or c.remove_if == "sealed") for c in volume.status.copies
         )

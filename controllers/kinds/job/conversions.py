@@ -55,7 +55,7 @@ def placement_request(
         excluded={**dict.fromkeys(view.unconnected, messages.NOT_CONNECTED), **refused, **avoided, **lost},
         second_chance=_second_chances(job, status, view, refusals, now) - lost.keys(),
         now=now,
-        pin=status.data_node or job.spec.data_node or _data_of_group(job, view),
+        pin=status.data_node or job.spec.data_node or _data_of_group(job, view) or view.awaiting_node,
     )
     return changed(request, resumes=True) if status.resuming and request.pin is not None else request
 

@@ -10,6 +10,7 @@ from rmctl.controllers.kinds.job import (
     demotion,
     effects,
     gate,
+    image_volumes,
     instances,
     launches,
     ranks,
@@ -162,7 +163,7 @@ def issue_start(
         builder.status.gpu_index,
         status=planned,
         leader=leader,
-        mounts=volumes.mounts(builder),
+        mounts=volumes.mounts(builder) | image_volumes.mounts(builder.job, builder.view, node),
         table=builder.view.table and ready_lists.table_for_start(builder),
     )
     effect = effect if leader is None else effects.prepare(effect, instance)
@@ -239,6 +240,7 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
         started_at=row.started_at,
         ready_at=row.ready_at,
         image_digest=row.image_digest or builder.status.image_digest,
+        image_volumes=_image_volumes(builder, row),
         ever_ran=builder.status.ever_ran or is_running,
     )
     if builder.job.spec.keeps_data and row.state == "ready" and not builder.outdated:
@@ -295,3 +297,9 @@ def _became_ready(row: Instance) -> str:
     if row.ready_at is None or row.started_at is None:
         return "is running and ready"
     return f"became ready after {format_duration(row.ready_at - row.started_at)}"
+
+
+def _image_volumes(builder: DecisionBuilder, row: Instance) -> tuple[str, ...]:
+    """An instance has none until it is launched, and briefly after its agent has restarted."""
+    is_new = row.pid is not None and row.pid != builder.status.pid
+    return row.image_volumes if row.image_volumes or is_new else builder.status.image_volumes

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
+from rmctl.controllers.fleet.image_volumes import list_in_bundle
 from rmctl.controllers.fleet.node_loss import is_machine_ending, may_replace_lost_instance
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import read_table
@@ -189,6 +190,10 @@ class JobView:
     """The volumes that the job names, by stored name. None if a volume does not exist."""
     neighbor_volumes: Sequence[Volume] = ()
     """The co-located jobs' volumes whose node was not chosen by scheduling those jobs, unless they were left behind."""
+    image_volumes: Sequence[Volume] = ()
+    """The volumes for the `VOLUME` paths of its image, and of the co-located jobs' images."""
+    awaiting_node: str | None = None
+    """A node that the job can start on, and on which one of those volumes is waiting for its job."""
     is_held_for_operation: bool = False
     """An operation, such as a backup or a move, has stopped the users of its volume or of a co-located job's."""
     leaving_volume: Volume | None = None
@@ -231,6 +236,7 @@ def observe(job: Job, reader: FleetReader) -> JobView:
     siblings = () if job.spec.node_service else _siblings(job, reader)
     if job.spec.image is not None or job.spec.co_locate_with:
         own = _with_volumes(job, own, siblings, reader)
+        own = _with_image_volumes(job, own, reader) if job.spec.persistent_volumes else own
         lost = frozenset(other.ref for other in co_located(job, siblings) if _is_lost_with_node(other, own, reader))
         own = changed(own, lost_partners=lost) if lost else own
     if job.spec.routed or job.spec.address or job.spec.proxy:
@@ -306,6 +312,16 @@ def _with_volumes(job: Job, view: JobView, siblings: Sequence[Job], reader: Flee
     rivals = (user.ref for ref in shared for user in list_users(ref, reader) if user.deleting and user.uid != job.uid)
     neighbors = [volume for volume in fixed if volume.is_persistent or not view.node(volume.node or "").abandoned]
     return changed(view, volumes=volumes, neighbor_volumes=neighbors, volume_rival=next(rivals, None))
+
+
+def _with_image_volumes(job: Job, view: JobView, reader: FleetReader) -> JobView:
+    """After an undo, a co-located job may not exist yet."""
+    owners = {job.name, *(f"{job.spec.bundle}.{job.spec.role}.{name}" for name in job.spec.co_locate_with)}
+    volumes = [volume for volume in list_in_bundle(job.spec.bundle, job.project, reader) if volume.image_job in owners]
+    nodes = (reader.by_name(Node, name) for volume in volumes if (name := volume.awaits_job_on))
+    running = (node for node in nodes if node is not None and node.status.phase == "running")
+    awaiting = next((node.name for node in running if job.status.resuming or not node.status.no_schedule), None)
+    return changed(view, image_volumes=volumes, awaiting_node=awaiting) if volumes else view
 
 
 def _is_lost_with_node(job: Job, view: JobView, reader: FleetReader) -> bool:

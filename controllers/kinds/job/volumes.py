@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.volume_requests import EnsureVolume
-from rmctl.controllers.kinds.job import gate
+from rmctl.controllers.kinds.job import gate, image_volumes
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running, start_of
 from rmctl.controllers.runtime.watches import Watches
@@ -85,7 +85,7 @@ def _new_home(builder: DecisionBuilder) -> Volume | None:
 def follow(builder: DecisionBuilder) -> DecisionBuilder:
     """Replace the desired instance, without counting a restart, if a volume is held or has another copy now."""
     allocation = builder.wanted_allocation
-    if not (builder.view.volumes or builder.view.neighbor_volumes) or allocation is None or builder.job.deleting:
+    if not _has_volumes(builder) or allocation is None or builder.job.deleting:
         return builder
     state = builder.states[allocation.instance]
     reason = "" if isinstance(state, (*ENDED, NotStarted)) else _reason_to_stop(builder, allocation.node)
@@ -93,7 +93,13 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     # A backup or a move has passed the rules before it held the volume, and has given the job its permit.
     event = Event("JobUpdated", f"is stopping: {reason}")
-    return gate.end_instance(builder, Request("volumeData"), event=event, resuming=bool(builder.view.volumes))
+    return gate.end_instance(
+        builder, Request("volumeData"), event=event, resuming=bool(builder.view.volumes or builder.view.image_volumes)
+    )
+
+
+def _has_volumes(builder: DecisionBuilder) -> bool:
+    return bool(builder.view.volumes or builder.view.neighbor_volumes or builder.view.image_volumes)
 
 
 def _reason_to_stop(builder: DecisionBuilder, node: str) -> str:
@@ -108,6 +114,10 @@ def _reason_to_stop(builder: DecisionBuilder, node: str) -> str:
             return f"{ref} {volume.status.hold}"
         if current is not None and (current.node != node or mounted.get(ref.name, current.name) != current.name):
             return f"{ref} has a new copy on {current.node}"
+    if reason := image_volumes.find_reason_to_stop(
+        builder.job, builder.view, node, None if start is None else start.request
+    ):
+        return reason
     moved = _new_home(builder)
     if moved is None or moved.node == node:
         return ""
@@ -118,8 +128,10 @@ def _reason_to_stop(builder: DecisionBuilder, node: str) -> str:
 
 def find_placement_wait(builder: DecisionBuilder) -> Wait | None:
     """Return why the job must not take a node now. It does keep its capacity while a volume is held on that node."""
-    if not (builder.view.volumes or builder.view.neighbor_volumes):
+    if not _has_volumes(builder):
         return None
+    if unclaimed := [own for own in image_volumes.list_own(builder.job, builder.view) if own.status.unclaimed]:
+        return _wait_for(unclaimed[0])
     for name, ref, volume in _list(builder):
         if volume is None and name in builder.job.spec.used_volumes:
             subject = f"{ref}, which does not exist; apply it, or import its data"
@@ -149,7 +161,7 @@ def list_awaited(builder: DecisionBuilder) -> Iterator[Ref]:
     """Yield everything that a wait for a volume depends on."""
     view, job = builder.view, builder.job
     yield from (ref for _, ref, _ in _list(builder))
-    yield from (volume.ref for volume in view.neighbor_volumes)
+    yield from (volume.ref for volume in (*view.neighbor_volumes, *view.image_volumes))
     yield from (other.ref for other in co_located(job, view.sibling_jobs))
     yield from filter(None, [view.volume_rival, view.leaving_volume and view.leaving_volume.ref])
     yield from (Ref("node", name) for name in view.nodes)
@@ -215,6 +227,8 @@ def describe_start_wait(builder: DecisionBuilder, node: str) -> str:
             return _describe(volume) if volume is not None and is_busy else f"{ref} to be created"
         if volume.status.hold or volume.status.state == "Lost" or current.sealed or current.node != node:
             return _describe(volume)
+    if (unready := image_volumes.find_unready(builder.job, builder.view, node)) is not None:
+        return _describe(unready)
     if builder.view.leaving_volume is not None:  # an instance that started now would be stopped to follow it
         return _describe(builder.view.leaving_volume)
     return "" if builder.view.volume_rival is None else f"{builder.view.volume_rival}, which shares a volume, to stop"

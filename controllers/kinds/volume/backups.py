@@ -80,10 +80,11 @@ def _record(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
         is_first = operation.optional and status.repository is not None and status.repository.state == "empty"
         return _with_repository(builder, state="inUse") if is_first else builder
     scheduled_at = operation.scheduled_at or (None if failure is None else failure.scheduled_at)
+    is_incomplete = operation.backup is not None and operation.backup.incomplete  # a retry would only add another
     failure = BackupFailure(
         at=builder.now,
         error=operation.error,
-        retry_at=retry_at,
+        retry_at=None if is_incomplete else retry_at,
         scheduled_at=scheduled_at if operation.stopped_at is None else None,
     )
     earlier = builder.volume.status.finished

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.volume import backups, copies, drill, operations, report
+from rmctl.controllers.kinds.volume import backups, copies, drill, image_copies, operations, report
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.kinds.volume.view import VolumeView, observe
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -16,7 +16,9 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.volume import VOLUME_FINALIZER, Volume, VolumeStatus
+from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import Ref
+from rmctl.resources.records.image_volumes import find_job
 from rmctl.resources.values import changed
 from rmctl.store import resources
 from rmctl.store.capacity import volumes
@@ -27,12 +29,17 @@ def _volumes_of_job(tx: Tx, job: Job) -> list[Ref]:
     if job.spec.image is None and not job.status.volumes:
         return []
     refs = (Ref("volume", name, job.project) for name in sorted({*job.spec.volumes.values(), *job.status.volumes}))
-    return [ref for ref in refs if resources.contains(tx, ref)]
+    named = [ref for ref in refs if resources.contains(tx, ref)]
+    if not (job.spec.persistent_volumes or job.status.image_volumes):
+        return named
+    in_bundle = resources.labelled(tx, "volume", BUNDLE_LABEL, job.spec.bundle, job.project)
+    return [*named, *(volume.ref for volume in in_bundle if find_job(volume.name) == job.name)]
 
 
 def _use_of(job: Job) -> tuple[object, ...]:
     status = job.status
-    return job.generation, job.deleting, status.phase, status.node, is_serving(job), status.volumes, status.protection
+    place = status.phase, status.node, is_serving(job), status.move is None
+    return job.generation, job.deleting, place, status.volumes, status.image_volumes, status.protection
 
 
 def _volumes_of_bundle(_tx: Tx, bundle: Bundle) -> list[Ref]:
@@ -79,7 +86,8 @@ def remove_if_empty(builder: DecisionBuilder) -> DecisionBuilder:
     if volume.deleting:
         return builder if any(copy.state == "removing" for copy in status.copies) else changed(builder, finalizers=())
     has_failed_recently = any(builder.now < (past.ended_at or 0) + 60 for past in status.finished[:1])
-    if not volume.spec.implicit or status.copies or status.operation is not None or builder.view.users:
+    is_named = builder.view.reports if volume.image_job else builder.view.users
+    if not volume.spec.implicit or status.copies or status.operation is not None or is_named:
         return builder
     return builder.requeue_at(builder.now + 60) if has_failed_recently else changed(builder, remove=True)
 
@@ -106,7 +114,16 @@ def _as_seen_by_jobs(status: VolumeStatus) -> tuple[object, ...]:
     copy = current and (current.id, current.created, current.sealed, current.claim, current.deleted)
     message = ready.message if ready is not None and status.operation is None else ""
     switching = status.operation and status.operation.awaits_switch_of
-    return copy, status.hold, status.state, status.persistent, status.users, message, switching
+    return (
+        copy,
+        status.operation is None,
+        status.hold,
+        status.state,
+        status.persistent,
+        status.users,
+        message,
+        switching,
+    )
 
 
 def _progress(status: VolumeStatus) -> tuple[object, ...]:
@@ -118,6 +135,7 @@ STEPS: tuple[Callable[[DecisionBuilder], DecisionBuilder], ...] = (
     copies.follow_claim,
     copies.follow_deletion,
     copies.follow_users,
+    image_copies.follow_job,
     backups.withdraw,
     drill.advance,
     operations.advance,

@@ -22,7 +22,7 @@ def follow_reports(builder: DecisionBuilder) -> DecisionBuilder:
     for copy in builder.status.copies:
         builder = _follow_report(builder, copy)
     for (node, name), report in builder.view.reports.items():
-        if builder.status.find_named(node, name) is None and not report.missing:
+        if builder.status.find_named(node, name) is None and not report.missing and not builder.volume.image_job:
             builder = _discover(builder, node, report)
     return builder
 
@@ -46,17 +46,17 @@ def _follow_report(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
         copy = updated(copy, was_retired=report.state == "retired")
     was_used = report.opened and (copy.state == "filling" or copy.remove_if == "unopened")
     is_closed = report.state == "retired" or (report.state == "sealed" and not copy.sealed)
-    was_replaced = copy.state == "current" and is_closed
-    return _disclaim(builder, copy, report) if was_used or was_replaced else builder.with_copy(copy)
+    was_replaced = copy.state == "current" and is_closed and not builder.volume.image_job
+    return disclaim(builder, copy, report) if was_used or was_replaced else builder.with_copy(copy)
 
 
-def _discover(builder: DecisionBuilder, node: str, report: CopyReport) -> DecisionBuilder:
-    """An unknown copy is unclaimed, unless it is known to have been replaced. An unfinished fill is removed."""
-    name, current = report.copy.name, builder.status.current
+def reported_copy(builder: DecisionBuilder, node: str, report: CopyReport) -> Copy:
+    """Return a copy that is new to this server, as a retired one."""
+    name = report.copy.name
     is_unique = report.copy.id and builder.status.find_copy(report.copy.id) is None
     copy_id = report.copy.id if is_unique else new_id(0, node, name)
     since = min(report.used_at or builder.now, builder.now)  # so that it does not pass for the last one to be retired
-    copy = Copy(
+    return Copy(
         id=copy_id,
         node=node,
         name=name,
@@ -65,11 +65,16 @@ def _discover(builder: DecisionBuilder, node: str, report: CopyReport) -> Decisi
         size_bytes=report.size_bytes,
         used_at=report.used_at,
     )
+
+
+def _discover(builder: DecisionBuilder, node: str, report: CopyReport) -> DecisionBuilder:
+    """An unknown copy is unclaimed, unless it is known to have been replaced. An unfinished fill is removed."""
+    copy, current = reported_copy(builder, node, report), builder.status.current
     if report.state in ("filling", "filled") and not report.opened:
         return discard(builder, copy)
     if current is not None and current.created and _is_accounted_for(builder, report, current):
         return builder.with_copy(copy).noting(f"found another copy {copy.id} on {node}, and retired it")
-    return _disclaim(builder, copy, report)
+    return disclaim(builder, copy, report)
 
 
 def _is_accounted_for(builder: DecisionBuilder, report: CopyReport, current: Copy) -> bool:
@@ -84,17 +89,21 @@ def _is_accounted_for(builder: DecisionBuilder, report: CopyReport, current: Cop
     return first[:TIME_DIGITS] <= created[:TIME_DIGITS] <= current.id[:TIME_DIGITS]
 
 
-def _disclaim(builder: DecisionBuilder, copy: Copy, report: CopyReport) -> DecisionBuilder:
+def disclaim(builder: DecisionBuilder, copy: Copy, report: CopyReport) -> DecisionBuilder:
     """Leave it to an administrator to say which data is right. Its lifetime is unknown, so the volume is kept."""
     message = f"copy {copy.id} on {copy.node} has a history that this server does not know"
     builder = builder.with_copy(copy.entering("unclaimed", builder.now), was_retired=report.state == "retired")
     builder = builder.noting(message, warning=True)
-    return builder.with_status(persistent=builder.status.persistent or not builder.view.claim)
+    return builder.with_status(
+        persistent=builder.status.persistent or not (builder.view.claim or builder.volume.image_job)
+    )
 
 
 def follow_claim(builder: DecisionBuilder) -> DecisionBuilder:
     """Retire a scoped volume's data when its job or bundle lets go of it, unless an undo has asked for it back."""
     view, status = builder.view, builder.status
+    if builder.volume.image_job:
+        return builder
     builder = builder.with_status(persistent=status.persistent or builder.volume.is_persistent or view.is_kept)
     current = status.current
     if current is None or current.deleted or current.claim == view.claim:
@@ -136,7 +145,7 @@ def discard(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
 def follow_users(builder: DecisionBuilder) -> DecisionBuilder:
     """Record a new, empty copy on the node where the first user is waiting to start."""
     status = builder.status
-    if builder.volume.deleting or status.operation is not None or status.unclaimed:
+    if builder.volume.deleting or builder.volume.image_job or status.operation is not None or status.unclaimed:
         return builder
     users = [job for job in builder.view.users if job.status.node is not None]
     starting = [job.status.node or "" for job in users if job.status.phase == "starting" and not job.deleting]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, get_args
 
 from rmctl.controllers.fleet.volumes import copy_ref, new_id
-from rmctl.controllers.kinds.volume import copies, retention
+from rmctl.controllers.kinds.volume import copies, dumps, retention
 from rmctl.controllers.kinds.volume.clearance import Clearance, backup_stops_users
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.workloads.disruption import is_serving
@@ -150,8 +150,10 @@ def _fill(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
             request = _transfer(builder, copy, final=False)
         case "restore" | "verify" if repository is None:
             return _fail(builder, operation, "spec.backup was removed")
+        case "restore" | "verify" if problem := dumps.find_agent_problem(builder, copy):
+            return _fail(builder, operation, problem)
         case "restore" | "verify":
-            request = FillCopy(ref, snapshot=operation.snapshot, repository=repository)
+            request = FillCopy(ref, operation.snapshot, repository, directory=dumps.find_directory(builder))
         case _:
             request = FillCopy(ref, final=operation.action == "reset")
     builder, record = builder.send(f"fill/{operation.id}", copy, request)
@@ -268,11 +270,12 @@ def _switch(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
             builder = builder.with_copy(other.entering("moved", builder.now))
         elif other.id != new.id and (other is old or (other.state == "unclaimed" and not is_move)):
             builder = copies.retire(builder, other)
-    inherited: dict[str, Any] = {"claim": "" if old is None else old.claim}
+    inherited: dict[str, Any] = {"claim": "" if old is None or builder.volume.image_job else old.claim}
     if is_move and old is not None:
         inherited |= {"lineage": old.lineage or old.id, "size_bytes": old.size_bytes}
     elif new is not old:
-        builder = builder.with_status(last_backup=operation.backup, backups_since=None)
+        is_good = operation.backup is not None and not operation.backup.incomplete
+        builder = builder.with_status(last_backup=operation.backup if is_good else None, backups_since=None)
     builder = builder.with_copy(new.entering("current", builder.now), sealed=True, created=True, **inherited)
     return _enter(builder, operation, "starting", switched_at=builder.now)
 
@@ -297,6 +300,8 @@ def _await_users(builder: DecisionBuilder, operation: Operation) -> DecisionBuil
 
 def _may_use(job: Job, volume: Volume) -> bool:
     """A bundle that was deleted and applied again gets an empty copy, for which it waits until the move has ended."""
+    if volume.image_job is not None:
+        return True
     return any(volume.is_for(job.claim_on(mount)) for mount, name in job.spec.volumes.items() if name == volume.name)
 
 
@@ -323,17 +328,24 @@ def _back_up(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
         maintain=is_due,
         prepare_only=operation.stops_users and operation.phase == "filling",
         trigger=retention.trigger(operation, builder.site(copy)),
+        failed_on=_list_failed_nodes(builder, copy),
     )
     if policy.dump is not None and not operation.stops_users and f"{copy.id}/{step}" not in builder.view.effects:
         running = (job for job in builder.view.users if job.status.phase == "running" and job.status.node == copy.node)
         instance = next((job.status.instance_id for job in running if job.spec.job_name == policy.dump.job), None)
         if instance is None:
             return _fail(builder, operation, f'dump.job "{policy.dump.job}" is not running with the volume mounted')
+        if problem := dumps.find_agent_problem(builder, copy):
+            return _fail(builder, operation, problem)
         request = changed(request, dump_instance=instance, dump_command=policy.dump.command, tar=policy.dump.tar)
+        request = changed(request, dump_path=dumps.path_of(builder.volume))
     builder, record = builder.send(step, copy, request)
     if record is None or record.state == "rejected":
         return _wait_or_fail(builder, operation, record)
     snapshot = Snapshot.parse(record.external_ref or "")
+    if snapshot.incomplete:
+        error = f"backup {snapshot.id[:8]} is incomplete: {snapshot.warning}"
+        return _fail(builder, updated(operation, backup=_backup_of(snapshot)), error)
     is_new = snapshot.is_first and builder.status.last_backup is not None
     warning = f"{repository.url} had to be created, so it lacks the earlier backups" if is_new else snapshot.warning
     warning = warning or retention.find_warning(policy, operation, builder.site(copy))
@@ -345,6 +357,12 @@ def _back_up(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     backup = _backup_of(snapshot)
     backup = updated(backup, at=min(backup.at, whole_milliseconds(record.created_at)))  # the node's clock may be ahead
     return _finish(builder.with_status(last_backup=backup), updated(operation, backup=backup))
+
+
+def _list_failed_nodes(builder: DecisionBuilder, copy: Copy) -> tuple[str, ...]:
+    """A failed backup has ended, or its node is lost. Its own node's restic recognizes the lock as stale."""
+    failed = {past.node for past in builder.status.finished if past.action == "backup" and past.error and past.node}
+    return tuple(sorted(failed - {copy.node})) if builder.site(copy).is_current else ()
 
 
 def _transfer(builder: DecisionBuilder, copy: Copy, *, final: bool) -> FillCopy:
@@ -362,7 +380,11 @@ def _repository(builder: DecisionBuilder) -> Repository | None:
 
 def _backup_of(snapshot: Snapshot) -> Backup:
     return Backup(
-        id=snapshot.id, at=whole_milliseconds(snapshot.at), size_bytes=snapshot.size_bytes, kind=snapshot.kind
+        id=snapshot.id,
+        at=whole_milliseconds(snapshot.at),
+        size_bytes=snapshot.size_bytes,
+        kind=snapshot.kind,
+        incomplete=snapshot.incomplete or None,
     )
 
 

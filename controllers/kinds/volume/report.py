@@ -39,7 +39,7 @@ def hold_users(builder: DecisionBuilder) -> DecisionBuilder:
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:
     status, operation = builder.status, builder.status.operation
-    users = tuple(job_display_name(job.name) for job in builder.view.users)
+    users = tuple(job_display_name(job.name) for job in builder.view.users if not builder.volume.image_job)
     state, message = _state(builder)
     is_ready = not meaning_of("volume", state).lacks_data
     if operation is not None:
@@ -76,6 +76,8 @@ def _state(builder: DecisionBuilder) -> tuple[VolumeReason, str]:
     status, current = builder.status, builder.status.current
     if status.unclaimed:
         return "Unclaimed", _unclaimed(builder)
+    if current is not None and builder.volume.image_job:
+        return _state_of_image_volume(builder, current)
     if current is not None and (loss := _loss(builder, current)):
         return "Lost", loss
     if current is None or not current.created:
@@ -85,6 +87,14 @@ def _state(builder: DecisionBuilder) -> tuple[VolumeReason, str]:
     if users := builder.view.users:
         return "InUse", f"is on {current.node}, for {counted(len(users), 'job')}"
     return "Unused", f"is on {current.node}, and no job names it"
+
+
+def _state_of_image_volume(builder: DecisionBuilder, copy: Copy) -> tuple[VolumeReason, str]:
+    if builder.site(copy).is_lost:
+        return "Lost", f"is on {copy.node}, which is lost; on another node, its job starts without this data"
+    if builder.view.users:
+        return "InUse", f"is on {copy.node}, for {builder.view.users[0].ref}"
+    return "Unused", f"is on {copy.node}, and its job does not exist"
 
 
 def _loss(builder: DecisionBuilder, copy: Copy) -> str:

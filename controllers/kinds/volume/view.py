@@ -37,7 +37,8 @@ class VolumeView:
     reports: Mapping[tuple[str, str], CopyReport]
     """The copies that the nodes report, by node and engine name."""
     starts: Sequence[EffectRecord]
-    """The users' start commands that may have created the current copy. Read only until it is known to exist."""
+    """The users' start commands that may have created the current copy. Read only until it is known to exist, or,
+    for an image's `VOLUME`, to have been opened."""
     effects: Mapping[str, EffectRecord]
     retired_seconds: float
     shares: Mapping[str, Operation | None]
@@ -84,7 +85,7 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
         or any(volume.name in job.spec.used_volumes.values() for job in users),
         sites=sites,
         reports={(node, report.copy.name): report for node, report in reports if sites[node].has_reported},
-        starts=tuple(_creating_starts(status.current, users, reader)),
+        starts=tuple(_creating_starts(volume, users, reader)),
         effects={record.key: record for record in reader.effects(volume.uid)},
         retired_seconds=retired_days(None if home is None else home.name, reader) * 86_400,
         shares=shares,
@@ -115,8 +116,9 @@ def _read_claim(volume: Volume, bundle: Bundle | None, reader: FleetReader) -> t
             return "", False
 
 
-def _creating_starts(copy: Copy | None, users: Sequence[Job], reader: FleetReader) -> Iterator[EffectRecord]:
-    if copy is None or copy.created:
+def _creating_starts(volume: Volume, users: Sequence[Job], reader: FleetReader) -> Iterator[EffectRecord]:
+    copy = volume.status.current
+    if copy is None or (copy.created and not (volume.image_job and not copy.claim)):
         return
     for record in (record for job in users for record in reader.effects(job.uid)):
         may_have_arrived = record.state != "rejected" or (record.code == CANCELLED and record.attempts > 0)

@@ -14,6 +14,7 @@ from structlog.testing import capture_logs
 
 from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager
+from rmctl.agent.jobs.copies import Copies
 from rmctl.agent.jobs.job_data import JobData
 from tests.support.privileges import unprivileged
 from tests.unit.agent.orders import an_order
@@ -25,7 +26,8 @@ RENAMED = f".deleted-1-{NAME}"
 
 def job_data(data: Path) -> JobData:
     """The JobData of a newly started agent that has no container engine."""
-    return JobData(data, ImageManager("none"))
+    images = ImageManager("none")
+    return JobData(data, images, Copies(data, images, tuple))
 
 
 def leave_file(data: Path, name: str = NAME) -> Path:
@@ -78,7 +80,7 @@ def test_a_new_job_does_not_start_until_the_old_directory_is_renamed(tmp_path: P
     assert list(tmp_path.rglob("file")) == [new]
 
 
-def test_a_new_job_waits_for_the_volumes_of_the_old_image_to_be_removed(tmp_path: Path):
+def test_a_new_job_waits_for_the_volumes_of_the_old_image_to_be_retired(tmp_path: Path):
     agent = job_data(tmp_path)
     leave_file(tmp_path)
     assert [line["part"] for line in remove(agent, has_volumes=True)] == ["volumes"]

@@ -114,6 +114,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "resuming": True,
     "shares_replica": True,
     "image_digest": "sha256:7",
+    "image_volumes": ("/7",),
     "history_generation": 7,
     "verdict": Verdict(reason="Dropped", message="exit 1"),
     "retry": Retry(at=7.0),

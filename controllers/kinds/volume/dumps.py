@@ -1,0 +1,33 @@
+"""Tells the nodes which directory of a volume a `tar` dump represents."""
+
+from __future__ import annotations
+
+import posixpath
+
+from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.resources.kinds.volume import Copy, Volume
+from rmctl.resources.records.image_volumes import is_below
+from rmctl.resources.records.images import split_mode
+
+
+def path_of(volume: Volume) -> str:
+    """Return `dump.path`, or an empty string if the archive represents the mount point."""
+    dump = None if volume.spec.backup is None else volume.spec.backup.dump
+    return "" if dump is None or dump.path is None else posixpath.normpath(f"/{dump.path.lstrip('/')}")
+
+
+def find_directory(builder: DecisionBuilder) -> str:
+    """Return `dump.path` relative to the mount point, for the backups that were taken before it was set."""
+    path = path_of(builder.volume)
+    for job in builder.view.users if path else ():
+        for point, source in ({} if job.spec.container is None else job.spec.container.volumes).items():
+            if job.spec.volumes.get(split_mode(source)[0]) == builder.volume.name and is_below(path, point):
+                return posixpath.relpath(path, point)
+    return ""
+
+
+def find_agent_problem(builder: DecisionBuilder, copy: Copy) -> str:
+    """An older agent would unpack the archive at the top of the volume."""
+    if path_of(builder.volume) and not builder.site(copy).is_current:
+        return f"the agent on {copy.node} is too old for dump.path; upgrade it"
+    return ""

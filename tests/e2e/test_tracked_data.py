@@ -1,0 +1,292 @@
+"""With images laid out like PostgreSQL's own, a backup holds the database or fails, and no change drops it silently."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import struct
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.resources.records.image_volumes import mount_name, stored_name
+from tests.architecture.tree import PACKAGES, ROOT
+from tests.support.database_site import BASE_BACKUP, VOLUME_PROGRAMS, DatabaseSite, a_compose_file, a_database_site
+from tests.support.fleet import COMMAND
+from tests.support.restic import PASSWORD, snapshots_in
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.needs(*VOLUME_PROGRAMS), pytest.mark.timeout(600)]
+night = pytest.mark.night
+HOME, DATA = "/var/lib/postgresql", "/var/lib/postgresql/data"
+JOB = "job/shop/db"
+UNTRACKED_RELEASE = "864079f0"
+"""A release that kept an image's `VOLUME` without listing it."""
+
+
+@pytest.fixture
+def site() -> Iterator[DatabaseSite]:
+    with a_database_site() as site:
+        site.server()
+        yield site
+
+
+def deploy(site: DatabaseSite, version: int, mount_point: str = "", **environment: str) -> dict[str, Any]:
+    """Run the database on a, with 777 rows, and with the volume pg at `mount_point`."""
+    site.add_node("a", f"database:{version}")
+    volumes = ["/usr:/usr:ro", *([f"pg:{mount_point}"] if mount_point else [])]
+    database = {"image": f"database:{version}", "volumes": volumes, "environment": environment}
+    compose = {"name": "shop", "services": {"db": database}, "volumes": {"pg": {}} if mount_point else {}}
+    site.apply(compose)
+    site.insert(777)
+    return compose
+
+
+def image_volume(path: str) -> str:
+    return f"volume/{stored_name('shop.primary.db', mount_name(path)).replace('.', '/')}"
+
+
+def back_up_in_vain(site: DatabaseSite) -> str:
+    """Return the error of a backup that must be kept as incomplete."""
+    failed = site.rmctl("volume", "backup", "shop/pg")
+    assert (failed.code, "is incomplete" in failed.err) == (8, True), failed
+    return failed.err
+
+
+def await_states(site: DatabaseSite, volume: str, *expected: tuple[str, str]) -> list[dict[str, Any]]:
+    def read() -> list[dict[str, Any]]:
+        return site.status(volume).get("copies", [])
+
+    return until(read, lambda copies: tuple((copy["node"], copy["state"]) for copy in copies) == expected)
+
+
+def test_a_database_below_the_mount_point_fails_the_backup_but_survives_a_move_and_an_undo(site: DatabaseSite) -> None:
+    deploy(site, 17, HOME)
+    site.back_up_with(stop=True)
+    assert f"it lacks the data in {DATA}, " in back_up_in_vain(site)
+    assert "BackupFailed" in site.ok("get", "volumes", "--problems")
+    assert "has no good backup" in site.rmctl("volume", "restore", "shop/pg", "--yes").err
+    site.add_node("b", "database:17")
+    site.ok("migrate", "volume/shop/pg", "--to", "b")
+    assert (site.rows(), site.status(JOB)["node"]) == (777, "b")
+    await_states(site, image_volume(DATA), ("b", "current"))
+    assert f"VOLUME {DATA} (retired as {image_volume(DATA)})" in site.ok("delete", "bundle/shop")
+    (retired,) = await_states(site, image_volume(DATA), ("b", "retired"))
+    assert "expiresAt" in retired
+    site.ok("undo", "bundle/shop")
+    assert site.rows() == 777
+
+
+@night
+@pytest.mark.parametrize(("version", "mount_point", "lacking"), [(17, HOME, DATA), (18, DATA, HOME)])
+def test_no_method_passes_for_a_backup_of_the_wrong_directory(
+    site: DatabaseSite, version: int, mount_point: str, lacking: str
+) -> None:
+    deploy(site, version, mount_point)
+    for method in ({}, {"dump": BASE_BACKUP}):
+        repository = site.back_up_with(**method)
+        assert f"it lacks the data in {lacking}, " in back_up_in_vain(site)
+    assert not any("good" in snapshot.get("tags", ()) for snapshot in snapshots_in(repository))
+    site.back_up_with(dump={"job": "db", "command": ["pg_dump"]})
+    site.ok("volume", "backup", "shop/pg")
+    exported = site.rmctl("volume", "export", "shop/pg", "--from", "latest")
+    assert "which is not a tar archive" in exported.err
+    site.sql("DROP TABLE orders")
+    site.ok("exec", "-i", "--timeout", "0", "shop/db", "--", "psql", "-v", "ON_ERROR_STOP=1", stdin=exported.out)
+    assert site.rows() == 777
+
+
+@night
+def test_a_database_without_a_named_volume_is_retired_by_a_move_and_can_be_adopted(site: DatabaseSite) -> None:
+    compose, volume = deploy(site, 18), image_volume(HOME)
+    site.kill_agent("a")
+    site.restart_agent("a", *site.flags)
+    site.add_node("b", "database:18")
+    assert f"image's VOLUME {HOME}" in site.ok("get", "volumes")
+    left_behind = f"leaves behind the data in its image's VOLUME {HOME} (retired as {volume})"
+    assert left_behind in site.ok("drain", "a", "--dry-run", "server")
+    assert left_behind in site.ok("migrate", "shop/db")
+    assert site.rows() == 0
+    old, _ = await_states(site, volume, ("a", "retired"), ("b", "current"))
+    refused = site.rmctl("volume", "adopt", volume, "--yes")
+    assert (refused.code, "migrate shop/primary/db --to a" in refused.err) == (3, True), refused
+    site.ok("migrate", "shop/db", "--to", "a")
+    await_states(site, volume, ("a", "retired"), ("b", "retired"), ("a", "current"))
+    site.ok("volume", "adopt", volume, "--copy", old["id"], "--yes")
+    assert site.rows() == 777
+    assert "retired as" not in site.ok("delete", "-f", "-", "--delete-volumes", stdin=json.dumps(compose))
+    until(lambda: [*site.hosts["a"].volumes(), *site.hosts["b"].volumes()], lambda names: not names)
+
+
+@night
+def test_a_volume_that_is_not_kept_is_named_and_fails_a_backup_that_stops_its_job(site: DatabaseSite) -> None:
+    site.add_node("a", "database:17")
+    job = {"jobName": "db", "image": "database:17", "container": {"volumes": {HOME: "pg", "/usr": "/usr:ro"}}}
+    spec = {"volumes": ["pg"], "network": "private", "jobs": [job]}
+    site.apply({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "shop"}, "spec": spec})
+    site.insert(777)
+    assert f"{DATA} is not kept" in site.ok("describe", JOB)
+    site.back_up_with(stop=True)
+    assert DATA in back_up_in_vain(site)
+
+
+@pytest.mark.parametrize(
+    ("version", "mount_point", "pgdata"),
+    [(18, HOME, f"{HOME}/18/docker"), pytest.param(17, DATA, f"{DATA}/pgdata", marks=night)],
+)
+def test_an_archive_of_a_subdirectory_needs_dump_path(
+    site: DatabaseSite, version: int, mount_point: str, pgdata: str
+) -> None:
+    deploy(site, version, mount_point, PGDATA=pgdata)
+    site.back_up_with(dump=BASE_BACKUP)
+    error = back_up_in_vain(site)
+    assert f"set dump.path to {pgdata}" in error
+    site.back_up_with(dump=BASE_BACKUP | {"path": pgdata})
+    site.insert(1)
+    site.ok("volume", "backup", "shop/pg")
+    site.insert(2)
+    site.ok("volume", "restore", "shop/pg", "--yes")
+    assert site.rows() == 778
+    if version == 17:
+        archive = site.piped("volume", "export", "shop/pg", "--from", "latest").stdout
+        assert "tar (incomplete)" in site.ok("volume", "history", "shop/pg")
+        incomplete = re.search(r"backup (\w+) is incomplete", error)[1]
+        assert "is incomplete" in site.ok("volume", "restore", "shop/pg", "--from", incomplete, "--yes")
+        assert site.rows() == 777
+        assert site.piped("volume", "import", "shop/pg", "--yes", data=archive).returncode == 0
+        assert site.rows() == 778
+
+
+@night
+def test_the_data_of_a_released_agent_is_listed_and_kept_after_an_upgrade(tmp_path: Path) -> None:
+    archive = subprocess.check_output(["git", "archive", UNTRACKED_RELEASE, *PACKAGES, "migrations"], cwd=ROOT)
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
+    with a_database_site() as site:
+        site.command, site.environment["PYTHONPATH"] = (sys.executable, "-P", "-m", "rmctl"), str(tmp_path)
+        site.server()
+        deploy(site, 17, HOME)
+        pid = site.status(JOB)["pid"]
+        site.stop_processes()
+        site.command = COMMAND
+        del site.environment["PYTHONPATH"]
+        site.server()
+        site.restart_agent("a", *site.flags)
+        until(lambda: site.status(image_volume(DATA)).get("imagePath"), lambda path: path == DATA)
+        site.back_up_with()
+        assert (DATA in back_up_in_vain(site), site.status(JOB)["pid"]) == (True, pid)
+        site.ok("restart", "shop")
+        until(lambda: site.status(JOB).get("pid") not in (None, pid))
+        assert site.rows() == 777
+        await_states(site, image_volume(DATA), ("a", "current"))
+
+
+def acl(*entries: tuple[int, int, int]) -> bytes:
+    """Encode (tag, permissions, ID) entries as the kernel does."""
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+
+
+def plant_tree(top: Path) -> None:
+    only_user_33 = acl((1, 6, -1), (2, 6, 33), (4, 0, -1), (8, 4, 4242), (16, 6, -1), (32, 0, -1))
+    (top / "shared").mkdir()
+    for name in ("acl", "program", "shared/before", "line\nbreak", os.fsdecode(b"\xff")):
+        (top / name).write_bytes(os.fsencode(name))
+        os.chown(top / name, 1234, 5678)
+    os.setxattr(top / "acl", "system.posix_acl_access", only_user_33)
+    os.setxattr(top / "shared", "system.posix_acl_default", only_user_33)
+    os.setxattr(top / "acl", "user.note", b"\0binary")
+    (top / "program").chmod(0o6750)
+    os.setxattr(top / "program", "security.capability", struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0))
+    (top / "shared/after").touch()
+    (top / "hard").hardlink_to(top / "acl")
+    (top / "soft").symlink_to("/etc/passwd")
+    os.mkfifo(top / "pipe")
+    os.chown(top, 999, 999)
+    top.chmod(0o2750)
+
+
+def describe_tree(top: Path) -> dict[str, tuple[Any, ...]]:
+    def describe(path: Path) -> tuple[Any, ...]:
+        stat, names = path.lstat(), os.listxattr(path, follow_symlinks=False)
+        content = path.readlink() if path.is_symlink() else path.is_file() and (path.read_bytes(), stat.st_nlink)
+        attributes = {name: os.getxattr(path, name, follow_symlinks=False) for name in names}
+        return oct(stat.st_mode), stat.st_uid, stat.st_gid, stat.st_mtime_ns, content, attributes
+
+    return {str(path.relative_to(top)): describe(path) for path in (top, *top.rglob("*"))}
+
+
+def current_directory(site: DatabaseSite) -> Path:
+    (copy,) = (copy for copy in site.status("volume/shop/pg")["copies"] if copy["state"] == "current")
+    return Path(site.hosts[copy["node"]].podman("volume", "inspect", "--format={{.Mountpoint}}", copy["name"]).strip())
+
+
+@pytest.mark.needs("root")
+def test_every_way_to_copy_a_volume_preserves_the_same_tree(site: DatabaseSite) -> None:
+    site.add_node("a")
+    compose = a_compose_file()
+    compose["services"]["db"] |= {"command": ["/bin/busybox", "sleep", "999"], "init": True}
+    site.apply(compose, "--wait")
+    site.ok("delete", "bundle/shop")
+    site.add_node("b")
+    plant_tree(current_directory(site))
+    tree = describe_tree(current_directory(site))
+
+    site.ok("migrate", "volume/shop/pg", "--to", "b")
+    assert describe_tree(current_directory(site)) == tree
+    archive = site.piped("volume", "export", "shop/pg").stdout
+    assert site.piped("volume", "import", "shop/pg", "--yes", data=archive).returncode == 0
+    assert describe_tree(current_directory(site)) == tree
+    site.back_up_with(stop=True)
+    until(lambda: site.status("volume/shop/pg").get("lastBackup"))
+    site.ok("volume", "restore", "shop/pg", "--yes")
+    assert describe_tree(current_directory(site)) == tree
+    archive = site.piped("volume", "export", "shop/pg", "--from", "latest").stdout
+    assert site.piped("volume", "import", "shop/pg", "--yes", data=archive).returncode == 0
+    assert describe_tree(current_directory(site)) == tree
+
+
+def opens(repository: Path, password: str) -> bool:
+    command = ["restic", "cat", "config", "--no-lock", "--no-cache", f"--repo={repository}"]
+    environment = {**os.environ, "RESTIC_PASSWORD": password}
+    return subprocess.run(command, env=environment, capture_output=True, check=False).returncode == 0
+
+
+@night
+def test_the_next_backup_changes_the_password(site: DatabaseSite) -> None:
+    deploy(site, 17, DATA)
+    repository = site.back_up_with(dump={"job": "db", "command": ["/bin/sh", "-c", "echo rows"]})
+    site.ok("volume", "backup", "shop/pg")
+    site.ok("secret", "set", "backups", "password", stdin="new")
+    assert "oldPassword" in site.rmctl("volume", "history", "shop/pg").err
+    site.ok("secret", "set", "backups", "oldPassword", stdin=PASSWORD)
+    assert site.rmctl("volume", "export", "shop/pg", "--from", "latest").out == "rows\n"
+    site.ok("volume", "backup", "shop/pg")
+    assert (opens(repository, PASSWORD), opens(repository, "new")) == (False, True)
+    assert site.rmctl("volume", "export", "shop/pg", "--from", "latest").out == "rows\n"
+
+
+@night
+def test_the_lock_of_a_lost_node_does_not_block_the_next_backup(site: DatabaseSite) -> None:
+    deploy(site, 17, DATA)
+    site.add_node("b", "database:17")
+    script = "test ! -e /tmp/hang || sleep 4242; exec pg_basebackup -D- -Ft -Xfetch -cfast"
+    repository = site.back_up_with(dump=BASE_BACKUP | {"command": ["/bin/sh", "-c", script]})
+    site.ok("volume", "backup", "shop/pg")
+    site.ok("exec", "shop/db", "--", "touch", "/tmp/hang")
+    with ThreadPoolExecutor(1) as thread:
+        backup = thread.submit(site.rmctl, "volume", "backup", "shop/pg")
+        until(lambda: "sleep 4242" in site.hosts["a"].podman("top", site.status(JOB)["instanceId"], "args"))
+        until(lambda: list(repository.glob("locks/*")))
+        site.hosts["a"].podman("pause", "--all")
+        site.cut_off("a")
+        site.hosts["a"].podman("rm", "--all", "--force", "--time=0")
+        site.ok("node", "lost", "a", "--reason", "gone")
+        assert backup.result().code == 8
+    site.ok("volume", "restore", "shop/pg", "--yes")
+    assert (site.rows(), len(list(repository.glob("locks/*")))) == (777, 1)
+    site.ok("volume", "backup", "shop/pg")

@@ -1,0 +1,178 @@
+"""An image's `VOLUME` and incomplete backups, with the real command line, API and controllers."""
+# ruff: noqa: F811
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.api.proto.copies import copies_from_wire, copies_to_wire
+from rmctl.controllers.fleet import volume_requests
+from rmctl.resources.kinds.volume import Dump
+from rmctl.resources.records.copies import CopyRef, CopyReport, Snapshot
+from rmctl.resources.records.copy_requests import BackUp
+from rmctl.resources.records.effect import Applied
+from rmctl.resources.records.image_volumes import mount_name, stored_name
+from rmctl.resources.validation import Invalid, parse
+from tests.support.copies import FakeCopy
+from tests.support.elastic_fleet import ElasticFleet, ref_of
+from tests.unit.api.http.test_volume_deletion import WEEK, Rmctl, rmctl  # noqa: F401
+from tests.unit.controllers.test_replicas import DB, declare_lost, deploy, running, service
+from tests.unit.controllers.test_volume_controller import BACKUP, DATA, PG, clouds, copies, fleet, shop  # noqa: F401
+
+PATH, NESTED = "/var/db", "/mnt/0/data"
+
+
+def stored(path: str) -> str:
+    return stored_name("shop.primary.db", mount_name(path))
+
+
+def volume(path: str = PATH) -> str:
+    return f"volume/{stored(path).replace('.', '/')}"
+
+
+def mounted(fleet: ElasticFleet, path: str = PATH) -> FakeCopy:
+    status = fleet.get(DB).status
+    agent = fleet.agents[status.node]
+    start = next(start for start in reversed(agent.starts) if start.instance == status.instance_id)
+    return agent.copies.by_name[start.mounts[mount_name(path)].copy.name]
+
+
+def start_with_data(fleet: ElasticFleet, *others: Any) -> None:
+    """Run a job without named volumes on a, write to its image's VOLUME, and add the node b."""
+    fleet.image_volumes["app:1"] = (PATH,)
+    deploy(fleet, service("db"), *others, persistentVolumes=True)
+    mounted(fleet).writes = DATA
+    fleet.join("b")
+
+
+def apply(rmctl: Rmctl, *jobs: Any, **spec: Any) -> str:
+    spec = {"pool": "local", "network": "private", "jobs": jobs, **spec}
+    document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "shop"}, "spec": spec}
+    Path("shop.json").write_text(json.dumps(document))
+    result = rmctl("apply", "-f", "shop.json", "--force-conflicts")
+    assert result.code == 0, result
+    return result.err
+
+
+def test_it_does_not_pin_its_job_and_expires_a_week_after_the_move(fleet: ElasticFleet, rmctl: Rmctl) -> None:
+    start_with_data(fleet)
+    assert f"leaves behind the data in its image's VOLUME {PATH}" in fleet.preview_drain("a")["jobs"][0]["warning"]
+    assert f"{PATH} (retired as {volume()})" in rmctl("migrate", "shop/db", "--no-wait").err
+    fleet.advance(10)
+    assert (running(fleet), copies(fleet, volume())) == ({"b": ["db"]}, [("a", "retired"), ("b", "current")])
+    fleet.advance(WEEK - 60, step=WEEK)
+    assert [copy.writes for copy in fleet.agents["a"].copies.by_name.values()] == [DATA]
+    fleet.advance(120, step=60)
+    assert (fleet.agents["a"].copies.by_name, len(fleet.agents["b"].starts)) == ({}, 1)
+
+
+def test_an_undo_brings_the_replica_back_to_its_data_but_an_apply_starts_empty(
+    fleet: ElasticFleet, rmctl: Rmctl
+) -> None:
+    start_with_data(fleet, service("aaa", image="other:1"))
+    assert f"{PATH} (retired as {volume()})" in rmctl("delete", "bundle/shop", "--no-wait").err
+    fleet.advance(5)
+    assert copies(fleet, volume()) == [("a", "retired")]
+    fleet.apply("bundle/other", {"pool": "local", "jobs": [service("hog", image="other:1", vcpu=1, node="b")]})
+    assert rmctl("undo", "bundle/shop").code == 0
+    fleet.advance(5)
+    assert (running(fleet)["a"], mounted(fleet).writes) == (["aaa", "db"], DATA)
+    assert fleet.get(volume()).awaits_job_on is None
+    fleet.delete("bundle/shop")
+    deploy(fleet, service("db"), persistentVolumes=True)
+    assert mounted(fleet).writes == frozenset()
+
+
+def test_after_a_failover_the_old_copy_is_kept_without_a_limit(fleet: ElasticFleet) -> None:
+    start_with_data(fleet)
+    declare_lost(fleet, "a")
+    listed = [(copy.node, copy.state, copy.expires_at) for copy in fleet.get(volume()).status.copies]
+    assert (fleet.get(DB).status.node, listed) == ("b", [("a", "retired", None), ("b", "current", None)])
+
+
+def test_only_a_path_below_a_named_volume_moves_with_it(fleet: ElasticFleet, rmctl: Rmctl) -> None:
+    fleet.image_volumes["app:1"] = (NESTED, PATH)
+    shop(fleet)
+    mounted(fleet, NESTED).writes = mounted(fleet).writes = DATA
+    fleet.join("b")
+    warnings = rmctl("migrate", "shop/db", "--no-wait").err
+    assert (PATH in warnings, NESTED in warnings) == (True, False)
+    fleet.advance(10)
+    assert (mounted(fleet, NESTED).writes, mounted(fleet).writes) == (DATA, frozenset())
+    assert (copies(fleet, volume(NESTED)), len(fleet.agents["b"].starts)) == ([("b", "current")], 1)
+
+
+def test_a_copy_whose_job_this_server_does_not_know_waits_for_adopt(fleet: ElasticFleet, rmctl: Rmctl) -> None:
+    fleet.image_volumes["app:1"] = (PATH,)
+    fleet.join("b")
+    fleet.agents["b"].copies.by_name["old"] = FakeCopy(CopyRef("old", "default", stored(PATH)), "current", True, DATA)
+    fleet.agents["b"].report_copies()
+    fleet.advance(1)
+    deploy(fleet, service("db"), persistentVolumes=True)
+    assert (running(fleet), fleet.condition(volume())[0]) == ({}, "Unclaimed")
+    assert rmctl("volume", "reset", volume(), "--yes").code == 3
+    fleet.write(lambda tx: volume_requests.begin(tx, ref_of(volume()), "adopt"))
+    fleet.advance(5)
+    assert (running(fleet), mounted(fleet).writes) == ({"b": ["db"]}, DATA)
+
+
+@pytest.mark.parametrize(
+    ("is_kept", "job", "warning"),
+    [
+        (True, service("db", env={"A": "b"}), ""),
+        (True, service("renamed"), "leaves behind the data in its image's VOLUME /mnt/0"),
+        (True, service("db", "own"), "will start without the data in its image's VOLUME /mnt/0"),
+        (False, service("db", env={"A": "b"}), "loses the data in its image's VOLUME /mnt/0, which is not kept"),
+    ],
+)
+def test_an_apply_names_the_path_that_it_leaves_behind(
+    fleet: ElasticFleet, rmctl: Rmctl, is_kept: bool, job: Any, warning: str
+) -> None:
+    fleet.image_volumes["app:1"] = ("/mnt/0",)
+    apply(rmctl, service("db"), persistentVolumes=is_kept)
+    fleet.advance(2)
+    assert ("/mnt/0 is not kept" in rmctl("describe", DB).out) == (not is_kept)
+    warnings = apply(rmctl, job, persistentVolumes=is_kept)
+    assert (warning in warnings, "VOLUME" in warnings) == (True, bool(warning)), warnings
+
+
+def test_an_older_server_does_not_see_these_copies() -> None:
+    named, image = CopyReport(CopyRef("x", "default", "pg")), CopyReport(CopyRef("y", "default", stored(PATH)))
+    message = copies_to_wire([named, image])
+    assert ([copy.copy.name for copy in message.copies], copies_from_wire(message)) == (["x"], (named, image))
+
+
+def test_an_incomplete_backup_is_a_problem_and_is_not_retried(fleet: ElasticFleet) -> None:
+    saved, snapshot = [], Snapshot("0123456789", 0, 1, "files", "host", warning="it lacks /x")
+
+    def respond(_agent: Any, command: Any) -> Applied | None:
+        if isinstance(command.request, BackUp) and not command.request.prepare_only:
+            saved.append(command)
+            return Applied(replace(snapshot, incomplete=True).encode())
+        return None
+
+    fleet.copy_result = respond
+    shop(fleet)
+    fleet.apply(PG, {"backup": {**BACKUP, "schedule": {"cron": "0 0 1 6 *"}}})
+    fleet.advance(1800, step=300)
+    reason, message = fleet.condition(PG)
+    assert (len(saved), fleet.get(PG).status.last_backup, reason) == (1, None, "BackupFailed")
+    assert "backup 01234567 is incomplete: it lacks /x" in message
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"tar": True, "path": "pgdata"}, "expected an absolute path"),
+        ({"tar": True, "path": "/data/../etc"}, "expected an absolute path"),
+        ({"path": "/data"}, "requires tar: true"),
+    ],
+)
+def test_an_invalid_dump_path_is_rejected(fields: dict[str, Any], error: str) -> None:
+    with pytest.raises(Invalid, match=f"path: {error}"):
+        parse(Dump, {"job": "db", "command": ["dump"], **fields})
