@@ -59,6 +59,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "instance_key": "backup",
     "instance_id": "i",
     "run_generation": 7,
+    "restored_generation": 7,
     "run_fingerprint": "other",
     "attempt": 7,
     "issued": 7,
