@@ -49,7 +49,7 @@ WRITING_VERBS = frozenset(
     | {"requeue", "restart", "resume", "scale", "start", "stop", "switch", "uncordon", "undo", "volume"}
 )
 """Any other verb is only parsed, because it may act on the machine that runs the simulation. So is `node address`."""
-PLACEHOLDERS = frozenset({"NAME", "NODE", "JOB", "KEY", "FILE", "REF", "JSON"})
+PLACEHOLDERS = frozenset({"NAME", "NODE", "JOB", "KEY", "FILE", "REF", "JSON", "ID"})
 """A command with one of these is a pattern for the user to fill in, so it is only parsed."""
 
 
