@@ -72,6 +72,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("powerloss", 1.5, ("tests.powerloss", "1000", str(seed))),
         Suite("manual", 1.5, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
         Suite("guides", 3, ("docs.page_commands", "--night")),
+        Suite("proxies", 5, ("tests.proxy_versions",), in_background=True),
         Suite("failover", 4.5, ("tests.failover", "90", "10", str(seed))),
         Suite("executed", 3, (*pytest, "-n", "3", "tests/e2e"), {"RMCTL_EXEC": "1"}),
         Suite("tests", 31, (*pytest, "-n", "6", "--all", *shuffled, *some_files), {"RMCTL_WHOLE": "1"}),

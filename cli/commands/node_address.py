@@ -21,6 +21,7 @@ from rmctl.cli.output.terminal import out, print_info, warn
 from rmctl.resources.records.floating import (
     CONFIG_DIRECTORY,
     RANK_DIRECTORY,
+    TRACKED_DIRECTORY,
     VirtualRouter,
     check_ip,
     config_file,
@@ -29,8 +30,10 @@ from rmctl.resources.records.floating import (
     pid_file,
     unit_name,
 )
+from rmctl.resources.records.program_versions import parse_version, version_problem
 
 AGENT_USER = "rmctl-agent"
+SELINUX_MODE = Path("/sys/fs/selinux/enforce")
 # The first tracker adds the rank to the priority. The second one takes the node out while the rank is 0.
 KEEPALIVED = """\
 global_defs {{
@@ -105,21 +108,18 @@ def address(
         raise UsageError(f"IP: {error}") from None
     if os.geteuid() != 0:
         raise BadEnvironment("this command changes the machine's network settings: run it as root")
-    config, rank_file = config_file(ip), RANK_DIRECTORY / ip
+    config = config_file(ip)
     tmpfiles = Path(f"/etc/tmpfiles.d/rmctl-address-{ip}.conf")
     if remove:
         _systemctl("disable", "--now", unit_name(ip))
-        for path in (rank_file, config, tmpfiles):
+        for path in (RANK_DIRECTORY / ip, TRACKED_DIRECTORY / ip, config, tmpfiles):
             path.unlink(missing_ok=True)
         out(f"{ip} removed from this machine")
         return 0
     interface, owner = _find_interface(ip, interface), _find_user(user)
-    if (keepalived := shutil.which("keepalived", path=f"{os.environ.get('PATH', '')}:/usr/sbin")) is None:
-        raise BadEnvironment("keepalived is not installed (on Debian: apt install keepalived)")
+    keepalived = _find_keepalived()
     router_id = _choose_router_id(ip, interface, router_id)
-    if not rank_file.exists():
-        _write(rank_file, "0  \n")
-    os.chown(rank_file, owner.pw_uid, owner.pw_gid)
+    rank_file = _ensure_rank_file(ip, owner)
     text = KEEPALIVED.format(ip=ip, interface=interface, rank_file=rank_file, router_id=router_id)
     is_changed = not config.exists() or config.read_text() != text
     _write(candidate := config.with_suffix(".new"), text)
@@ -128,7 +128,7 @@ def address(
     pid_files = f"--pid {pid_file('%i')} --vrrp_pid {pid_file('%i.vrrp')}"
     command = f"{keepalived} --dont-fork --log-console --vrrp --use-file {config_file('%i')} {pid_files}"
     _write(Path("/etc/systemd/system") / unit_name(""), UNIT.format(command=command))
-    _write(tmpfiles, f"d {RANK_DIRECTORY} 0755 root root\nf {rank_file} 0644 {owner.pw_uid} {owner.pw_gid} - 0\n")
+    _write(tmpfiles, _tmpfiles_rules(rank_file, owner))
     _write(Path("/etc/sysctl.d/60-rmctl-address.conf"), "net.ipv4.ip_nonlocal_bind = 1\n")
     Path("/proc/sys/net/ipv4/ip_nonlocal_bind").write_text("1")
     out(f"{ip} is set up on {interface} for the agent of user {owner.pw_name}")
@@ -138,6 +138,48 @@ def address(
     else:
         print_info(f"This machine does not run systemd. Keep this running as root: {command.replace('%i', ip)}")
     return 0
+
+
+def _find_program(name: str) -> str | None:
+    return shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin")
+
+
+def _find_keepalived() -> str:
+    if (path := _find_program("keepalived")) is None:
+        raise BadEnvironment("keepalived is not installed (on Debian: apt install keepalived)")
+    if problem := version_problem("keepalived", parse_version(_run(path, "-v"))):
+        raise BadEnvironment(problem)
+    return path
+
+
+def _ensure_rank_file(ip: str, owner: pwd.struct_passwd) -> Path:
+    """Return the file for keepalived to track. Agents of every version reach it through RANK_DIRECTORY.
+
+    An earlier setup has the file itself there. Moving it restarts keepalived, so that is done only for SELinux.
+    """
+    link, rank_file = RANK_DIRECTORY / ip, TRACKED_DIRECTORY / ip
+    has_selinux = SELINUX_MODE.exists()
+    if link.is_file() and not link.is_symlink() and not has_selinux:
+        rank_file = link
+    if not rank_file.exists():
+        _write(rank_file, link.read_text() if link.exists() else "0  \n")
+    os.chown(rank_file, owner.pw_uid, owner.pw_gid)
+    if has_selinux and (restorecon := _find_program("restorecon")):
+        _run(restorecon, "-R", str(TRACKED_DIRECTORY))  # a new file inherits the label of /run
+    if rank_file != link:
+        RANK_DIRECTORY.mkdir(0o755, exist_ok=True)
+        (candidate := link.with_name(f"{ip}.new")).unlink(missing_ok=True)
+        candidate.symlink_to(rank_file)
+        candidate.replace(link)
+    return rank_file
+
+
+def _tmpfiles_rules(rank_file: Path, owner: pwd.struct_passwd) -> str:
+    """Return the rules with which systemd recreates the rank file and its link at boot."""
+    rules = f"d {rank_file.parent} 0755 root root\nf {rank_file} 0644 {owner.pw_uid} {owner.pw_gid} - 0\n"
+    if rank_file.parent != RANK_DIRECTORY:
+        rules += f"d {RANK_DIRECTORY} 0755 root root\nL {RANK_DIRECTORY / rank_file.name} - - - - {rank_file}\n"
+    return rules
 
 
 def _find_interface(ip: str, wanted: str) -> str:
@@ -227,7 +269,8 @@ def _systemctl(*arguments: str) -> bool:
     return has_systemd
 
 
-def _run(*command: str) -> None:
+def _run(*command: str) -> str:
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     if result.returncode:
         raise BadEnvironment(f"`{' '.join(command)}` failed: {' '.join((result.stderr or result.stdout).split())}")
+    return result.stdout + result.stderr

@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 RANK_DIRECTORY = Path("/run/rmctl-addresses")
-"""Holds one file per address, which the agent writes and keepalived tracks."""
+"""Holds one rank file per address, or a link to it, which the agent writes."""
+TRACKED_DIRECTORY = Path("/run/keepalived-rmctl")
+"""Holds the rank files that keepalived tracks. In /run, SELinux lets it read only paths that begin with its name."""
 CONFIG_DIRECTORY = Path("/etc/rmctl/addresses")
 """Holds each address's keepalived configuration."""
 MAX_RANK = 253

@@ -21,7 +21,7 @@ class Program(NamedTuple):
     packages: str
 
 
-_NGINX = ("-p", ".", "-e", "stderr", "-c")
+_NGINX = ("-p", ".", "-c")
 PROGRAMS = {
     "haproxy": Program(("-W", "-db", "-f"), ("-c", "-f"), "USR2", "haproxy"),
     "nginx": Program(_NGINX, ("-t", *_NGINX), "HUP", "nginx libnginx-mod-stream"),

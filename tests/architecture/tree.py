@@ -13,7 +13,18 @@ ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("resources", "placement", "store", "controllers", "api", "agent", "cli", "rmctl")
 CORE = ("resources", "placement", "store", "controllers")
 GENERATED = "_pb2"
-IGNORED_DIRECTORIES = {".git", ".venv", ".demo", ".docs", ".night", ".hypothesis", "__pycache__", "build", "dist"}
+IGNORED_DIRECTORIES = {
+    ".git",
+    ".venv",
+    ".demo",
+    ".docs",
+    ".night",
+    ".proxies",
+    ".hypothesis",
+    "__pycache__",
+    "build",
+    "dist",
+}
 
 
 def files(directory: Path = ROOT) -> Iterator[Path]:

@@ -11,10 +11,12 @@ import shutil
 import signal
 import sqlite3
 import time
+from base64 import b64encode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
+from threading import Event
 
 import pytest
 from ruamel.yaml import YAML
@@ -72,6 +74,44 @@ def get(lan: Lan, ip: str, path: str, host: str = "", **headers: str) -> tuple[i
         connection.request("GET", path, headers=headers)
         response = connection.getresponse()
         return response.status, response.read().decode(), response.getheader("Location")
+
+
+@pytest.mark.night
+def test_a_host_with_paths_and_passwords_follows_its_secret_and_survives_a_restart(lan: Lan) -> None:
+    def fetch(path: str, password: str) -> tuple[int, str]:
+        credentials = b64encode(f"alice:{password}".encode()).decode()
+        return get(lan, ip, path, HOST, Authorization=f"Basic {credentials}")[:2]
+
+    join(lan, "a")
+    ip, page = lan.machines["a"].ip, "<h1>${HOME} é</h1>\r\n"
+    lan.apply("edge", "edge", {"nodes": "edge=yes", "ipv6": True, "trustedProxies": ["192.0.2.0/24"]})
+    lan.set_certificate("lan", HOST)
+    lan.ok("secret", "set", "staff", "alice", stdin="first\n")
+    route = scenarios.OWN | {"basicAuth": {"secret": "staff"}, "errorPage": page}
+    lan.apply("bundle", "shop", a_site(route, version="shop"), "--wait")
+    lan.apply("bundle", "api", a_site(route | {"path": "/api"}, port="8102", version="api"), "--wait")
+    lan.wait(f"route/{HOST}/api", "Serving")
+    assert [fetch(path, "first")[1].split()[-1] for path in ("/", "/api/x")] == ["shop", "api"]
+    assert f"{HOST}/api leads to 1 job" in lan.ok("get", "routes")
+
+    lan.ok("secret", "set", "staff", "alice", stdin="second")
+    until(lambda: (fetch("/", "first")[0], fetch("/", "second")[0]) == (401, 200))
+    responses: list[tuple[int, str]] = []
+
+    def send(stop: Event) -> None:
+        while not stop.wait(0.02):
+            responses.append(fetch("/api", "second"))
+
+    with in_background(send):
+        lan.apply("bundle", "api", a_site(route | {"path": "/api"}, port="8102", version="v2"), "--wait")
+        until(lambda: responses and responses[-1][1].endswith("v2"))
+    assert {status for status, _ in responses} == {200}
+
+    lan.ok("stop", "bundle/api")
+    assert until(lambda: fetch("/api", "second"), lambda response: response[0] == 503) == (503, page)
+    lan.ok("secret", "delete", "staff")
+    until(lambda: fetch("/", "second")[0] == 503)
+    lan.wait(f"route/{HOST}", "NoUsers")
 
 
 def test_a_site_keeps_serving_through_renewals_route_changes_and_a_rollout(lan: Lan) -> None:
@@ -526,7 +566,7 @@ def test_doctor_reports_a_clash_between_idle_addresses_until_it_is_resolved(lan:
     clash = f"address/a ({SUBNET}.60) and address/b ({SUBNET}.61) share router ID 9"
     until(lambda: lan.rmctl("doctor").out, lambda text: clash in text)
     lan.machines["a"].run(
-        "echo 100 > /run/rank; sed s,/run/rmctl-addresses/.*,/run/rank, /etc/rmctl/addresses/*.conf > /run/conf"
+        "echo 100 > /run/rank; sed s,/run/keepalived-rmctl/.*,/run/rank, /etc/rmctl/addresses/*.conf > /run/conf"
     )
     lan.spawn(lan.machines["a"], "keepalived", "--dont-fork", "--vrrp", "--use-file", "/run/conf")
     until(lambda: lan.holders(f"{SUBNET}.60"))
