@@ -45,7 +45,7 @@ def ensure_debian(release: str) -> Path:
     directory = CACHE / release
     if (directory / "wrappers").exists():
         return directory
-    root, programs = directory / "root", DEBIAN[release]
+    root, programs = directory / "files", DEBIAN[release]
     for package in download(release, " ".join(programs.values()).split(), directory / "apt"):
         output_of("dpkg-deb", "--extract", package, root)
     shutil.rmtree(directory / "apt")
@@ -90,15 +90,15 @@ def ensure_conda_nginx() -> Path:
     directory = CACHE / "conda-forge"
     if not (directory / "wrappers").exists():
         channel = ("--override-channels", "--channel", "conda-forge")
-        output_of("micromamba", "create", "--yes", "--prefix", directory / "root", *channel, "nginx")
+        output_of("micromamba", "create", "--yes", "--prefix", directory / "files", *channel, "nginx")
         # As root, this build would switch to the group `nobody`, which Debian lacks.
-        write_wrappers(directory, {"nginx": f"{directory}/root/sbin/nginx -g 'user nobody nogroup;'"})
+        write_wrappers(directory, {"nginx": f"{directory}/files/sbin/nginx -g 'user nobody nogroup;'"})
     return directory
 
 
 def write_wrappers(directory: Path, commands: dict[str, str]) -> None:
     """Also write the file that loads this nginx's stream module instead of the machine's."""
-    module = next(directory.glob("root/**/nginx/modules/ngx_stream_module.so"))
+    module = next(directory.glob("files/**/nginx/modules/ngx_stream_module.so"))
     (directory / "stream.conf").write_text(f"load_module {module};\n")
     (directory / "wrappers").mkdir()
     for name, command in commands.items():

@@ -107,7 +107,7 @@ def test_a_host_with_paths_and_passwords_follows_its_secret_and_survives_a_resta
         until(lambda: responses and responses[-1][1].endswith("v2"))
     assert {status for status, _ in responses} == {200}
 
-    lan.ok("stop", "bundle/api")
+    lan.ok("stop", "api/web", "--now")
     assert until(lambda: fetch("/api", "second"), lambda response: response[0] == 503) == (503, page)
     lan.ok("secret", "delete", "staff")
     until(lambda: fetch("/", "second")[0] == 503)

@@ -106,3 +106,9 @@ def image_volumes(mix: EverythingMix) -> None:
     mix.world.image_volumes |= {"app": ("/cache",), "store": ("/cache", "/shared/data")}
     if "volume" not in mix.traits and "volumes" not in mix.bundle:
         mix.bundle["persistentVolumes"] = True
+
+
+@register(TRAITS, 0.3, requires=("edge",))
+def shared_host(mix: EverythingMix) -> None:
+    """A second route has the same host, and must share its certificate instead of ordering another."""
+    mix.web["routes"].append(mix.web["routes"][0] | {"path": "/api"})

@@ -53,7 +53,7 @@ class TrafficLaws(Laws):
                 self._note_table()
             case ResourceDeleted(resource=Route() as route):
                 del self._routes[route.uid]
-                self.world.authority.abandoned.add(route.name)
+                self.world.authority.abandoned.add(route.spec.entrance)
                 self._note_table()
             case ResourceWritten(resource=Drain() as drain, before=Drain() as before):
                 if drain.status.phase == "done" != before.status.phase:
@@ -61,7 +61,7 @@ class TrafficLaws(Laws):
             case ResourceWritten(resource=Address() as address):
                 self._front = address if address.status.user.startswith("edge/") else None
             case ResourceDeleted(resource=Edge()):
-                self.world.authority.abandoned.update(route.name for route in self._routes.values())
+                self.world.authority.abandoned.update(route.spec.entrance for route in self._routes.values())
             case _:
                 pass
 
@@ -140,11 +140,11 @@ class TrafficLaws(Laws):
         has_acme = edge.spec.acme is not None
         holders = {node.name for node in self.world.nodes if node.ranks.held}
         is_reachable = any(edge.spec.address is None or process.facts.node in holders for _, process in proxies)
-        issued = self.world.authority.latest.get(route.name)
+        issued = self.world.authority.latest.get(route.spec.entrance)
         if not any(job.spec.proxy == route.spec.proxy for job in self.world.watcher.jobs.values()):
             yield f"{route.ref} has no proxy"
         for job, process in proxies:
-            listed = sorted(ENDPOINT.findall(process.file(CONFIG) or ""))
+            listed = sorted(ENDPOINT.findall(_section_of(route, process.file(CONFIG) or "")))
             if backends and listed != backends:
                 yield f"{job.ref} lists {listed}, but {backends} are ready"
             has_latest = issued is not None and any(issued.chain in file.text for file in process.command.files)
@@ -184,6 +184,13 @@ class TrafficLaws(Laws):
             is_active = job.spec.role == active_role(self.world.watcher.owners.get(job.owner or ""))
             if is_active and process is not None and process.facts.state == "ready" and process.facts.ready:
                 yield job, process
+
+
+def _section_of(route: Route, config: str) -> str:
+    """A port's proxy serves only that route."""
+    if route.spec.host is None:
+        return config
+    return config.partition(f"\nbackend host_{route.name}\n")[2].partition("\nbackend ")[0]
 
 
 def _role_of(place: Place) -> str:
