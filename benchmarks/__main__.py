@@ -32,6 +32,7 @@ SUITES = (
     "streams",
     "volumes",
     "traffic",
+    "throughput",
     "cost",
 )
 PARTS = ("schedulers.sbatch",)

@@ -1,4 +1,4 @@
-"""Measures failover, switches, reloads and a route's throughput in network namespaces; `traffic=N` sets the rounds."""
+"""Measures failover, switches and reloads in network namespaces; `traffic=N` sets the rounds."""
 
 from __future__ import annotations
 
@@ -17,33 +17,17 @@ from benchmarks.results import Result
 from rmctl.controllers.kinds.bundle.failover import HOLD_SECONDS
 from rmctl.resources.kinds.failover import other_role
 from tests.support import traffic_scenarios as scenarios
-from tests.support.builders import a_bundle, a_job_entry
-from tests.support.lan import Lan, a_certificate, a_lan
+from tests.support.lan import Lan, a_lan
 from tests.support.traffic_clients import FLOATING, Stream, a_channel, in_background, srt_receiver
-from tests.support.traffic_scenarios import HOST, OWN, active_job
+from tests.support.traffic_scenarios import HOST, active_job
 from tests.support.waiting import until
 
 CHANNEL = Path(__file__).parent.parent / "examples/15-live-channel"
-BACKEND = """\
-daemon off; pid nginx.pid; events {}
-http { access_log off; keepalive_requests 1000000; server { listen 8101; return 200 ok; } }
-"""
-PLAIN = """\
-defaults
-    mode http
-    timeout connect 2s
-    timeout client 1m
-    timeout server 1m
-listen site
-    bind :8443 ssl crt {pem}
-    option forwardfor
-    server backend {ip}:8101
-"""
 
 
 def measure(rounds: int = 10) -> Iterator[Result]:
-    if not all(map(shutil.which, ("wrk", "ffmpeg", "srt-live-transmit"))):
-        raise SystemExit("bench traffic: requires root, `./dev setup` and `apt install wrk ffmpeg srt-tools`")
+    if not all(map(shutil.which, ("ffmpeg", "srt-live-transmit"))):
+        raise SystemExit("bench traffic: requires root, `./dev setup` and `apt install ffmpeg srt-tools`")
     for scenario in (_failover, _srt, _routes, _stream):
         with a_lan() as lan:
             yield from scenario(lan, rounds)
@@ -114,30 +98,6 @@ def _routes(lan: Lan, rounds: int) -> Iterator[Result]:
     failed = len(client.failures)
     text = f"{failed} of {failed + len(client.bodies):,} in {2 * rounds} renewals and changes, and a rollout"
     yield Result("failed requests", text, "0", not failed)
-
-    lan.ok("delete", "bundle/shop", "--wait")
-    nginx = {
-        "command": ["/usr/sbin/nginx", "-e", "stderr", "-p", ".", "-c", "nginx.conf"],
-        "files": {"nginx.conf": BACKEND},
-    }
-    web = a_job_entry(**nginx, routes=[OWN], requirements={"requiredHostPorts": ["8101/tcp"]})
-    lan.apply("bundle", "shop", a_bundle(web, pool="default"), "--wait")
-    lan.wait(f"route/{HOST}", "Serving")
-    (pem := lan.directory / "plain.pem").write_text("".join(a_certificate(HOST)))
-    (config := lan.directory / "plain.cfg").write_text(PLAIN.format(pem=pem, ip=edge.ip))
-    lan.spawn(edge, "haproxy", "-db", "-f", str(config))
-    lan.hub.run(f"echo {edge.ip} {HOST} >> /etc/hosts")
-    time.sleep(1)
-    samples = [[_requests_per_second(lan, port) for port in (443, 8443)] for _ in range(5)]
-    route, plain = map(statistics.median, zip(*samples, strict=True))
-    text = f"{route / plain:.2f} × plain HAProxy ({route:,.0f} and {plain:,.0f} per second)"
-    yield Result("requests through a route", text, "≥ 0.7 ×", route >= 0.7 * plain)
-
-
-def _requests_per_second(lan: Lan, port: int) -> float:
-    output = lan.hub.run(f"wrk -t1 -c32 -d3s https://{HOST}:{port}/")
-    assert "Non-2xx" not in output, output
-    return float(re.findall(r"Requests/sec:\s*(\S+)", output)[0])
 
 
 def _stream(lan: Lan, _rounds: int) -> Iterator[Result]:

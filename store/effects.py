@@ -393,6 +393,14 @@ def make_due(tx: Tx, target: str) -> None:
         tx.notify(EffectDue(AGENTS, tx.now))  # includes effects that were already due, but routed to another server
 
 
+def retry_now(tx: Tx, uid: str) -> None:
+    """End the backoff of a resource's pending effects. One whose outcome is unknown keeps its delay."""
+    for effect in list_open(tx, uid):
+        if effect.state == "pending" and effect.available_at > tx.now:
+            tx.write(_update_open, {"b_uid": uid, "b_key": effect.key, "available_at": tx.now})
+            tx.notify(EffectDue(effect.provider, tx.now))
+
+
 def expire_all(tx: Tx) -> None:
     """Expire all claims left by a previous server process. No other server may be running."""
     tx.write(_expire, {"now": tx.now})

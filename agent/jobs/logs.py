@@ -172,6 +172,29 @@ def read(
     return LogChunk(b"".join(parts), f"{number}:{offset}:{reached}", at_end=bool(remaining), removed=removed)
 
 
+def read_lines(files: list[LogFile], *, position: str, since: float) -> LogChunk:
+    """Like `read`, but leave an unfinished last line for the next chunk."""
+    chunk = read(files, position=position, since=since)
+    unfinished = len(chunk.data) - chunk.data.rfind(b"\n") - 1
+    if not 0 < unfinished < MAX_CHUNK_BYTES:
+        return chunk
+    number, offset, reached = map(int, chunk.position.split(":"))
+    rewound = min(unfinished, offset)
+    return replace(chunk, data=chunk.data[:-unfinished], position=f"{number}:{offset - rewound}:{reached - rewound}")
+
+
+def find_last_lines_with(files: list[LogFile], text: bytes, count: int) -> str:
+    """Return the position of the earliest of the last `count` lines that contain the text, or "" if there are fewer."""
+    for file in reversed(files):
+        data = _read(file, 0, file.bytes)
+        start = data.rfind(b"\n") + 1
+        while count and (found := data.rfind(text, 0, start)) >= 0:
+            start, count = data.rfind(b"\n", 0, found) + 1, count - 1
+        if not count:
+            return f"{file.number}:{start}"
+    return ""
+
+
 def _clip(files: list[LogFile], first: int, last: int | None) -> list[LogFile]:
     """Return the files that overlap a span, as if the output ended with it."""
     clipped = (file if last is None else replace(file, bytes=min(file.bytes, last - file.before)) for file in files)

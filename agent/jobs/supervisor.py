@@ -148,7 +148,7 @@ class Supervisor:
         self.shims = ForkClient(launcher_address="" if self._has_owners else os.environ.get(LAUNCHER_VARIABLE, ""))
         self._table = InstanceTable()
         self.backends = BackendMonitor(self.instances)
-        self.usage = UsageSampler(self.instances, images)
+        self.usage = UsageSampler(self.instances, images, self.logs)
         self._prepared: dict[str, Prepared] = {}
         self._directory_locks: WeakValueDictionary[str, Lock] = WeakValueDictionary()
         self.orphans: frozenset[str] = frozenset()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from weakref import WeakKeyDictionary
 
 import anyio
@@ -16,6 +18,7 @@ from rmctl.agent.hardware.gpu_usage import GpuMeter
 from rmctl.agent.jobs.environment import gpus_of
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.process_usage import ProcessTable, Reading, find_own_cgroup, is_container_init, read_cgroup
+from rmctl.agent.jobs.requests import RequestCounter
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.processes import boottime
 from rmctl.agent.tasks import wait_in_thread
@@ -43,8 +46,10 @@ class Meter:
 class UsageSampler:
     """Takes samples in the background, for the session to send with its heartbeats."""
 
-    def __init__(self, instances: Callable[[], Sequence[JobInstance]], images: ImageManager) -> None:
+    def __init__(self, instances: Callable[[], Sequence[JobInstance]], images: ImageManager, logs: Path) -> None:
         self._instances = instances
+        self._logs = logs
+        self._requests = RequestCounter(time.time())
         self._images = images
         self._gpus: GpuMeter | None = None
         self._meters: WeakKeyDictionary[JobInstance, Meter] = WeakKeyDictionary()
@@ -99,7 +104,11 @@ class UsageSampler:
                 samples[instance_id].MergeFrom(
                     wire.InstanceUsage(gpu_milli=usage.milli, gpu_memory_bytes=usage.memory_bytes)
                 )
-        return wire.Usage(instances=samples.values())
+        return wire.Usage(instances=samples.values(), requests=self._count_requests(meters))
+
+    def _count_requests(self, instances: Iterable[JobInstance]) -> wire.Requests | None:
+        proxy = next((each.request for each in instances if each.request.proxy == "haproxy"), None)
+        return None if proxy is None else self._requests.sample(self._logs / proxy.directory_name, time.time())
 
     def _read_processes(self, instance: JobInstance, meter: Meter, processes: ProcessTable) -> Reading | None:
         if not meter.root and (record := instance.directory.shim()) is not None:

@@ -19,6 +19,7 @@ from rmctl.agent.containers.images import ImageManager, ImageRequest
 from rmctl.agent.errors import AGENT_FAULT, FINGERPRINT_MISMATCH, NOT_RUNNING, JobRejected
 from rmctl.agent.jobs import control, logs
 from rmctl.agent.jobs.exec import execute
+from rmctl.agent.jobs.requests import read_route
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
 from rmctl.agent.ranks import Ranks
@@ -253,9 +254,12 @@ class CommandExecutor:
         if query.HasField("task"):
             tail_options["span"] = self._find_span(query.instance_id, query.task)
         try:
-            chunk = logs.read(
-                instance_files, position=query.position, since=query.since, timestamps=query.timestamps, **tail_options
-            )
+            if query.route_uid:
+                last_lines = tail_options.get("last_lines")
+                chunk = read_route(instance_files, query.route_uid, query.position, query.since, last_lines)
+            else:
+                start = {"position": query.position, "since": query.since, **tail_options}
+                chunk = logs.read(instance_files, timestamps=query.timestamps, **start)
         except ValueError:
             return _result(command.effect_id, Rejected(UNSUPPORTED, f"position: invalid value {query.position!r}"))
         result.output.MergeFrom(

@@ -427,7 +427,7 @@ def _private_network(spec: JobSpec) -> wire.PrivateNetwork | None:
 def _read_output(command: ReadOutput) -> wire.ReadOutput:
     directory = wire.JobFolder(project=command.project, job=command.job, job_uid=command.job_uid)
     query = wire.ReadOutput(folder=directory, instance_id=command.instance, since=command.since)
-    query.position, query.timestamps = command.position, command.timestamps
+    query.position, query.timestamps, query.route_uid = command.position, command.timestamps, command.route_uid
     if command.last_lines is not None:
         query.last_lines = command.last_lines
     if command.last_bytes is not None:

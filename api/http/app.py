@@ -57,6 +57,7 @@ from rmctl.api.http.resources.endpoints import ResourceRoutes
 from rmctl.api.http.resources.job_logs import LogRoutes
 from rmctl.api.http.resources.plan import PlanRoutes
 from rmctl.api.http.resources.records import RecordRoutes
+from rmctl.api.http.resources.route_logs import RouteLogRoutes
 from rmctl.api.http.resources.tasks import TaskRoutes
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
@@ -110,6 +111,7 @@ def build(services: Services) -> Starlette:
         *PlanRoutes(services, threads).routes(),
         *Why(services, threads).routes(),
         *LogRoutes(services, threads, hub).routes(),
+        *RouteLogRoutes(services, threads, hub).routes(),
         *TaskRoutes(services, threads).routes(),
         *UsageRoutes(services, threads).routes(),
         *WorkloadRoutes(services, threads).routes(),

@@ -13,6 +13,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http.move_metrics import MoveMetrics
+from rmctl.api.http.route_requests import request_metrics
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.api.http.usage_metrics import PoolUsageMetrics, job_usage_metrics
@@ -93,7 +94,11 @@ class Metrics:
 
     async def show(self, _request: Request) -> Response:
         metrics = await self._threads.read(
-            lambda tx: [*store_metrics(tx, self._services.status_index.read(tx)), *self._usage.read(tx)]
+            lambda tx: [
+                *store_metrics(tx, self._services.status_index.read(tx)),
+                *self._usage.read(tx),
+                *request_metrics(tx),
+            ]
         )
         metrics += self._counters.metrics()
         return Response(_format(metrics) + generate_latest(self._registry), media_type=CONTENT_TYPE)

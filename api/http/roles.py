@@ -121,6 +121,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         Reach.PATH,
         *action_paths("why"), *action_paths("history"),
         f"{ROOT}/jobs/{{name}}/log", f"{ROOT}/namespaces/{{project}}/jobs/{{name}}/log",
+        f"{ROOT}/routes/{{name}}/log", f"{ROOT}/namespaces/{{project}}/routes/{{name}}/log",
         f"{ROOT}/jobs/{{name}}/tasks", f"{ROOT}/namespaces/{{project}}/jobs/{{name}}/tasks",
     ),
     "/ui/{kind}/{name}/{action}": dict.fromkeys(
@@ -153,6 +154,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         dict.fromkeys(("GET", "POST", "PUT", "PATCH", "DELETE"), UNSUPPORTED),
     ),
     **_action("reconcile", "operator", "reconcile", oversees=True),
+    **_action("renew", "operator", "renew the certificates of"),
     **_action("control", "operator", "control", oversees=True),
     **{path: {"POST": Permission("operator", "switch", Reach.PATH, dry_run=True)} for path in action_paths("switch")},
     **{path: {"POST": Permission("operator", "promote", Reach.PATH, dry_run=True)} for path in action_paths("promote")},

@@ -2291,6 +2291,7 @@ class ReadOutput(_message.Message):
     LAST_BYTES_FIELD_NUMBER: _builtins.int
     TIMESTAMPS_FIELD_NUMBER: _builtins.int
     TASK_FIELD_NUMBER: _builtins.int
+    ROUTE_UID_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """If empty, the result lists the instances that have output on this node."""
     position: _builtins.str
@@ -2302,6 +2303,8 @@ class ReadOutput(_message.Message):
     last_bytes: _builtins.int
     timestamps: _builtins.bool
     """Prefix each line with the time at which it was written. Older agents ignore this field."""
+    route_uid: _builtins.str
+    """Read only this route's requests from a proxy's output. `last_lines` then counts those. Older agents ignore this."""
     @_builtins.property
     def folder(self) -> Global___JobFolder: ...
     @_builtins.property
@@ -2319,10 +2322,11 @@ class ReadOutput(_message.Message):
         last_bytes: _builtins.int | None = ...,
         timestamps: _builtins.bool = ...,
         task: Global___TaskLog | None = ...,
+        route_uid: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes", "_last_lines", b"_last_lines", "folder", b"folder", "last_bytes", b"last_bytes", "last_lines", b"last_lines", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes", "_last_lines", b"_last_lines", "folder", b"folder", "instance_id", b"instance_id", "last_bytes", b"last_bytes", "last_lines", b"last_lines", "position", b"position", "since", b"since", "task", b"task", "timestamps", b"timestamps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes", "_last_lines", b"_last_lines", "folder", b"folder", "instance_id", b"instance_id", "last_bytes", b"last_bytes", "last_lines", b"last_lines", "position", b"position", "route_uid", b"route_uid", "since", b"since", "task", b"task", "timestamps", b"timestamps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_bytes: _TypeAlias = _typing.Literal["last_bytes"]  # noqa: Y015
     _WhichOneofArgType__last_bytes: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes"]  # noqa: Y015
@@ -2982,20 +2986,99 @@ class Usage(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INSTANCES_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def instances(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceUsage]: ...
+    @_builtins.property
+    def requests(self) -> Global___Requests:
+        """Set while the node runs the edge's HAProxy."""
+
     def __init__(
         self,
         *,
         instances: _abc.Iterable[Global___InstanceUsage] | None = ...,
+        requests: Global___Requests | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "requests", b"requests"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Usage: _TypeAlias = Usage  # noqa: Y015
+
+@_typing.final
+class Requests(_message.Message):
+    """The requests in the log of the node's HAProxy."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOTALS_FIELD_NUMBER: _builtins.int
+    RECENT_FIELD_NUMBER: _builtins.int
+    RECENT_SECONDS_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
+    recent_seconds: _builtins.float
+    incomplete: _builtins.bool
+    """Some of that period's lines were skipped, because there were too many."""
+    @_builtins.property
+    def totals(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequestCounts]:
+        """One entry per route, since the agent started."""
+
+    @_builtins.property
+    def recent(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequestCounts]:
+        """One entry per route and job, for the last `recent_seconds`."""
+
+    def __init__(
+        self,
+        *,
+        totals: _abc.Iterable[Global___RequestCounts] | None = ...,
+        recent: _abc.Iterable[Global___RequestCounts] | None = ...,
+        recent_seconds: _builtins.float = ...,
+        incomplete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incomplete", b"incomplete", "recent", b"recent", "recent_seconds", b"recent_seconds", "totals", b"totals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Requests: _TypeAlias = Requests  # noqa: Y015
+
+@_typing.final
+class RequestCounts(_message.Message):
+    """See resources/records/requests.py for the classes and buckets."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROUTE_UID_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    BY_STATUS_CLASS_FIELD_NUMBER: _builtins.int
+    BY_DURATION_FIELD_NUMBER: _builtins.int
+    MILLISECONDS_FIELD_NUMBER: _builtins.int
+    route_uid: _builtins.str
+    job: _builtins.str
+    """The job's wire name. Empty in a total, and for the edge's own responses."""
+    milliseconds: _builtins.int
+    @_builtins.property
+    def by_status_class(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def by_duration(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        route_uid: _builtins.str = ...,
+        job: _builtins.str = ...,
+        by_status_class: _abc.Iterable[_builtins.int] | None = ...,
+        by_duration: _abc.Iterable[_builtins.int] | None = ...,
+        milliseconds: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_duration", b"by_duration", "by_status_class", b"by_status_class", "job", b"job", "milliseconds", b"milliseconds", "route_uid", b"route_uid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RequestCounts: _TypeAlias = RequestCounts  # noqa: Y015
 
 @_typing.final
 class InstanceUsage(_message.Message):

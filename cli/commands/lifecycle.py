@@ -280,20 +280,24 @@ def reconcile(
     what: Annotated[
         list[str], typer.Argument(metavar="KIND NAME...", help="resources, as KIND NAME, KIND/NAME or BUNDLE")
     ],
+    renew: Annotated[
+        bool, typer.Option("--renew", help="also replace a route's certificate and private key, even if they are valid")
+    ] = False,
 ) -> int:
     """Reconcile resources now. The server reconciles them automatically; this only skips the wait."""
     session: Session = context.obj
     output_format = session.output("json", "yaml", "name")
     targets = find_targets(session, what)
+    action = "renew" if renew else "reconcile"
     responses = [
-        session.client.send("POST", f"{paths.item(target, target.project or session.project)}/reconcile", {})
+        session.client.send("POST", f"{paths.item(target, target.project or session.project)}/{action}", {})
         for target in targets
     ]
     if output_format in ("json", "yaml"):
         emit_all(responses, output_format)
         return 0
     for target in targets:
-        out(str(target) if output_format == "name" else f"{target} queued")
+        out(str(target) if output_format == "name" else f"{target} queued{' for renewal' if renew else ''}")
     if not output_format:
         print_info(f"Next: {session.command('get', targets[0], '-w')}")
     return 0

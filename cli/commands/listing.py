@@ -181,7 +181,7 @@ def _sorted(summaries: list[Summary], path: str) -> list[Summary]:
 def _print(session: Session, summaries: list[Summary], layout: Layout, *, by_cause: bool) -> None:
     summaries, causes, step = explain_problems(session, summaries) if by_cause else Explained(summaries)
     _print_causes(causes)
-    now = session.now()
+    now, layout = session.now(), layout.fitted_to(summaries)
     rows = [layout.cells(summary, now) for summary in summaries]
     print_table(rows, layout.header if layout.headers else None, status=layout.ready_column)
     if on_terminal() and (unready := not_ready(summaries)):

@@ -1,4 +1,4 @@
-"""`rmctl logs`: prints a job's output."""
+"""`rmctl logs`: prints a job's output, or a route's requests."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, parse_job_reference
 from rmctl.cli.client.tasks import task_pages
 from rmctl.cli.client.timed_output import Period
+from rmctl.cli.commands.route_logs import find_route, print_requests
 from rmctl.cli.commands.timed_logs import TimedRequest, print_timed
 from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.durations import parse_duration
@@ -37,7 +38,8 @@ SLOT_HINT = "showing only the array's latest slot; use --task INDEX or --failed 
 def logs(
     context: typer.Context,
     job: Annotated[
-        str | None, typer.Argument(metavar="[JOB]", help="BUNDLE/ROLE/JOB, BUNDLE/JOB, or BUNDLE if it has one job")
+        str | None,
+        typer.Argument(metavar="[JOB]", help="BUNDLE/ROLE/JOB, BUNDLE/JOB, BUNDLE if it has one job, or route/NAME"),
     ] = None,
     selector: Annotated[
         str | None,
@@ -77,7 +79,7 @@ def logs(
         bool, typer.Option("--failed", help="print the output of an array's failed tasks, prefixed with their index")
     ] = False,
 ) -> int:
-    """Print a job's output, with control characters escaped. By default, prints the last 64 KiB."""
+    """Print a job's output or a route's requests, with control characters escaped. By default, prints only the end."""
     session: Session = context.obj
     session.output()
     if role is not None and role not in ROLES:
@@ -104,6 +106,10 @@ def logs(
         **({"all": "true"} if everything else {}),
         **({} if since is None else _since(since)),
     }
+    if job is not None and (route := find_route(session, job)) is not None:
+        for_jobs = {"--attempt": attempt is not None, "--previous": previous, "--role": role is not None, **conflicts}
+        _reject_with(str(route), True, {**for_jobs, "--all-members": all_members, "--until": until is not None})
+        return print_requests(session, route, query, tail, follow=follow)
     if any(timed.values()):
         period = _period(session, since, until)
         request = TimedRequest(query, tail, period, follow, timestamps, shows_job=all_members or job is None)

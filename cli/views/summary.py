@@ -31,6 +31,8 @@ class Summary(NamedTuple):
     headline: str = ""
     facts: Sequence[Document] = ()
     stalled: bool = False
+    measured: tuple[tuple[str, str], ...] = ()
+    """The names and cells of the kind's extra columns."""
 
     @property
     def health(self) -> Health:
@@ -54,7 +56,8 @@ def read_table(response: Document, kind: str) -> list[Summary]:
         document = {**row["object"], "apiVersion": "rmctl/v1", "kind": kind}
         line = (cells["Ready"], cells["Reason"], cells["Where"], cells["Detail"])
         details = (str(row.get("sentence", "")), row.get("facts", ()))
-        summaries.append(Summary(document, *line, *details, stalled=bool(row.get("stalled"))))
+        measured = tuple((name.upper(), cell) for name, cell in cells.items() if name.upper() not in HEADER)
+        summaries.append(Summary(document, *line, *details, stalled=bool(row.get("stalled")), measured=measured))
     return summaries
 
 
@@ -72,18 +75,24 @@ def first_line(summary: Summary) -> str:
 class Layout(NamedTuple):
     """The columns of a list. `wide` requires full documents; `projects` adds a leading project column.
 
-    `agents` adds the agent version to the wide columns, for node lists.
+    `agents` adds the agent version to the wide columns, for node lists. `measured` names the kind's extra columns.
     """
 
     wide: bool = False
     projects: bool = False
     headers: bool = True
     agents: bool = False
+    measured: tuple[str, ...] = ()
+
+    def fitted_to(self, summaries: Sequence[Summary]) -> Layout:
+        """Add the extra columns if every row has the same ones."""
+        names = {tuple(name for name, _ in summary.measured) for summary in summaries}
+        return self._replace(measured=names.pop()) if len(names) == 1 else self
 
     @property
     def header(self) -> tuple[str, ...]:
         agent = ("AGENT",) if self.agents else ()
-        columns = (*HEADER[:-1], *WIDE, *agent, HEADER[-1]) if self.wide else HEADER
+        columns = (*HEADER[:-1], *self.measured, *((*WIDE, *agent) if self.wide else ()), HEADER[-1])
         return (PROJECT, *columns) if self.projects else columns
 
     @property
@@ -95,7 +104,8 @@ class Layout(NamedTuple):
         created = metadata(summary.document).get("creationTimestamp")
         age = format_age(now - instant(created)) if created else "-"
         project = (namespace(summary.document) or "-",) if self.projects else ()
-        leading = (*project, title(summary.document), summary.ready, summary.reason, age, summary.where)
+        measured = (cell for name, cell in summary.measured if name in self.measured)
+        leading = (*project, title(summary.document), summary.ready, summary.reason, age, summary.where, *measured)
         if not self.wide:
             return (*leading, summary.detail)
         agent = (str(status(summary.document).get("agentVersion") or "-"),) if self.agents else ()

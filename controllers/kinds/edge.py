@@ -92,7 +92,8 @@ class EdgeController:
         acme = None if resource.deleting else resource.spec.acme
         request = {} if acme is None else acme.model_dump(mode="json", by_alias=True)
         account = view.account if acme and view.account and view.account["request"] == request else None
-        key = f"account/{fingerprint(request)[:16]}" if acme and account is None else ""
+        needs_account = acme is not None and (account is None or account.get("isLost", False))
+        key = f"account/{fingerprint(request)[:16]}" if needs_account else ""
         pending = [record for record in view.effects if not record.final]
         problem = next((record.error or "" for record in pending if record.key == key), "")
         reason, message = _state(resource, view, problem, is_registering=bool(key))

@@ -14,7 +14,7 @@ from acme import challenges, client, crypto_util, errors, messages
 from josepy import b64, jwa, jwk
 from josepy.errors import Error as JoseError
 
-from rmctl.controllers.providers.certificate_errors import TryLater, Unusable
+from rmctl.controllers.providers.certificate_errors import AccountLost, TryLater, Unusable
 from rmctl.controllers.providers.challenge_answer import VALIDATION_TIMEOUT_SECONDS, ChallengeAnswer
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
@@ -25,6 +25,7 @@ TIMEOUT_SECONDS = 15
 POLLS, POLL_SECONDS = 20, 0.25
 RATE_LIMIT_SECONDS = 3600
 """How long to wait after a rate limit that comes without `Retry-After`."""
+ACCOUNT_LOST = "the certificate authority no longer knows the edge's account, so it is being registered again"
 
 
 class Authority:
@@ -51,7 +52,23 @@ class Authority:
 
     def open_order(self, host: str, key: str) -> str:
         with self._session() as acme:
-            return str(acme.new_order(crypto_util.make_csr(key.encode(), [host])).uri)
+            try:
+                return str(acme.new_order(crypto_util.make_csr(key.encode(), [host])).uri)
+            except messages.Error as error:
+                if error.code in ("malformed", "unauthorized") and self._has_lost_account(acme):
+                    raise AccountLost(ACCOUNT_LOST) from None
+                raise
+
+    def _has_lost_account(self, acme: client.ClientV2) -> bool:
+        """A rebuilt authority may have given the account's URL to someone else, and then only rejects the signature."""
+        acme.net.account = None
+        try:
+            acme.new_account(messages.NewRegistration(only_return_existing=True))
+        except errors.ConflictError as existing:
+            return bool(existing.location != self._account["url"])
+        except messages.Error as error:
+            return error.code == "accountDoesNotExist"
+        return False
 
     def finish_order(self, url: str, host: str, key: str, answer: ChallengeAnswer) -> str:
         """Take the order from whatever state it is in to a certificate, and return its chain."""
@@ -134,6 +151,8 @@ class Authority:
 
     def _translate(self, error: messages.Error) -> Exception:
         message = f"the certificate authority says: {_detail(error) or self._describe(error)}"
+        if error.code == "accountDoesNotExist" and "url" in self._account:
+            return AccountLost(ACCOUNT_LOST)
         if error.code == "badNonce":
             return TryLater(message, 1.0, is_failure=False)
         if self._last is not None and (error.code == "rateLimited" or "Retry-After" in self._last.headers):

@@ -325,6 +325,8 @@ class ReadOutput:
     fingerprint: str = ""
     task: TaskRow | None = None
     """If set, only this attempt's part of a slot's output is read."""
+    route_uid: str = ""
+    """If set, only this route's requests are read from a proxy's output. An older agent returns every line."""
 
 
 Command = (

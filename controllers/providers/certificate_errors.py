@@ -7,6 +7,10 @@ class Unusable(Exception):
     """A certificate cannot be served, or an order has failed for good."""
 
 
+class AccountLost(Unusable):
+    """The ACME server no longer knows the account under the URL that it gave out."""
+
+
 class TryLater(Exception):
     """The ACME server cannot proceed yet. `seconds` is set if it said for how long."""
 

@@ -12,7 +12,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from rmctl.controllers.providers.certificate_errors import TryLater, Unusable
+from rmctl.controllers.providers.certificate_errors import AccountLost, TryLater, Unusable
 from rmctl.controllers.providers.challenge_answer import ChallengeAnswer
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.controllers.runtime.retry import exponential_delay
@@ -88,6 +88,9 @@ class CertificateDriver:
             return Applied(steps[effect.kind](effect))
         except TryLater as error:
             return Deferred(str(error), error.seconds or backoff, "UNAVAILABLE" * error.is_failure)
+        except AccountLost as error:
+            self._store.write(_mark_account_lost)
+            return Rejected(str(error), "REFUSED")
         except Unusable as error:
             return (
                 Deferred(str(error), backoff, "REFUSED") if effect.kind == REGISTER else Rejected(str(error), "REFUSED")
@@ -147,7 +150,7 @@ class CertificateDriver:
             source=source,
         )
         self._put(certificate.id, KEY, pem)
-        self._store.write(lambda tx: certificates.put(tx, certificate))
+        self._store.write(partial(_put_if_new, certificate))
         return certificate.digest
 
     def _value(self, name: str) -> str | None:
@@ -158,6 +161,21 @@ class CertificateDriver:
         digest = self._files.put(PROJECT, name, key, value).scoped
         self._store.write(lambda tx: secrets.put(tx, PROJECT, name, key, digest))
         return value
+
+
+def _mark_account_lost(tx: Tx) -> None:
+    """Have the edge register the same key again. The thumbprint stays valid, so the proxies need no reload."""
+    if (account := certificates.find_account(tx)) is not None:
+        certificates.put_account(tx, account | {"isLost": True})
+    for ref in listing.list_refs(tx, "edge"):
+        queue.enqueue(tx, ref)
+
+
+def _put_if_new(certificate: StoredCertificate, tx: Tx) -> None:
+    """A step that is repeated after a crash must not erase a request to replace the certificate that it stored."""
+    stored = certificates.find(tx, certificate.id)
+    if stored is None or (stored.digest, stored.source) != (certificate.digest, certificate.source):
+        certificates.put(tx, certificate)
 
 
 def _forget(names: list[str], tx: Tx, *, has_lost_account: bool) -> None:

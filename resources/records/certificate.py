@@ -20,7 +20,10 @@ class StoredCertificate(Frozen):
     """When it expires."""
     source: str = ""
     """For a certificate that the user provides, the revision of the secret that it was read from."""
+    renewal_requested_at: Instant | None = None
+    """When a user asked for it to be replaced."""
 
     @property
     def renew_at(self) -> float:
-        return self.not_before + (self.not_after - self.not_before) * 2 / 3
+        scheduled = self.not_before + (self.not_after - self.not_before) * 2 / 3
+        return scheduled if self.renewal_requested_at is None else min(scheduled, self.renewal_requested_at)

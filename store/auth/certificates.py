@@ -42,7 +42,7 @@ def list_all(tx: Tx) -> list[StoredCertificate]:
 
 
 def put(tx: Tx, certificate: StoredCertificate) -> None:
-    meta.put(tx, PREFIX + certificate.id, certificate.model_dump(mode="json", by_alias=True))
+    meta.put(tx, PREFIX + certificate.id, certificate.model_dump(mode="json", by_alias=True, exclude_none=True))
 
 
 def remove(tx: Tx, name: str) -> None:
@@ -67,7 +67,7 @@ def remove_answer(tx: Tx, name: str) -> None:
 
 
 def find_account(tx: Tx) -> Document | None:
-    """Return {directory, email, url, thumbprint} of the account that was registered last."""
+    """Return {directory, email, url, thumbprint} of the account that was registered last, and `isLost` once it is."""
     account: Document | None = meta.find(tx, ACCOUNT)
     return account
 

@@ -13,11 +13,14 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from ruamel.yaml import YAML
 
+from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.edge import EdgeStatus
 from rmctl.resources.kinds.volume import Copy, VolumeStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect
-from rmctl.store import effects, resources
+from rmctl.resources.records.requests import RequestCounts
+from rmctl.store import effects, job_usage, resources
 from rmctl.store.db.tables import effects as effects_table
 from rmctl.store.db.tables import queue as queue_table
 from rmctl.store.db.transaction import Tx
@@ -68,7 +71,7 @@ def scrapes() -> Scrapes:
     backup = backups.VerifiedBackup("0001", 1, {}, 1, "00")
     return Scrapes(
         scrape(lambda tx: backups.record_backup(tx, backup, "elsewhere")),
-        scrape(break_all, make_late, add_volume, ready=False),
+        scrape(break_all, make_late, add_volume, add_route, ready=False),
     )
 
 
@@ -84,6 +87,14 @@ def add_volume(tx: Tx) -> None:
     copy = Copy(id="1", node="a", name="pg", state="current", since=0, size_bytes=4096)
     spec = {"backup": {"to": "/backups", "secret": "backups"}}
     resources.create(tx, Ref("volume", "pg", "default"), spec, status=VolumeStatus(copies=(copy,)))
+
+
+def add_route(tx: Tx) -> None:
+    resources.create(tx, Ref("edge", "edge"), {"nodes": ""}, status=EdgeStatus(nodes=("a",)))
+    spec = {"host": "shop.example.com", "bundle": "shop", "job": "web"}
+    route = resources.create(tx, Ref("route", "shop.example.com", "default"), spec)
+    totals = wire.RequestCounts(route_uid=route.uid, **vars(RequestCounts()))
+    job_usage.put_samples(tx, {"a": wire.Usage(requests=wire.Requests(totals=[totals])).SerializeToString()})
 
 
 def break_all(tx: Tx) -> None:

@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from rmctl.controllers.providers.certificate_errors import TryLater, Unusable
+from rmctl.controllers.providers.certificate_errors import AccountLost, TryLater, Unusable
 from rmctl.controllers.providers.challenge_answer import ChallengeAnswer
 from rmctl.resources.canonical_json import digest_of
 from rmctl.store.auth import certificates
@@ -65,6 +65,7 @@ class SimAuthority:
         self._orders: list[Issued | None] = []
         self._validations: dict[str, Validation] = {}
         self.latest: dict[str, Issued] = {}
+        self.has_lost_account = False
         self.abandoned: set[str] = set()
         """The hosts whose order may have been cancelled, because their route or the edge was removed."""
 
@@ -73,10 +74,13 @@ class SimAuthority:
 
     def register(self) -> tuple[str, str]:
         self._transmit()
+        self.has_lost_account = False
         return "account", THUMBPRINT
 
     def open_order(self, _host: str, _key: str) -> str:
         self._transmit()
+        if self.has_lost_account:
+            raise AccountLost("no such account")
         self._orders.append(None)
         url = str(len(self._orders) - 1)
         self._transmit()

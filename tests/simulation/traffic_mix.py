@@ -5,9 +5,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
+from rmctl.api.http.operations.reconcile import request_renewal
 from rmctl.api.http.operations.switching import request_switch
 from rmctl.api.http.problems import Problem
 from rmctl.controllers.kinds.bundle.failover import HELD_UNFIT_SECONDS, HOLD_SECONDS
@@ -37,6 +39,7 @@ EDGE, ADDRESS, CONSUMER = Ref("edge", "edge"), Ref("address", "ingest"), Ref("bu
 HOST = "app.example.com"
 SWITCH_MARGIN_SECONDS = 2.5
 OUTAGE_SECONDS = 5.0
+RENEWAL_SECONDS = 8.0
 
 
 class TrafficMix(Mix):
@@ -51,6 +54,8 @@ class TrafficMix(Mix):
         for ref, manifest in self.others.items():
             self.apply_manifest(ref, manifest)
         super().run()
+        if "acme" in self.traits:
+            self.finales.append(partial(_renew_without_an_account, self))
 
     def await_startup(self) -> None:
         """Agents adopt a faster pace only with their next heartbeat."""
@@ -158,6 +163,23 @@ def edge(mix: Mix) -> None:
 @register(TRAITS, 0.7, requires=("edge",))
 def acme(mix: Mix) -> None:
     _others(mix)[EDGE]["acme"] = {"agreeToTerms": True, "directory": "https://ca.invalid/directory"}
+
+
+def _renew_without_an_account(mix: Mix) -> None:
+    """In a healthy fleet, a requested renewal yields one new certificate, although the authority has been rebuilt."""
+    world, ref = mix.world, Ref("route", HOST, BUNDLE.project)
+    route, before = world.client.write(lambda tx: resources.find(tx, ref)), world.authority.latest.get(HOST)
+    if route is None or before is None or health_of(route).reason != "Serving":
+        return
+    world.counts["final renewals"] += 1
+    world.authority.has_lost_account = True
+    world.authority.latest[HOST] = replace(before, renew_at=world.scheduler.now)
+    for _ in range(2):  # the second request ends the backoff of the first order
+        if world.authority.latest[HOST].chain == before.chain:
+            world.client.write(lambda tx: request_renewal(tx, ref, "somebody"))
+            world.scheduler.sleep(RENEWAL_SECONDS)
+    if world.authority.latest[HOST].chain == before.chain:
+        world.fail(f"{ref} has not been renewed")
 
 
 @register(TRAITS, 0.2, requires=("edge",))

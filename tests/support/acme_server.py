@@ -15,6 +15,7 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from josepy import jwa, jwk
 
 Reply = tuple[int, Any]
 
@@ -39,6 +40,10 @@ class AcmeServer(HTTPServer):
         self.posts: list[int] = []
         """The number of answers that each order's challenge has received."""
         self.validation_began: float | None = None
+        self.accounts: list[Any] = []
+        """The public key of each account, whose URL ends with its index."""
+        self.signer: Any = None
+        """The current request's `jwk`, or the key that its `kid` refers to."""
         self.nonces: set[str] = set()
         self.serials = count(1)
         self._chain = ""
@@ -57,8 +62,24 @@ class AcmeServer(HTTPServer):
     def _on_nonce(self, _payload: None) -> Reply:
         return 200, ""
 
-    def _on_account(self, _payload: Any) -> Reply:
+    def _on_account(self, payload: Any) -> Reply:
+        if self.signer in self.accounts:
+            return 200, {"status": "valid"}
+        if payload.get("onlyReturnExisting"):
+            return 400, problem("accountDoesNotExist", "no account has this key")
+        self.accounts.append(self.signer)
         return 201, {"status": "valid"}
+
+    def authenticate(self, signed: dict[str, str]) -> Reply | None:
+        header = json.loads(_decode(signed["protected"]))
+        self.nonces.remove(header["nonce"])
+        if "kid" in header and (index := int(header["kid"].rpartition("/")[2])) >= len(self.accounts):
+            return 400, problem("accountDoesNotExist", f"Account {header['kid']} not found")
+        self.signer = self.accounts[index] if "kid" in header else header["jwk"]
+        message, key = f"{signed['protected']}.{signed['payload']}".encode(), jwk.JWK.from_json(self.signer).key
+        if not jwa.ES256.verify(key, message, _decode(signed["signature"])):
+            return 400, problem("malformed", "JWS verification error")
+        return None
 
     def _on_new_order(self, _payload: Any) -> Reply:
         if not self.posts or self._status() != "pending":
@@ -114,6 +135,8 @@ class AcmeServer(HTTPServer):
         return "valid" if self.failure is None else "invalid"
 
     def link(self, endpoint: str) -> str:
+        if endpoint == "account" and self.signer in self.accounts:
+            return f"{self.url}/account/{self.accounts.index(self.signer)}"
         return f"{self.url}/{endpoint}/{len(self.posts)}"
 
 
@@ -127,12 +150,13 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         signed = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        self.server.nonces.remove(json.loads(_decode(signed["protected"]))["nonce"])
-        self._serve(json.loads(_decode(signed["payload"])) if signed["payload"] else None)
+        self._serve(
+            json.loads(_decode(signed["payload"])) if signed["payload"] else None, self.server.authenticate(signed)
+        )
 
-    def _serve(self, payload: Any) -> None:
+    def _serve(self, payload: Any, refusal: Reply | None = None) -> None:
         server, endpoint = self.server, self.path.split("/")[1]
-        if (reply := server.respond(endpoint, payload)) is None:
+        if (reply := refusal or server.respond(endpoint, payload)) is None:
             return
         status, body = reply
         nonce = urlsafe_b64encode(next(server.serials).to_bytes(12)).decode()

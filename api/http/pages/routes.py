@@ -175,7 +175,10 @@ class Pages:
             return page._replace(usage=usage_graphs(resource, points, tx.now))
 
         def reported(tx: Tx) -> Hashable:
-            if not presenter_class(kind.name).runs_instances:
+            presenter = presenter_class(kind.name)
+            if presenter.measured_columns:
+                return presenter.read_measurements(tx)(stored.get(tx, ref))
+            if not presenter.runs_instances:
                 return ()
             uid = stored.get(tx, ref).uid
             return *(tail.text for tail in nodes.list_log_tails(tx, uid)), read_usage(tx, uid=uid).get(uid)

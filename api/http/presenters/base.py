@@ -37,6 +37,13 @@ COMMON_STATUS_FIELDS = {
 """Status field names by display label. Custom kinds' fields use their wire names."""
 
 
+Measurements = Callable[[Any], tuple[str, ...]]
+
+
+def no_measurements(_resource: object) -> tuple[str, ...]:
+    return ()
+
+
 class Sources(NamedTuple):
     """Data sources that a presenter can use in addition to the store."""
 
@@ -84,11 +91,18 @@ class Presenter(Generic[R]):
     """The heading for the resource's children on its web page."""
     route_kinds: ClassVar[tuple[str, ...]] = ()
     """The kinds of children that its web page lists as routes instead."""
+    measured_columns: ClassVar[tuple[tuple[str, str], ...]] = ()
+    """The names and descriptions of extra `get` columns, whose values change without a new revision."""
 
     def __init__(self, resource: R, now: float) -> None:
         self.resource = resource
         self.now = now
         self.ready = health_of(resource)
+
+    @classmethod
+    def read_measurements(cls, _tx: Tx, /) -> Measurements:
+        """Return a function that gives a resource's cells in `measured_columns`."""
+        return no_measurements
 
     def where(self, _tiers: Tiers, /) -> str:
         """Return the value of the WHERE column."""

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
-from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
+from rmctl.api.http.presenters import requests
+from rmctl.api.http.presenters.base import Findings, Measurements, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.report import Fact, Section
+from rmctl.api.http.route_requests import read_load
 from rmctl.resources.commands import command, set_secret
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.address import Address
@@ -19,6 +22,11 @@ from rmctl.store.db.transaction import Tx
 
 class RoutePresenter(Presenter[Route]):
     kind = "route"
+    measured_columns = requests.COLUMNS
+
+    @classmethod
+    def read_measurements(cls, tx: Tx) -> Measurements:
+        return partial(requests.request_cells, edge=read_load(tx))
 
     def where(self, _tiers: Tiers) -> str:
         return f"{self.resource.spec.bundle}/{self.resource.spec.job}"
@@ -51,6 +59,9 @@ class RoutePresenter(Presenter[Route]):
         if (issuance := route.status.issuance) is not None and issuance.state != "Valid":
             yield Fact("Issuance", f"{issuance.state}: {issuance.message}")
 
+    def details(self, tx: Tx) -> Iterable[Section]:
+        return (requests.requests_section(self.resource, read_load(tx)),)
+
     def explain(self, _tx: Tx, _sources: Sources) -> Findings:
         route, issuance = self.resource, self.resource.status.issuance
         if issuance is not None and issuance.retry_at is not None:
@@ -64,7 +75,7 @@ class RoutePresenter(Presenter[Route]):
             "NoBackend": command("why", Ref("bundle", route.spec.bundle, route.project)),
             "NoEdge": "rmctl get edges",
             "Unreachable": "rmctl get addresses",
-            "Serving": command("logs", proxy),
+            "Serving": command("logs", route.ref if route.spec.host else proxy),
         }
         return Findings([], tuple(filter(None, [steps.get(self.ready.reason)])))
 

@@ -99,6 +99,10 @@ class OutputReader:
         self._reconnect_reads = 0
 
     @property
+    def since(self) -> float:
+        return self._command.since
+
+    @property
     def is_awaiting_node(self) -> bool:
         """True while it is too early to give up the output after a cursor, although the node has not responded."""
         return self._reconnect_reads > 0

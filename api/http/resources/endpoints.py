@@ -103,7 +103,14 @@ class ResourceRoutes(RouteGroup):
             metadata["remainingItemCount"] = page.remaining
         if as_table:
             now, include = self._services.now(), included_objects(request)
-            table = tables.table(page.documents, now=now, include=include, metadata=metadata, tiers=tiers)
+            table = tables.table(
+                page.documents,
+                now=now,
+                include=include,
+                metadata=metadata,
+                tiers=tiers,
+                measured=await self._measured(kind),
+            )
             return messages.json_response(table, warnings=warnings)
         list_envelope = {"kind": f"{kind.name}List", "apiVersion": API_VERSION, "metadata": metadata}
         return messages.list_response(list_envelope, page.items, warnings=warnings)
@@ -243,14 +250,22 @@ class ResourceRoutes(RouteGroup):
         """Return the tier names needed to render a table of this kind."""
         return await self._threads.read(read_tiers) if presenter_class(kind.name).needs_tiers else NO_TIERS
 
+    async def _measured(self, kind: Kind) -> tables.Measured:
+        """A watch has no such columns, because it sends a row only when the resource changes."""
+        if not presenter_class(kind.name).measured_columns:
+            return tables.UNMEASURED
+        return await self._threads.read(lambda tx: tables.read_measured(tx, kind.name))
+
     async def _respond(
         self, request: Request, document: Document, code: int = 200, warnings: Warnings = ()
     ) -> Response:
         if tables.accepts_table(request.headers.get("accept", "")):
-            tiers = await self._tiers(kind_of(request))
+            tiers, measured = await self._tiers(kind_of(request)), await self._measured(kind_of(request))
             now, include = self._services.now(), included_objects(request)
             facts = messages.caller(request).is_limited
-            document = tables.single_row_table(document, now=now, include=include, tiers=tiers, facts=facts)
+            document = tables.single_row_table(
+                document, now=now, include=include, tiers=tiers, facts=facts, measured=measured
+            )
         return messages.json_response(document, code, warnings=warnings)
 
 

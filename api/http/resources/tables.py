@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.presenters.base import NO_TIERS, Presenter, Tiers
+from rmctl.api.http.presenters.base import NO_TIERS, Measurements, Presenter, Tiers, no_measurements
+from rmctl.api.http.presenters.registry import presenter_class
 from rmctl.api.http.summary import presenter_of
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant
 from rmctl.resources.names import to_display_name
+from rmctl.store.db.transaction import Tx
 
 Include = Literal["Metadata", "Object", "None"]
 MAX_CELL_LENGTH = 2000
@@ -34,6 +36,21 @@ def accepts_table(accept: str) -> bool:
     return False
 
 
+class Measured(NamedTuple):
+    """A kind's extra columns. They come last, so that the other cells keep their positions."""
+
+    columns: Sequence[tuple[str, str]] = ()
+    cells: Measurements = no_measurements
+
+
+UNMEASURED = Measured()
+
+
+def read_measured(tx: Tx, kind: str) -> Measured:
+    presenter = presenter_class(kind)
+    return Measured(presenter.measured_columns, presenter.read_measurements(tx))
+
+
 def table(
     documents: Sequence[Document],
     *,
@@ -41,22 +58,30 @@ def table(
     include: Include = "Metadata",
     metadata: Document | None = None,
     tiers: Tiers = NO_TIERS,
+    measured: Measured = UNMEASURED,
 ) -> Document:
     """Render resources as a Table. `now` is in Unix seconds."""
+    columns = (*COLUMNS, *((name, description, "") for name, description in measured.columns))
     return {
         "kind": "Table",
         "apiVersion": "meta.k8s.io/v1",
         "metadata": metadata or {},
         "columnDefinitions": [
             {"name": name, "type": "string", "format": format_, "description": description, "priority": 0}
-            for name, description, format_ in COLUMNS
+            for name, description, format_ in columns
         ],
-        "rows": [_row(document, presenter_of(document, now), include, tiers) for document in documents],
+        "rows": [_row(document, presenter_of(document, now), include, tiers, measured) for document in documents],
     }
 
 
 def single_row_table(
-    document: Document, *, now: float, include: Include = "Metadata", tiers: Tiers = NO_TIERS, facts: bool = False
+    document: Document,
+    *,
+    now: float,
+    include: Include = "Metadata",
+    tiers: Tiers = NO_TIERS,
+    facts: bool = False,
+    measured: Measured = UNMEASURED,
 ) -> Document:
     """Render a single resource as a Table whose row includes a `sentence`. A watch bookmark has no rows.
 
@@ -67,20 +92,20 @@ def single_row_table(
     if "name" not in document["metadata"]:
         return table([], now=now, metadata=metadata)
     presenter = presenter_of(document, now)
-    row = {**_row(document, presenter, include, tiers), "sentence": presenter.headline()}
+    row = {**_row(document, presenter, include, tiers, measured), "sentence": presenter.headline()}
     if facts:
         row["facts"] = [fact.document for fact in presenter.facts()]
-    return {**table([], now=now, metadata=metadata), "rows": [row]}
+    return {**table([], now=now, metadata=metadata, measured=measured), "rows": [row]}
 
 
-def _row(document: Document, presenter: Presenter[Any], include: Include, tiers: Tiers) -> Document:
+def _row(document: Document, presenter: Presenter[Any], include: Include, tiers: Tiers, measured: Measured) -> Document:
     metadata = document["metadata"]
     summary = presenter.summary(tiers)
     created = metadata.get("creationTimestamp")
     age = format_age(presenter.now - instant(created)) if created else "<unknown>"
     name = to_display_name(document["kind"], metadata["name"])
     cells: list[Any] = [name, summary.ready, summary.reason, age, summary.where, cell(summary.detail)]
-    row = {"cells": cells, "object": object_of(document, include)}
+    row = {"cells": [*cells, *measured.cells(presenter.resource)], "object": object_of(document, include)}
     return {**row, "stalled": True} if presenter.is_stalled else row
 
 

@@ -222,7 +222,9 @@ def _failure(route: Route, status: RouteStatus, now: float) -> Condition | None:
 
 
 def _events(before: RouteStatus, after: RouteStatus) -> tuple[Event, ...]:
-    if (new := after.certificate) is not None and new != before.certificate:
+    if (new := after.certificate) is not None and (
+        before.certificate is None or new.digest != before.certificate.digest
+    ):
         message = f"has a certificate from {new.issuer}, valid until {rfc3339(new.not_after)}"
         return (Event("CertificateStored", message),)
     if after.issuance and after.issuance.failures > (before.issuance.failures if before.issuance else 0):

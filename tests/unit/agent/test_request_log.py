@@ -9,12 +9,15 @@ from http.client import HTTPConnection
 
 import pytest
 
-from rmctl.agent.jobs import proxies
+from rmctl.agent.jobs import logs, proxies, requests
+from rmctl.agent.jobs.requests import RequestCounter, read_route
 from rmctl.agent.proxy_programs import command_of
+from rmctl.agent.shim.output import Writer
 from rmctl.controllers.providers.proxy_config import proxy_files
 from rmctl.resources.records.requests import parse_requests, without_requests
 from tests.support.waiting import until
 
+START = 1_700_000_000
 APP = """
 frontend app
     bind fd@{fd}
@@ -23,8 +26,8 @@ frontend app
 """
 
 
-def a_line(route="shop", *, at=1000.0, job="shop.primary.web", weight=1, status=200, ms=7, state="----", path="/"):
-    fields = (f"rq {1_800_000_000_000 + round(at * 1000)}", route, f"{job}_0", weight, status, ms, 80, state)
+def a_line(route="shop", *, at=1, job="shop.primary.web", weight=1, status=200, ms=7, state="----", path="/"):
+    fields = (f"rq {(START + at) * 1000}", route, f"{job}_0", weight, status, ms, 80, state)
     return " ".join(map(str, (*fields, f'192.0.2.1 GET "{path}"\n'))).encode()
 
 
@@ -68,14 +71,14 @@ def test_haproxy_logs_the_requests_of_routes_without_their_query(tmp_path, shows
         send('/a"b?token=secret')
         send("/broken")
         send("/", "down.example.com")
-        requests = until(lambda: list(parse_requests(read())), lambda logged: len(logged) >= 3)
+        lines = until(lambda: list(parse_requests(read())), lambda logged: len(logged) >= 3)
         assert without_requests(read(), is_truncated=False) == b""
-    assert [(each.route_uid, each.job, each.weight, each.status) for each in requests] == [
+    assert [(each.route_uid, each.job, each.weight, each.status) for each in lines] == [
         ("shop", "shop.primary.web", 1, 200),
         ("shop", "shop.primary.web", 1, 500),
         ("down", "", 1, 503),
     ]
-    assert requests[0].client_text == ('192.0.2.1 GET "/a#22b"' if shows_clients else "- GET -")
+    assert lines[0].client_text == ('192.0.2.1 GET "/a#22b"' if shows_clients else "- GET -")
 
 
 @pytest.mark.needs("haproxy")
@@ -88,9 +91,9 @@ def test_a_busy_route_logs_every_error_and_a_sample_whose_weights_add_up(tmp_pat
             send("/last")
             sent += 1
         send("/", "down.example.com")
-        *requests, _ = until(lambda: list(parse_requests(read())), lambda logged: logged[-1].route_uid == "down")
-    served = [each.weight for each in requests if each.status == 200]
-    assert [each.weight for each in requests if each.status == 500] == [1] * 20
+        *lines, _ = until(lambda: list(parse_requests(read())), lambda logged: logged[-1].route_uid == "down")
+    served = [each.weight for each in lines if each.status == 200]
+    assert [each.weight for each in lines if each.status == 500] == [1] * 20
     assert (1980 < sum(served) <= sent, len(served) < 1980) == (True, True)
 
 
@@ -104,3 +107,55 @@ def test_a_proxys_notices_are_separated_from_its_requests():
     output = line[20:] + b"[NOTICE] one\n" + line + b"[WARNING] " + line + b"two\n" + line[:-3]
     assert without_requests(output, is_truncated=True) == b"[NOTICE] one\n[WARNING] two\n"
     assert len(list(parse_requests(output))) == 2
+
+
+def a_log(directory, instance="one", keep=1 << 20):
+    facts = {"uid": "proxy", "instance": instance, "attempt": 1}
+    return Writer(str(directory), {"folder": str(directory / "logs"), "keep": keep, "facts": facts, "secrets": []})
+
+
+def summary(counts):
+    return {(each.route_uid, each.job): list(each.by_status_class) for each in counts}
+
+
+def test_each_request_is_counted_once_across_samples_files_and_instances(tmp_path):
+    counter, first, line = RequestCounter(START), a_log(tmp_path, keep=8000), a_line(weight=3)
+    first.write(a_line(at=-1) + line * 20 + line[:30])
+    counter.sample(tmp_path / "logs", START + 10)
+    first.write(line[30:] + line * 29 + a_line("blog", job="blog.primary.web", status=502))
+    a_log(tmp_path, "two").write(a_line(status=101, ms=90_000))
+    sample = counter.sample(tmp_path / "logs", START + 20)
+    assert summary(sample.totals) == {("shop", ""): [1, 150, 0, 0, 0], ("blog", ""): [0, 0, 0, 0, 1]}
+    shop = next(each for each in sample.recent if each.job == "shop.primary.web")
+    assert (list(shop.by_duration), shop.milliseconds) == ([0, 150] + [0] * 11, 1050)
+    assert (sample.recent_seconds, sample.incomplete) == (20, False)
+
+    later = counter.sample(tmp_path / "logs", START + 80)
+    assert (summary(later.totals), summary(later.recent), later.recent_seconds) == (summary(sample.totals), {}, 60)
+    assert summary(counter.sample(tmp_path / "logs", START + 90_000).totals) == {}
+
+
+@pytest.mark.parametrize(("keep", "limit"), [(1 << 20, 1000), (4000, 1 << 20)], ids=["too much", "discarded"])
+def test_a_sample_that_skips_lines_is_incomplete(tmp_path, monkeypatch, keep, limit):
+    monkeypatch.setattr(logs, "MAX_CHUNK_BYTES", limit)
+    monkeypatch.setattr(requests, "MAX_BYTES_PER_SAMPLE", limit)
+    counter, log = RequestCounter(START), a_log(tmp_path, keep=keep)
+    log.write(a_line())
+    counter.sample(tmp_path / "logs", START + 10)
+    log.write(a_line() * 200)
+    assert counter.sample(tmp_path / "logs", START + 20).incomplete
+    log.write(a_line())
+    sample = counter.sample(tmp_path / "logs", START + 80)
+    assert (sample.incomplete, summary(sample.recent)) == (False, {("shop", "shop.primary.web"): [0, 1, 0, 0, 0]})
+
+
+@pytest.mark.parametrize("last_lines", [None, 0, 1, 30, 41])
+def test_a_read_returns_whole_lines_of_one_route(tmp_path, monkeypatch, last_lines):
+    monkeypatch.setattr(logs, "MAX_CHUNK_BYTES", 500)
+    own = [a_line(path=f"/{number}") for number in range(40)]
+    a_log(tmp_path, keep=12_000).write(b"".join(line + a_line("blog", path="/shop") for line in own))
+    files, data, chunk = logs.list_files(tmp_path / "logs"), b"", logs.LogChunk(b"", "", at_end=False)
+    while not chunk.at_end:
+        chunk = read_route(files, "shop", chunk.position, 0.0, last_lines)
+        data += chunk.data
+    assert (len(files) > 1, data) == (True, b"".join(own if last_lines is None else own[max(0, 40 - last_lines) :]))

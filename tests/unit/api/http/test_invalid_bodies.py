@@ -96,6 +96,7 @@ EXAMPLES = {
 }
 IGNORES_BODY = {
     *action("reconcile", None),
+    *action("renew", None),
     *(("POST", f"{API}/{path}") for path in ("queue/rebuild", "server/resume", "server/stop", "backup")),
     ("POST", roles.USER_REVIEWS),
     ("DELETE", f"{roles.SECRETS}/{{name}}"),

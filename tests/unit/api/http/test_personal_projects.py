@@ -120,7 +120,7 @@ ROUTES = {
         GET:/namespaces/{project}/jobs/{name}/tasks GET:/namespaces/{project}/{plural}
         GET:/namespaces/{project}/{plural}/{name} GET:/namespaces/{project}/{plural}/{name}/history
         GET:/namespaces/{project}/{plural}/{name}/why POST:/plan GET:/queue GET:/runs GET:/ui GET:/ui/
-        GET:/server/incidents
+        GET:/server/incidents GET:/namespaces/{project}/routes/{name}/log
         GET:/ui/job/{name}/log GET:/ui/job/{name}/log/text GET:/ui/kinds GET:/ui/runs GET:/ui/runs/{run}
         GET:/ui/{kind}/{name} GET:/ui/{plural} GET:/undo/guards/{id} GET:/workload GET:/{plural}
     """,
@@ -135,14 +135,14 @@ ROUTES = {
         GET:/api/v1/nodes GET:/api/v1/nodes/{name} GET:/audit/capacity GET:/audit/records GET:/backup
         GET:/decisions/{event} GET:/jobs/{name}/log GET:/jobs/{name}/tasks GET:/metrics GET:/metrics/jobs
         GET:/server/members GET:/survival GET:/ui/cost GET:/ui/fleet GET:/ui/moves GET:/{plural}/{name}
-        GET:/{plural}/{name}/history GET:/{plural}/{name}/why
+        GET:/{plural}/{name}/history GET:/{plural}/{name}/why GET:/routes/{name}/log
     """,
     "operator admin": """
         POST:/{plural}/{name}/control
         PATCH:/api/v1/nodes/{name} POST:/nodes/drain POST:/nodes/interrupt POST:/nodes/uncordon
         DELETE,PATCH,PUT:/{plural}/{name} POST:/{plural}/{name}/operation POST:/{plural}/{name}/promote
         POST:/{plural}/{name}/reconcile POST:/{plural}/{name}/scale POST:/{plural}/{name}/stream
-        POST:/{plural}/{name}/switch
+        POST:/{plural}/{name}/switch POST:/{plural}/{name}/renew
     """,
     "admin": """
         POST:/backup POST:/backup/kept POST:/definitions/workbench GET:/diagnosis POST:/effects/resolve
@@ -155,6 +155,7 @@ ROUTES = {
         HEAD,PUT:/namespaces/{project}/blobs/sha256:{hash} PUT:/namespaces/{project}/secrets/{name}/{key}
         POST:/namespaces/{project}/{plural}/{name}/operation POST:/namespaces/{project}/{plural}/{name}/promote
         POST:/namespaces/{project}/{plural}/{name}/scale POST:/namespaces/{project}/{plural}/{name}/switch
+        POST:/namespaces/{project}/{plural}/{name}/renew
     """,
 }
 """Who gets past each route's guard, given ana's project. What a request's body may change is tested below."""
