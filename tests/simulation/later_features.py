@@ -10,6 +10,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
+from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.kinds.node import Node
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -112,3 +113,25 @@ def image_volumes(mix: EverythingMix) -> None:
 def shared_host(mix: EverythingMix) -> None:
     """A second route has the same host, and must share its certificate instead of ordering another."""
     mix.web["routes"].append(mix.web["routes"][0] | {"path": "/api"})
+
+
+@register(TRAITS, 0.4, requires=("image",))
+def pulled_tag(mix: EverythingMix) -> None:
+    """`apply --pull` finds that the tag has moved, while the nodes still have the old image under it."""
+    world = mix.world
+
+    def pull() -> None:
+        world.scheduler.sleep(mix.pick(0.0, 10.0))
+        digest = world.registry.push(mix.web["image"])
+        mix.web["pulled"] = {"image": mix.web["image"], "digest": digest, "at": "2030-01-01T00:00:00Z"}
+        mix.apply()
+        world.scheduler.sleep(mix.pick(5.0, 25.0))
+        jobs = (job for job in world.watcher.jobs.values() if job.spec.pulled)
+        updated = {job.status.instance_id for job in jobs if job.status.run_fingerprint == run_fingerprint(job.spec)}
+        processes = (process for node in world.nodes for process in node.machine.alive())
+        for process in [each for each in processes if each.command.instance in updated]:
+            world.counts["instances of a pulled image"] += 1
+            if process.image_digest != digest:
+                world.fail(f"{process.command.job} runs {process.image_digest}, although {digest} was pulled")
+
+    mix.openings.append(pull)

@@ -294,6 +294,7 @@ def _pin_key(
         release,
         *fields,
         blobs,
+        work.pulled,
         tuple(container.volumes),
         container.cap_add,
         spec.network,
