@@ -35,10 +35,10 @@ from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.cgroup_source import check_cgroups
 from rmctl.agent.jobs.cleanup import shut_down
 from rmctl.agent.jobs.permissions import Permissions
-from rmctl.agent.jobs.published_ports import PublishedPorts
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.notices import MetadataService, NoticeWatcher, parse_address
+from rmctl.agent.published_ports import PublishedPorts
 from rmctl.agent.ranks import Ranks
 from rmctl.agent.server import identity
 from rmctl.agent.server.commands import CommandExecutor
