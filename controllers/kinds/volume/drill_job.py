@@ -42,7 +42,7 @@ INHERITED_FIELDS = {
 }
 INHERITED_OPTIONS = {
     *("entrypoint", "login", "user", "hostname", "shm_mib", "tmpfs", "ulimits"),
-    *("cap_drop", "no_new_privileges", "read_only", "init"),
+    *("cap_drop", "no_new_privileges", "read_only", "init", "cpu_limit", "pids_limit"),
 }
 """Whatever is not listed is withheld from the drill, and so is every new field."""
 
