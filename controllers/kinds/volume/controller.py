@@ -38,8 +38,8 @@ def _volumes_of_job(tx: Tx, job: Job) -> list[Ref]:
 
 def _use_of(job: Job) -> tuple[object, ...]:
     status = job.status
-    place = status.phase, status.node, is_serving(job), status.move is None
-    return job.generation, job.deleting, place, status.volumes, status.image_volumes, status.protection
+    data = status.volumes, status.image_volumes, bool(status.image_volumes and status.move)
+    return job.generation, job.deleting, status.phase, status.node, is_serving(job), data, status.protection
 
 
 def _volumes_of_bundle(_tx: Tx, bundle: Bundle) -> list[Ref]:
