@@ -168,6 +168,8 @@ class StartRequest:
     account: Account | None = None
     """The owner's account on this node, as it was when the job was admitted."""
     submit_dir: str = ""
+    after: tuple[str, ...] = ()
+    """The jobs of its replica that a shutdown stops after it. Stored separately, so that older agents can adopt it."""
 
     @property
     def key(self) -> JobKey:
@@ -206,7 +208,7 @@ class StartRequest:
         return {
             name: _field_to_document(value)
             for name, value in vars(self).items()
-            if name not in unused or value != unused[name]
+            if name != "after" and (name not in unused or value != unused[name])
         }
 
 
@@ -298,6 +300,7 @@ def from_wire(start: wire.Start) -> StartRequest:
         readiness=_probe(start.readiness) if start.HasField("readiness") else None,
         liveness=_probe(start.liveness) if start.HasField("liveness") else None,
         stop_grace_seconds=start.stop_grace_seconds,
+        after=tuple(start.after),
         on_disconnect=start.on_disconnect or "replace",
         takes_over=start.takes_over,
         container=Container(

@@ -41,8 +41,12 @@ def page(text: str) -> str:
     circumstances = table("circumstance", "also bypasses", CIRCUMSTANCES.values())
     draining = "; ".join(terms.description for terms in CAUSES.values() if terms.drains)
     requests = textwrap.fill(f"Only these causes wait for a routed job's open requests: {draining}.", 120)
+    unordered = "; ".join(terms.description for terms in CAUSES.values() if not terms.is_ordered)
+    unordered += "; fencing; a time limit; an expired deadline"
+    order = textwrap.fill(f"These causes do not wait for the job's dependents to exit: {unordered}.", 120)
     before, _, rest = text.partition(BEGIN)
-    return before + "\n".join((BEGIN, "", *causes, "", *circumstances, "", requests, "", END)) + rest.partition(END)[2]
+    lines = (BEGIN, "", *causes, "", *circumstances, "", requests, "", order, "", END)
+    return before + "\n".join(lines) + rest.partition(END)[2]
 
 
 if __name__ == "__main__":

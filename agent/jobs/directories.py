@@ -94,6 +94,14 @@ class InstanceDirectory:
     def read_request(self) -> Document | None:
         return read_json(self._file("instance.json"))
 
+    def set_dependencies(self, jobs: tuple[str, ...]) -> None:
+        """Record which jobs a shutdown stops after this instance. A power loss ends it, so this needs no sync."""
+        if jobs:
+            replace_json(self._file("after.json"), {"jobs": jobs}, sync="none")
+
+    def dependencies(self) -> tuple[str, ...]:
+        return tuple((read_json(self._file("after.json")) or {}).get("jobs", ()))
+
     def shim(self) -> ShimFile | None:
         record = read_json(self._file("shim.json"))
         return None if record is None else ShimFile(**record)

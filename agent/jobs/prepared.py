@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 
 import structlog
 from anyio import to_thread
@@ -44,6 +44,7 @@ class PreparedFiles:
         """Save on a best-effort basis. After a failure, the instance can still start unless the agent restarts."""
         document = {
             "order": request.to_document(),
+            "after": request.after,
             "env": prepared.env,
             "secrets": dict(prepared.secrets),
             "files": [asdict(file) for file in prepared.files],
@@ -58,7 +59,7 @@ class PreparedFiles:
         documents = await to_thread.run_sync(lambda: [read_json(path / FILE) for path in self._memory.list_all()])
         return [
             (
-                from_document(saved["order"]),
+                replace(from_document(saved["order"]), after=tuple(saved.get("after", ()))),
                 Prepared(saved["env"], saved["secrets"], tuple(JobFile(**file) for file in saved["files"])),
             )
             for saved in documents

@@ -395,6 +395,7 @@ def _start(command: StartJob) -> wire.Start:
         readiness=None if spec.readiness is None else _probe(spec.readiness),
         liveness=None if spec.liveness is None else _probe(spec.liveness),
         stop_grace_seconds=spec.stop_grace_seconds,
+        after=command.after,
         on_disconnect=spec.on_disconnect,
         run_as=spec.run_as or "",
         gpu_index=command.gpu_index,

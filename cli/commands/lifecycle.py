@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.fetching import fetch, find_jobs
+from rmctl.cli.client.fetching import dependents_first, fetch, find_jobs
 from rmctl.cli.client.kinds import MIGRATION, NODE
 from rmctl.cli.client.name_lookup import bundle_or_targets, find_targets
 from rmctl.cli.client.patching import patch, patch_resource, print_changed
@@ -90,7 +90,8 @@ def stop(
     if now:
         changes["restartedAt"] = rfc3339(session.now())
     targets = find_jobs(session, names, manual=True)
-    jobs = [patch(session, target, changes) for target in targets]
+    patched = {job: patch(session, job, changes) for job in (dependents_first(session, targets) if now else targets)}
+    jobs = [patched[target] for target in targets]
     if output_format:
         emit_all(jobs, output_format)
         return 0

@@ -22,6 +22,7 @@ from rmctl.controllers.planning.traffic_preview import EdgeDrainPreview
 from rmctl.controllers.scheduling.placement_requests import owner_of
 from rmctl.controllers.scheduling.queue_messages import name_victims, victims_of
 from rmctl.controllers.workloads import disruption
+from rmctl.controllers.workloads.disruption import co_located
 from rmctl.controllers.workloads.stop_time import longest_stop
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
@@ -287,10 +288,12 @@ def _obstacle_warning(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle
 
 def _slow_stop_warning(seen: ObservedJob, terms: DrainContext) -> str:
     """Return a warning if the job's stop can take longer than the drain's timeout."""
-    stop = None if seen.job is None else longest_stop(seen.job)
+    stop = None if seen.job is None else longest_stop(seen.job, co_located(seen.job, seen.siblings))
     if stop is None or stop.seconds <= terms.timeout_seconds:
         return ""
     fields = "drainSeconds and stopGraceSeconds" if stop.wait_seconds else "stopGraceSeconds"
+    if stop.dependents_seconds:
+        fields += ", including the jobs that stop before it"
     lasts = f"longer than the drain timeout of {format_duration(terms.timeout_seconds)}"
     return f"may take {format_duration(stop.seconds)} to stop ({fields}), {lasts}"
 

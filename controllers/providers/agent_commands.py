@@ -82,6 +82,8 @@ class StartRequest:
     leader_address: str = ""
     """For a member of a gang, the address of rank 0."""
     leader_port: int | None = None
+    after: tuple[str, ...] = ()
+    """The jobs of its replica that it depends on, directly or not. A node's shutdown stops them after it."""
 
     def to_document(self) -> Document:
         """Defaults are omitted, so a new field does not change the fingerprint of existing effects."""

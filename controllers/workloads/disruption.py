@@ -66,6 +66,10 @@ class Request:
         return CAUSES[self.cause].drains
 
     @property
+    def is_ordered(self) -> bool:
+        return CAUSES[self.cause].is_ordered
+
+    @property
     def is_unconditional(self) -> bool:
         return self.committed or CAUSES[self.cause].waives == ALL_RULES
 

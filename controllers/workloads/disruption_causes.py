@@ -1,4 +1,4 @@
-"""Every cause for which an instance is disrupted, the rules that it waives, and whether it waits for open requests.
+"""Every cause for which an instance is disrupted, the rules that it waives, and what its stop waits for.
 
 `docs/disruption_table.py` generates the manual's table from these declarations.
 """
@@ -28,6 +28,7 @@ Cause = Literal[
     "colocation",
     "preemption",
     "stop",
+    "endTime",
     "scaleDown",
     "deletion",
     "eviction",
@@ -51,6 +52,8 @@ class CauseTerms(NamedTuple):
     description: str
     drains: bool = False
     """Whether SIGTERM waits for open requests. Any other cause also ends a wait that is in progress."""
+    is_ordered: bool = True
+    """Whether the stop waits for the replica's jobs that depend on this one, if they are stopping too."""
 
 
 class CircumstanceTerms(NamedTuple):
@@ -86,29 +89,38 @@ CAUSES: Mapping[Cause, CauseTerms] = {
         "restart", PEER_RULES | {"Protected"}, "joining a co-located job that had to leave the node", drains=True
     ),
     "preemption": CauseTerms(
-        "eviction", PEER_RULES | {"RunningToCompletion", "UpdateBlocked"}, "preemption of a preemptible job"
+        "eviction",
+        PEER_RULES | {"RunningToCompletion", "UpdateBlocked"},
+        "preemption of a preemptible job",
+        is_ordered=False,
     ),
-    "stop": CauseTerms(
-        "stop", ALL_RULES, "`rmctl stop --now`, a cancellation, a requeue, `endDateTime`, `rmctl restart --all`"
-    ),
+    "stop": CauseTerms("stop", ALL_RULES, "`rmctl stop --now`, a cancellation, a requeue, `rmctl restart --all`"),
+    "endTime": CauseTerms("stop", ALL_RULES, "`endDateTime`", is_ordered=False),
     "scaleDown": CauseTerms("deletion", ALL_RULES, "a lower `count`, the removal of an entry", drains=True),
     "deletion": CauseTerms("deletion", ALL_RULES, "a deletion"),
     "eviction": CauseTerms(
         "eviction",
         ALL_RULES,
         "`rmctl evict`, a forced drain that has timed out, a forced migration of a run, the end of a reservation",
+        is_ordered=False,
     ),
-    "nextRun": CauseTerms("schedule", ALL_RULES, "a cron job's next run, with `overlap: replace`"),
-    "gang": CauseTerms("restart", ALL_RULES, "a restart of the job's gang"),
+    "nextRun": CauseTerms("schedule", ALL_RULES, "a cron job's next run, with `overlap: replace`", is_ordered=False),
+    "gang": CauseTerms("restart", ALL_RULES, "a restart of the job's gang", is_ordered=False),
     # The switch has passed the gate or could not wait, and clients cannot reconnect until the job has closed.
     "demotion": CauseTerms(
-        "restart", ALL_RULES - {"UpdateBlocked"}, "`onDemotion: restart`, once the bundle has switched"
+        "restart",
+        ALL_RULES - {"UpdateBlocked"},
+        "`onDemotion: restart`, once the bundle has switched",
+        is_ordered=False,
     ),
     "volumeData": CauseTerms(
         "restart", ALL_RULES, "a volume's restore, import, reset or adoption, an unclaimed copy", drains=True
     ),
     "notRunning": CauseTerms(
-        "restart", ALL_RULES, "giving up an instance that has not started, has exited, or has rejected its tasks"
+        "restart",
+        ALL_RULES,
+        "giving up an instance that has not started, has exited, or has rejected its tasks",
+        is_ordered=False,
     ),
 }
 

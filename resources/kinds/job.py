@@ -695,7 +695,7 @@ class FailedReplacement(Frozen):
 
 
 class PendingStop(Frozen):
-    """An instance that keeps running until its address has been removed from other jobs' ready lists."""
+    """An instance that keeps running until it has left other jobs' ready lists, and its dependents have exited."""
 
     instance: str
     """The ID of the instance."""
@@ -707,6 +707,12 @@ class PendingStop(Frozen):
     """When all of those jobs were confirmed as signalled. The instance is stopped one second later."""
     drains: bool = False
     """Whether the stop will then wait for the instance's open connections."""
+    ordered: bool = False
+    """Whether the stop waits for the replica's jobs that depend on this one, if they are stopping too."""
+    dependents: tuple[str, ...] = ()
+    """The jobs that must exit first, as BUNDLE/ROLE/JOB."""
+    deadline: Instant | None = None
+    """When the instance is stopped even if they have not exited. Unset while its node is disconnected."""
 
 
 class JobStatus(Status):
@@ -756,7 +762,7 @@ class JobStatus(Status):
     active_instance: str | None = None
     """With `onDemotion: restart`, the latest instance that has run while its replica was active."""
     pending_stops: tuple[PendingStop, ...] = ()
-    """The instances that will be stopped once other jobs have reloaded their ready lists."""
+    """The instances that will be stopped once other jobs have reloaded their ready lists, or have exited."""
     hold_until: Instant | None = None
     """Set while the job's routes hold requests for its next instance: when the hold times out."""
     gpu_index: int | None = None

@@ -349,3 +349,18 @@ def test_a_scaled_service_shares_its_node_and_a_backup_replica_has_its_own_netwo
     shop.ok("apply", "-f", "-", "--wait", "--timeout", "90s", stdin=bundle)
     assert {*shop.statuses("node").values(), *shop.statuses("node", "backup").values()} == {"main", "spare"}
     assert [len(host.networks()) for host in fleet.hosts.values()] == [1, 1]
+
+
+def test_a_service_can_use_its_database_while_both_are_stopped(shop: Project) -> None:
+    """`worker` sorts after `db`, so it is not stopped first by accident."""
+    worker = f"""\
+  worker:
+    image: {IMAGE}
+    depends_on: [db]
+    command: sh -c 'trap "sleep 2; echo last request to $$(timeout 3 wget -qO- db); exit" TERM; sleep 1000 & wait'
+"""
+    shop.write(rest=worker)
+    shop.apply()
+    shop.ok("stop", "shop", "--now")
+    until(lambda: set(shop.statuses("phase").values()), lambda phases: phases == {"dormant"})
+    assert "last request to db" in shop.ok("logs", "shop/worker")

@@ -67,6 +67,31 @@ def test_stop_jobs_gives_each_job_its_own_grace_period(fleet: Fleet) -> None:
     assert after_restart(fleet, "stubborn") == ("nodeShutdown", None, signal.SIGKILL, 0)
 
 
+def test_stop_jobs_stops_a_job_after_its_dependents(fleet: Fleet) -> None:
+    """`web` ignores SIGTERM, so `db` gets its signal once `web` has been killed."""
+    order = fleet.directory / "order"
+    scripts = {
+        "db": f"trap 'kill -0 $(cat {order}.pid) || echo db >> {order}; exit' TERM; sleep 1000 & wait",
+        "web": f"echo $$ > {order}.pid; trap 'echo web >> {order}' TERM; while :; do sleep 1000 & wait; done",
+        "proxy": f"trap 'sleep 0.5; echo proxy >> {order}; exit' TERM; sleep 1000 & wait",
+    }
+    fields = {"web": {"after": {"db": "ready"}, "stopGraceSeconds": 1}, "proxy": {"after": {"web": "ready"}}}
+    requirements = {"requiredCapacity": 0.1}
+    jobs = [
+        {"jobName": name, "command": ["sh", "-c", script], "requirements": requirements, **fields.get(name, {})}
+        for name, script in scripts.items()
+    ]
+    spec = {"pool": "default", "jobs": jobs}
+    bundle = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "chain"}, "spec": spec}
+    assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(bundle)).code == 0
+    fleet.agents["a"].popen.terminate()
+    fleet.agents["a"].popen.wait()
+    result = fleet.rmctl("agent", "--node", "a", "--stop-jobs")
+    logged = order.read_text().split()
+    fleet.agents["a"] = fleet.restart_agent("a", "--capacity", "8")
+    assert (result.code, logged) == (0, ["proxy", "web", "db"]), result.err
+
+
 def test_a_service_survives_the_final_sigterm_of_a_shutdown_without_the_unit(fleet: Fleet) -> None:
     """Like systemd, the test sends SIGSTOP, SIGTERM and SIGCONT to every process."""
     start(fleet, "swept", SERVICE)

@@ -35,7 +35,7 @@ def follow_requests(builder: DecisionBuilder) -> DecisionBuilder:
 def _requeue(builder: DecisionBuilder, attempt: int) -> DecisionBuilder:
     """Move on to the attempt after `attempt`, whether that one is running, has completed or has failed."""
     if builder.status.attempt <= attempt:
-        builder = end_attempt(builder, "requeued", "requeued", gate.attempt_of(builder, attempt + 1))
+        builder = end_attempt(builder, Request("stop"), "requeued", "requeued", gate.attempt_of(builder, attempt + 1))
     status = builder.status
     requeued = updated(
         without_verdict(status),
@@ -64,7 +64,7 @@ def follow_cancellation(builder: DecisionBuilder) -> DecisionBuilder:
     verdict = Verdict(reason="Cancelled", message=f"cancelled by {cancellation.by}")
     if builder.status.verdict != verdict:
         if job.spec.tasks is None:
-            builder = end_attempt(builder, "cancelled", verdict.message)
+            builder = end_attempt(builder, Request("stop"), "cancelled", verdict.message)
         builder = changed(builder, status=mark_failed(job, builder.status, verdict).status)
     return builder.with_status(
         run_fingerprint=run_fingerprint(job.spec), history_generation=job.spec.history_generation, requeuing=False
@@ -77,10 +77,10 @@ def _is_restarted(member: Job, cancellation: Cancellation) -> bool:
 
 
 def end_attempt(
-    builder: DecisionBuilder, cause: ExitCause, reason: str, successor: InstanceId | None = None
+    builder: DecisionBuilder, request: Request, cause: ExitCause, reason: str, successor: InstanceId | None = None
 ) -> DecisionBuilder:
     """Abandon the desired instance, which the later steps then stop."""
     last_exit = builder.status.last_exit
     if (allocation := builder.wanted_allocation) is not None:
         last_exit = unreported_end(builder.job, builder.status, allocation.node, cause, reason, builder.now).exit
-    return gate.end_instance(builder, Request("stop"), successor=successor, last_exit=last_exit)
+    return gate.end_instance(builder, request, successor=successor, last_exit=last_exit)

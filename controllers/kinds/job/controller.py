@@ -30,6 +30,7 @@ from rmctl.controllers.kinds.job import (
     retries,
     running,
     shared_node,
+    stop_order,
     stopping,
     switching,
     time_limit,
@@ -218,6 +219,10 @@ CONVERGE: tuple[Step, ...] = (
     request_hold.follow,
     # Before `stop_unwanted`, which skips the stops that this step holds.
     delisting.hold_stops,
+    # After the delisting, which an instance finishes before it waits for its dependents.
+    stop_order.hold_stops,
+    # After both, and before the stop, which kills a move's old instance once its timeout has passed.
+    delisting.pause_move,
     # Before `run_wanted`, which may replace an instance on a lost node, or decide to keep it after all.
     stop_unwanted,
     run_wanted,

@@ -79,6 +79,8 @@ class DecisionBuilder(Builder[JobStatus]):
     """The instances that this reconcile has ended for a cause that waits for open requests."""
     is_urgent: bool = False
     """True if this reconcile has ended an instance for any other cause."""
+    ordered: frozenset[str] = frozenset()
+    """The instances that this reconcile has ended for a cause that waits for their dependents."""
 
     @classmethod
     def of(cls, job: Job, view: JobView, facts: Facts) -> DecisionBuilder:

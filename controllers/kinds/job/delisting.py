@@ -8,7 +8,7 @@ stopping job's status.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from rmctl.controllers.kinds.job import instances, open_requests, permits, request_hold
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
@@ -25,11 +25,13 @@ from rmctl.resources.names import job_display_name, job_ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.values import changed
 
 RELOAD_SECONDS = 1.0
 """The delay between signalling a job to reload and stopping an instance that the job was using."""
 SIGNAL_TIMEOUT_SECONDS = 10.0
+MAX_NAMED_JOBS = 3
 
 
 def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
@@ -38,14 +40,15 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
     view = builder.view
     if not (before or view.routes or view.address or any(user.status.ready_lists for user in view.address_users)):
         return builder
-    keep, pending = builder.protected_instances, []
+    delisted = {instance for instance, stop in before.items() if stop.dependents}  # see `stop_order`
+    keep, pending = builder.protected_instances | delisted, []
     for allocation in builder.view.allocations:
         state = builder.states[allocation.instance]
         if allocation.instance not in keep and isinstance(state, Running) and _may_wait(builder, allocation, state.row):
             builder, stop = _wait(builder, state.row, before.get(allocation.instance))
             if stop is not None:
                 pending.append(updated(stop, drains=open_requests.may_drain(builder, stop.instance)))
-    return _pause_move(builder.with_status(pending_stops=tuple(pending)), before)
+    return builder.with_status(pending_stops=tuple(pending))
 
 
 def _may_wait(builder: DecisionBuilder, allocation: Allocation, row: Instance) -> bool:
@@ -134,7 +137,7 @@ def _same_entry(builder: DecisionBuilder) -> list[Job]:
     return [other for other in builder.view.sibling_jobs if other.spec.entry == entry]
 
 
-def _pause_move(builder: DecisionBuilder, before: Mapping[str, PendingStop]) -> DecisionBuilder:
+def pause_move(builder: DecisionBuilder) -> DecisionBuilder:
     """Suspend the move's `stoppingSource` timeout until the stop command is sent.
 
     That timeout is the old instance's grace period, so it must not run while the stop is being delayed.
@@ -143,7 +146,7 @@ def _pause_move(builder: DecisionBuilder, before: Mapping[str, PendingStop]) -> 
     if move is None or move.phase != "stoppingSource":
         return builder
     stop = next((stop for stop in builder.status.pending_stops if stop.instance == move.source), None)
-    if stop is None and move.source not in before:
+    if stop is None and all(before.instance != move.source for before in builder.job.status.pending_stops):
         return builder
     deadline = move_record.step_now(builder, move.phase).deadline if stop is None else None
     steps = (*move.steps[:-1], move.steps[-1].model_copy(update={"deadline": deadline}))
@@ -165,6 +168,8 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _explain(stop: PendingStop) -> str:
+    if stop.dependents:
+        return f"the stop is waiting for {abridged(stop.dependents, MAX_NAMED_JOBS)} to exit first"
     if not stop.waiting_for:
         return f"its address was removed from all ready lists; stopping after {format_duration(RELOAD_SECONDS)}"
     return f"the stop is waiting for {', '.join(stop.waiting_for)} to reload without its address"

@@ -46,6 +46,7 @@ def start(
     leader: Place | None = None,
     mounts: Document | None = None,
     table: Document | None = None,
+    after: tuple[str, ...] = (),
 ) -> Effect:
     """Build a StartJob effect. `key` is the instance key and defaults to the job's role.
 
@@ -69,6 +70,7 @@ def start(
         run_time="" if run is None else rfc3339(run.time),
         leader_address="" if leader is None else leader.address,
         leader_port=None if leader is None else leader.port,
+        after=after,
     )
     document = request.to_document() | filled_values(job.spec) | ready_lists.request_fields(job.spec)
     document |= {"mounts": mounts} if mounts else {}

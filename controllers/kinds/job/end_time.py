@@ -11,6 +11,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Exited
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.time_limit import find_reservation
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.instants import earliest, whole_milliseconds
 from rmctl.resources.records.allocation import Allocation
@@ -45,7 +46,9 @@ def _end(builder: DecisionBuilder) -> DecisionBuilder:
             return builder
         if builder.active_move is not None:
             builder = move_record.end(builder, "aborted", REASON)
-        builder = cron.suspend(control.end_attempt(builder, "stopped", REASON), "at its endDateTime")
+        builder = cron.suspend(
+            control.end_attempt(builder, Request("endTime"), "stopped", REASON), "at its endDateTime"
+        )
         builder = builder.adding(events=(Event("JobUpdated", "has reached its endDateTime"),))
     return builder.with_status(
         ended=True,

@@ -38,6 +38,8 @@ def end_instance(
         builder = changed(builder, draining=builder.draining | {builder.wanted})
     else:
         builder = changed(builder, is_urgent=True)
+    if request.is_ordered:
+        builder = changed(builder, ordered=builder.ordered | {builder.wanted})
     if request.stored_as == "deletion":  # a job that is being deleted desires no instance
         return builder
     match successor:

@@ -49,7 +49,7 @@ def drain_for(builder: DecisionBuilder, instance: str, node: str) -> ConnectionD
     if builder.status.hold_until is not None:
         holds = filter(None, (route.spec.max_hold_seconds for route in own_routes(builder)))
         seconds = min(seconds, SHARE_OF_HOLD * min(holds, default=math.inf))
-    seconds = round(min(seconds, _latest_sigterm(builder, instance, node) - builder.now), 3)
+    seconds = round(min(seconds, latest_sigterm(builder, instance, node) - builder.now), 3)
     ports = _routed_ports(builder, row)
     return ConnectionDrain(seconds, ports) if seconds > 0 and ports else None
 
@@ -67,7 +67,7 @@ def _routed_ports(builder: DecisionBuilder, row: Instance) -> tuple[int, ...]:
     return tuple(sorted(set(filter(None, (backend_port(spec, row.ports, index, "tcp") for index in indexes or {0})))))
 
 
-def _latest_sigterm(builder: DecisionBuilder, instance: str, node: str) -> float:
+def latest_sigterm(builder: DecisionBuilder, instance: str, node: str) -> float:
     """Return the Unix time after which the job would lose its node before its grace period is over."""
     view = builder.view
     allocation = next((each for each in view.allocations if each.instance == instance), None)
@@ -83,7 +83,7 @@ def must_interrupt(builder: DecisionBuilder, instance: str, node: str) -> bool:
     """Return True if the instance may be waiting for its requests, and has to get SIGTERM now."""
     if _find_drain(builder, instance) is None:
         return False
-    return _is_urgent(builder) or builder.now >= _latest_sigterm(builder, instance, node)
+    return _is_urgent(builder) or builder.now >= latest_sigterm(builder, instance, node)
 
 
 def _find_drain(builder: DecisionBuilder, instance: str) -> ConnectionDrain | None:
@@ -98,7 +98,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     for row in rows:
         if (drain := _find_drain(builder, row.id)) is not None:
             on = (Ref("drain", row.node), *((builder.job.belongs_to,) if builder.job.deleting else ()))
-            latest = _latest_sigterm(builder, row.id, row.node)
+            latest = latest_sigterm(builder, row.id, row.node)
             until = next_after(builder.now, [latest]) if math.isfinite(latest) else None
             clause = f"its open connections get up to {format_duration(drain.seconds)} before SIGTERM"
             return builder.waiting("Instance", *on, until=until).adding_clause(clause)

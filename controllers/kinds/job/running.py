@@ -32,6 +32,7 @@ from rmctl.controllers.kinds.job.stopping import (
     wait_for_stop,
 )
 from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.stop_chain import dependency_names
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
@@ -165,6 +166,7 @@ def issue_start(
         leader=leader,
         mounts=volumes.mounts(builder) | image_volumes.mounts(builder.job, builder.view, node),
         table=builder.view.table and ready_lists.table_for_start(builder),
+        after=dependency_names(builder.job, builder.view.sibling_jobs),
     )
     effect = effect if leader is None else effects.prepare(effect, instance)
     silent = silent_condition(builder, builder.wanted, node, "is starting on") if node in builder.view.nodes else None

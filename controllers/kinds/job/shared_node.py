@@ -101,7 +101,8 @@ def stale_allocations(builder: DecisionBuilder) -> list[str]:
 
 def longest_stop_seconds(builder: DecisionBuilder) -> float:
     """Return how long the job may have to wait for the rest of its replica to stop."""
-    return max((longest_stop(job).seconds for job in _replica_peers(builder)), default=0.0)
+    peers = _replica_peers(builder)
+    return max((longest_stop(job, (builder.job, *peers)).seconds for job in peers), default=0.0)
 
 
 def find_straggler(builder: DecisionBuilder, node: str) -> Straggler | None:

@@ -50,7 +50,7 @@ def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> Decision
     """Stop the obsolete instances, and cancel start commands that may not have reached an agent.
 
     Instances in `kill` have already been asked to stop, and get no further grace period. Instances in
-    `status.pendingStops` are skipped until they have been removed from other jobs' ready lists.
+    `status.pendingStops` are skipped until they have left other jobs' ready lists, and their dependents have exited.
     """
     keep = builder.protected_instances | {stop.instance for stop in builder.status.pending_stops}
     view = builder.view

@@ -34,6 +34,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import Job, LastExit, Move
+from rmctl.resources.kinds.job_entry import JobEntry
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import InstanceDescription, Node
 from rmctl.resources.kinds.node_service import NodeService
@@ -140,6 +141,8 @@ class JobView:
     owner_restarted_at: float | None = None
     is_owner_staying: bool = False
     """The job's owner exists, and is not being deleted. Read only if an instance is alive."""
+    owner_entries: Sequence[JobEntry] = ()
+    """The entries of the job's bundle. Read only if an instance is alive."""
     missing_secret: str | None = None
     """An error message if the changed spec needs a secret key that does not exist."""
     absent_secret: str | None = None
@@ -372,6 +375,7 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
         budget=Budget.of(owner),
         owner_restarted_at=None if owner is None else latest_restart(owner),
         is_owner_staying=owner is not None and not owner.deleting,
+        owner_entries=owner.spec.jobs if isinstance(owner, Bundle) else (),
         missing_secret=missing or None,
         absent_secret=_find_absent_secret(job, reader) if missing else view.absent_secret,
     )

@@ -53,6 +53,7 @@ EXPECTED = {
     "colocation": (W, G, W, W, G, G, G),
     "preemption": (G, W, W, G, G, G, G),
     "stop": (G, G, G, G, G, G, G),
+    "endTime": (G, G, G, G, G, G, G),
     "scaleDown": (G, G, G, G, G, G, G),
     "deletion": (G, G, G, G, G, G, G),
     "eviction": (G, G, G, G, G, G, G),
@@ -196,6 +197,8 @@ class Shop:
                 fleet.apply(DB, {"restartedAt": self._now()})
             case "stop":
                 fleet.apply(DB, {"active": False, "restartedAt": self._now()})
+            case "endTime":
+                self._apply(endDateTime=self._now())
             case "scaleDown":
                 self.fleet.apply(SHOP, {"jobs": [service("web")], **ALL_AT_ONCE})
             case "deletion":

@@ -10,6 +10,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import InstanceId
 from rmctl.controllers.providers.slot_commands import RUN_TASKS, START_SLOTS, SlotCommand
 from rmctl.controllers.runtime.decision import Facts
+from rmctl.controllers.workloads.stop_chain import dependency_names
 from rmctl.controllers.workloads.task_ledger import TaskLedger
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.instants import is_new
@@ -49,6 +50,8 @@ class ArrayState:
         self.spec_version = fingerprint([self._start, job.spec.restarted_at, *placement])[:16]
         self.version = self.spec_version + (fingerprint(list(view.secret_digests))[:8] if view.secret_digests else "")
         """Identifies what a slot receives only at its start. A slot with another version gets no more tasks."""
+        if after := dependency_names(job, view.job.sibling_jobs):  # not part of the version, since it restarts nothing
+            self._start = {**self._start, "after": list(after)}
         self._commands: defaultdict[tuple[str, str], list[SlotCommand]] = defaultdict(list)
 
     @property

@@ -34,6 +34,7 @@ from rmctl.controllers.kinds.job.restart_policy import (
 from rmctl.controllers.workloads import move_phases
 from rmctl.controllers.workloads.disruption import Wait, explain
 from rmctl.controllers.workloads.move_phases import MoveState, TargetState
+from rmctl.controllers.workloads.stop_chain import dependency_names
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.job import FailedReplacement, LastExit, Move, MovePhase
@@ -398,6 +399,7 @@ def _effects(builder: DecisionBuilder, move: Move, commands: frozenset[move_phas
                 key=_target_key(builder, move),
                 takes_over=move.strategy == "handover",
                 status=with_new_run(job, builder.status) if move.is_replacement else None,
+                after=dependency_names(job, builder.view.sibling_jobs),
             )
             yield start if "start" in commands else effects.prepare(start, target)
         if "begin" in commands:
