@@ -20,6 +20,7 @@ from rmctl.resources.devices import Device
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, LogTail, Nic, NodeFacts
 from rmctl.resources.records.floating import Rank
 from rmctl.resources.values import changed
+from rmctl.store.capacity import ledger
 from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import instances, log_tails, node_facts, node_samples, streams, volume_copies
@@ -218,7 +219,7 @@ def put_instance(tx: Tx, instance: Instance, *, trim: bool = True) -> None:
     del values["cpu_seconds"], values["peak_memory_bytes"], values["cut_connections"]
     INSTANCES.put(tx, _upsert_instance, values, instance)
     if trim and not instance.alive:
-        trim_instances(tx, instance.uid)
+        trim_instances(tx, instance.uid, keep_allocated=True)
 
 
 def drop_instances(tx: Tx, uid: str) -> None:
@@ -252,10 +253,17 @@ def list_log_tails(tx: Tx, uid: str) -> tuple[LogTail, ...]:
     )
 
 
-def trim_instances(tx: Tx, uid: str) -> None:
-    """Delete all but the newest of a job's exited instances. This visits every instance of the job."""
+def trim_instances(tx: Tx, uid: str, *, keep_allocated: bool = False) -> None:
+    """Delete all but the newest of a job's exited instances. This visits every instance of the job.
+
+    `keep_allocated` counts the exits that the job has yet to act on as the newest, whatever their time. A node's clock
+    may be behind, especially after a power cut.
+    """
     ended = [i for i in list_instances(tx, uid=uid) if not i.alive]
-    for instance in sorted(ended, key=lambda i: i.at)[:-KEEP_ENDED]:
+    if len(ended) <= KEEP_ENDED:
+        return
+    allocated = {each.instance for each in ledger.list_allocations(tx, uid=uid)} if keep_allocated else set()
+    for instance in sorted(ended, key=lambda i: (i.id in allocated, i.at))[:-KEEP_ENDED]:
         INSTANCES.remove(tx, _drop_instance, {"b_uid": uid, "b_id": instance.id}, instance)
 
 
