@@ -17,7 +17,7 @@ from anyio.abc import TaskGroup, TaskStatus
 
 from rmctl.agent.containers.engine import Engine, EngineError, EngineUnreachable, Image
 from rmctl.agent.containers.logins import find_login
-from rmctl.agent.containers.pulls import PullProgress, explain, is_permanent
+from rmctl.agent.containers.pulls import PullProgress, explain, is_permanent, is_unreachable
 from rmctl.agent.containers.removal import PulledImages, is_disk_nearly_full, references_of
 from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.start_request import Applied, Deferred
@@ -37,6 +37,8 @@ PERMANENT_FAILURE_RETRY_SECONDS = 300.0
 """Retry delay after a permanent failure, which needs operator action."""
 BACKOFF_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
 """Retry delays after transient failures, by consecutive failure count. The last value repeats."""
+MAX_UNREACHABLE_ATTEMPTS = 4
+"""A registry that stays unreachable, for at least 35 seconds, is reported like one that refuses the pull."""
 MAX_CONCURRENT_PULLS = 2
 PULL_FAILED = "PULL_FAILED"
 NO_ENGINE = "this node has no container engine: install Docker or Podman, and enable its socket"
@@ -83,6 +85,11 @@ class Pull:
     problem: str = ""
     retry_at: float = 0.0
     permanent: bool = False
+    unreachable: bool = False
+
+    @property
+    def is_refused(self) -> bool:
+        return self.permanent or (self.unreachable and self.failures >= MAX_UNREACHABLE_ATTEMPTS)
 
 
 class ImageManager:
@@ -175,8 +182,9 @@ class ImageManager:
     def pull(self, request: ImageRequest) -> Applied | Deferred:
         """Start pulling an image unless it is present. Does not block; repeated calls report the pull's progress."""
         if request.digest:
-            pulled = self._pull_reference(replace(request, image=f"{name_of(request.image)}@{request.digest}"))
-            if not (isinstance(pulled, Deferred) and pulled.code == PULL_REFUSED):
+            pinned = f"{name_of(request.image)}@{request.digest}"
+            pulled = self._pull_reference(replace(request, image=pinned))
+            if not (isinstance(pulled, Deferred) and self._pulls[short_reference(pinned)].permanent):
                 return pulled
         return self._pull_reference(request)
 
@@ -199,7 +207,7 @@ class ImageManager:
                 self._tasks.start_soon(supervised, self._pull, reference, pull)
         if pull.problem:
             return Deferred(
-                pull.problem, max(pull.retry_at - self._now(), 1.0), PULL_REFUSED if pull.permanent else PULL_FAILED
+                pull.problem, max(pull.retry_at - self._now(), 1.0), PULL_REFUSED if pull.is_refused else PULL_FAILED
             )
         progress = "queued behind other images" if pull.queued and self._is_busy() else str(pull.progress)
         shortest, longest = PROGRESS_POLL_SECONDS
@@ -277,7 +285,7 @@ class ImageManager:
         try:
             await _call(Engine(path), pull)
         except EngineError as error:
-            state.permanent = is_permanent(str(error))
+            state.permanent, state.unreachable = is_permanent(str(error)), is_unreachable(str(error))
             return explain(reference, str(error), has_login=bool(state.request.login), helper_problem=login.problem)
         await self._list()
         pulled = self._find(reference)

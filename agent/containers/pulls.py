@@ -20,6 +20,10 @@ NO_PLATFORM = re.compile("no matching manifest for|no match for platform|no imag
 NO_IMAGE = re.compile("manifest unknown|name unknown|not found$")
 PERMANENT_ERRORS = (NO_SPACE, NO_ACCESS, EXPIRED, NO_PLATFORM, NO_IMAGE)
 """Failures that need operator action. In the meantime, the pull may succeed on another node."""
+UNREACHABLE = re.compile(
+    r"dial (tcp|udp)|while waiting for connection|deadline exceeded|handshake timeout|x509: |HTTP response to HTTPS"
+    r"|\b50[234] \(?(Bad Gateway|Service Unavailable|Gateway Time)"
+)
 
 
 class PullProgress:
@@ -48,6 +52,10 @@ class PullProgress:
 
 def is_permanent(error: str) -> bool:
     return any(pattern.search(error) for pattern in PERMANENT_ERRORS)
+
+
+def is_unreachable(error: str) -> bool:
+    return UNREACHABLE.search(error) is not None
 
 
 def explain(reference: str, error: str, *, has_login: bool = False, helper_problem: str = "") -> str:

@@ -6,8 +6,10 @@ import json
 import signal
 from pathlib import Path
 
+import anyio
 import pytest
 
+from rmctl.agent.containers.images import ImageManager, ImageRequest
 from rmctl.controllers.providers.agent_commands import PullImage
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Applied, ApplyResult, Deferred
@@ -119,6 +121,25 @@ async def test_a_failed_pull_reports_a_concise_reason(world: World, site: Site):
         again = await world.send(PullImage("e1", "f1", image))
         assert isinstance(again, Deferred)
         assert (again.reason, again.retry_after < response.retry_after) == (response.reason, True)
+
+
+async def test_a_registry_that_stays_unreachable_is_reported_as_a_refusal(site: Site):
+    """The local tag must not stand in for the pinned digest, which the registry may still have."""
+    image, clock = "127.0.0.1:9/team/app:1", [0.0]
+    site.podman("tag", "shell:1", image)
+    images = ImageManager(f"unix:{site.socket}", now=lambda: clock[0])
+    request, failures = ImageRequest(image, digest=f"sha256:{'0' * 64}"), []
+    async with anyio.create_task_group() as tasks:
+        await tasks.start(images.watch)
+        with anyio.fail_after(120):
+            while len(failures) < 4:
+                outcome = images.pull(request)
+                if outcome.code:
+                    failures.append((outcome.code, outcome.retry_after, "connection refused" in outcome.detail))
+                    clock[0] += outcome.retry_after
+                await anyio.sleep(0.05)
+        tasks.cancel_scope.cancel()
+    assert failures == [*(("PULL_FAILED", delay, True) for delay in (5, 10, 20)), ("PULL_REFUSED", 40, True)]
 
 
 async def test_the_agent_users_login_authenticates_to_a_private_registry(world: World, site: Site):
