@@ -915,6 +915,11 @@ class JobStatus(Status):
         return tuple(refusal for refusal in self.refusals if now - refusal.at <= REFUSAL_SECONDS)
 
     @property
+    def next_run_generation(self) -> int:
+        """The generation for a new instance's ID. After a restore, the lost database cannot have used it."""
+        return max(self.run_generation, self.restored_generation)
+
+    @property
     def next_attempt(self) -> int:
         return max(self.attempt, self.issued) + 1
 

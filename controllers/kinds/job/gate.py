@@ -57,8 +57,7 @@ def skip_restored_ids(builder: DecisionBuilder) -> DecisionBuilder:
 
     An agent acknowledges the start of an instance that it has already run, but does not run it again.
     """
-    generation = builder.status.restored_generation
-    return builder.with_status(run_generation=generation) if builder.status.run_generation < generation else builder
+    return builder.with_status(run_generation=builder.status.next_run_generation)
 
 
 def attempt_of(builder: DecisionBuilder, number: int) -> InstanceId:

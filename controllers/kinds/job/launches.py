@@ -25,7 +25,7 @@ from rmctl.resources.records.machine import are_planned
 
 def identity(builder: DecisionBuilder, attempt: int) -> str:
     """Return the seed for a new node's name, so that a repeated reconcile does not launch a second instance."""
-    return f"{builder.job.uid} {builder.status.run_generation} {attempt}"
+    return f"{builder.job.uid} {builder.status.next_run_generation} {attempt}"
 
 
 def charge(builder: DecisionBuilder) -> DecisionBuilder:

@@ -199,4 +199,5 @@ def notify_members(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _shared(status: JobStatus) -> tuple[object, ...]:
-    return status.observed_generation, status.attempt, status.gang, status.phase, status.verdict, status.address
+    instance = status.run_generation, status.attempt
+    return status.observed_generation, instance, status.gang, status.phase, status.verdict, status.address

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
-from rmctl.controllers.kinds.job import instances, placement, ranks, running, scheduling
+from rmctl.controllers.kinds.job import gate, instances, placement, ranks, running, scheduling
 from rmctl.controllers.kinds.job.conversions import allocation_for, placement_event
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.gang import attempts as gang
@@ -41,7 +41,7 @@ def schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     job = builder.job
     if not ranks.is_member(builder) or builder.outdated:
         return _wait(builder, "is waiting for the rest of its gang to finish before it is updated", may_hold=False)
-    builder, others = gang.with_stage(builder, "joined"), ranks.other_members(builder)
+    builder, others = gang.with_stage(gate.skip_restored_ids(builder), "joined"), ranks.other_members(builder)
     if len(others) + 1 != job.spec.gang_size or any(other.spec.gang_size != job.spec.gang_size for other in others):
         return _wait(builder, "is waiting for the rest of its gang to be created or updated", may_hold=False)
     if (stopped := next((other for other in others if not other.spec.active), None)) is not None:
@@ -74,7 +74,9 @@ def schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
 
 
 def _has_joined(job: Job, attempt: int) -> bool:
-    return gang.is_current(job) and job.status.attempt == attempt and ranks.stage_of(job.status) == "joined"
+    status = job.status
+    has_new_id = status.run_generation == status.next_run_generation  # it may have joined before a restore
+    return gang.is_current(job) and has_new_id and status.attempt == attempt and ranks.stage_of(status) == "joined"
 
 
 def _is_leaving(other: Job, job: Job) -> bool:

@@ -421,7 +421,7 @@ def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
     builder = gate.end_instance(
         builder,
         move_record.committed_request(builder),
-        successor=gate.attempt_of(builder, instances.parse_id(move.target).attempt),
+        successor=instances.parse_id(move.target),
     )
     restarts = builder.status.restarts
     if move.is_replacement:

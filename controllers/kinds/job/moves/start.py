@@ -22,7 +22,7 @@ from rmctl.controllers.scheduling.schedule import NoFit
 from rmctl.controllers.workloads.disruption import Proceed, Request, Wait, explain, move_request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.kinds.drain import DRAIN_LABEL
-from rmctl.resources.kinds.job import Move
+from rmctl.resources.kinds.job import JobStatus, Move
 from rmctl.resources.kinds.job_references import format_peers
 from rmctl.resources.kinds.migration import Migration, Strategy
 from rmctl.resources.kinds.pool_improvement import IMPROVES_LABEL
@@ -34,6 +34,7 @@ from rmctl.resources.values import changed
 
 MOVING_AWAY = "the job is moving off this node"
 """Why the placer excludes a moving job's source node."""
+RESTORED_MOVE_GAP = 1000
 
 
 class NoTarget(NamedTuple):
@@ -44,7 +45,7 @@ class NoTarget(NamedTuple):
 
 
 def begin_migration(builder: DecisionBuilder, migration: Migration) -> DecisionBuilder:
-    number = builder.status.moves_made + 1
+    number = _next_number(builder.status)
     spec = builder.job.spec
     strategy = spec.migration_strategy if spec.network else migration.spec.strategy or spec.migration_strategy
     move = Move(
@@ -61,7 +62,7 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
         return builder.deferring("update", "Replacing", "another job took the capacity").requeue_at(builder.now)
     move = Move(
         migration="",
-        number=status.moves_made + 1,
+        number=_next_number(status),
         strategy=strategy,
         steps=(move_record.step_now(builder, "placing"),),
         source=allocation.instance,
@@ -71,6 +72,11 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
     peers = format_peers(builder.job.spec.peers) | status.peers  # so that changes to new references are detected
     preparing = _allocate_target(builder.with_status(move=move, moves_made=move.number, peers=peers))
     return None if isinstance(preparing, NoTarget) else preparing
+
+
+def _next_number(status: JobStatus) -> int:
+    """An instance that predates a restore rejects the handover of a move whose number it has already seen."""
+    return status.moves_made + (RESTORED_MOVE_GAP if status.run_generation < status.restored_generation else 1)
 
 
 def reject_other_migrations(builder: DecisionBuilder) -> DecisionBuilder:
@@ -179,7 +185,7 @@ def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | NoTarget:
         if over_limit := queueing.limit_problem(builder, result.request, fleet, result.placed):
             return NoTarget(over_limit)
     placed = result.placed
-    instance = instances.InstanceId(job.uid, builder.status.run_generation, builder.status.next_attempt)
+    instance = instances.InstanceId(job.uid, builder.status.next_run_generation, builder.status.next_attempt)
     builder = launches.record(builder, result.assignments[0]).adding(
         ledger_changes=(Reserve(allocation_for(builder, placed, str(instance)), result.request.labels),),
         events=(placement_event(placed, payload),),
