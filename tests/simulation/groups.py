@@ -49,6 +49,7 @@ from tests.simulation.replica_laws import PrivateNetworkLaws
 from tests.simulation.request_laws import RequestLaws
 from tests.simulation.serving_laws import ServingLaws
 from tests.simulation.stop_laws import StopLaws
+from tests.simulation.stop_order_laws import StopOrderLaws
 from tests.simulation.traffic_laws import TrafficLaws
 from tests.simulation.truth_laws import TruthLaws
 
@@ -57,6 +58,7 @@ SIZES = (3, 4, 5, 5, 5)
 MIN_MEETINGS_PER_1000 = 20
 COMMON_LAWS: tuple[type[Laws], ...] = (
     StopLaws,
+    StopOrderLaws,
     ServingLaws,
     EndTimeLaws,
     TruthLaws,

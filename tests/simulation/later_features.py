@@ -7,15 +7,19 @@ from __future__ import annotations
 
 import math
 from functools import partial
+from itertools import pairwise
 from random import Random
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation import drill_features, features, stories
 from tests.simulation.features import Feature, register
+from tests.support.builders import a_bundle, a_job_entry
 
 if TYPE_CHECKING:
     from tests.simulation.everything_mix import EverythingMix
@@ -135,3 +139,34 @@ def pulled_tag(mix: EverythingMix) -> None:
                 world.fail(f"{process.command.job} runs {process.image_digest}, although {digest} was pulled")
 
     mix.openings.append(pull)
+
+
+@register(TRAITS, 0.15, excludes=("node_selector",))
+def stop_chain(mix: EverythingMix) -> None:
+    """A second bundle has three jobs that depend on each other. They are stopped or moved together, then deleted."""
+    world, chain = mix.world, Ref("bundle", "chain", "default")
+    names = ("base", "middle", "top")
+    fields = {"requirements": {"requiredCapacity": 0.05, "essential": False}, "stopGraceSeconds": mix.pick(10, 30)}
+    entries = [a_job_entry(names[0], **fields)]
+    entries += [a_job_entry(name, after={below: "ready"}, **fields) for below, name in pairwise(names)]
+    if mix.pick(True, True, False):
+        for entry in entries[1:]:
+            entry["coLocateWith"] = [names[0]]
+
+    def stop_now(tx: Tx) -> None:
+        for job in resources.list_all(tx, "job"):
+            if job.spec.bundle == chain.name and not job.deleting:
+                resources.replace(tx, job, document=job.document | {"active": False, "restartedAt": rfc3339(tx.now)})
+
+    def opening() -> None:
+        mix.apply_manifest(chain, a_bundle(*entries))
+        world.scheduler.sleep(8.0)
+        running, action = mix.pick_process(entry=names[-1]), mix.pick("stop", "drain", "none")
+        if action == "stop":
+            mix.later(lambda: stories.write(world, stop_now))
+        elif action == "drain" and running is not None:
+            mix.movers.drain([running[0].name])
+            mix.later(lambda: mix.movers.uncordon(running[0].name), seconds=25.0)
+        mix.later(lambda: stories.write(world, partial(stories.delete, chain)), seconds=mix.pick(12.0, 30.0))
+
+    mix.openings.append(opening)
