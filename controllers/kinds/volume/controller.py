@@ -114,16 +114,7 @@ def _as_seen_by_jobs(status: VolumeStatus) -> tuple[object, ...]:
     copy = current and (current.id, current.created, current.sealed, current.claim, current.deleted)
     message = ready.message if ready is not None and status.operation is None else ""
     switching = status.operation and status.operation.awaits_switch_of
-    return (
-        copy,
-        status.operation is None,
-        status.hold,
-        status.state,
-        status.persistent,
-        status.users,
-        message,
-        switching,
-    )
+    return copy, status.hold, status.state, status.persistent, status.users, message, switching
 
 
 def _progress(status: VolumeStatus) -> tuple[object, ...]:
