@@ -101,7 +101,7 @@ def test_the_jobs_keep_waiting_after_the_drain_if_their_dependency_is_slow(fleet
     deploy(fleet, "api", "web")
     drain(fleet)
     fleet.exit(CACHE, 1)
-    fleet.advance(300, step=10)
+    fleet.advance(2 * (120 + 3 * 30), step=10)  # two timeouts in turn, which allow for the whole chain to stop
     status = fleet.get("drain/a").status
     assert (status.phase, sorted(job.reason for job in status.jobs)) == (
         "done",
