@@ -10,7 +10,7 @@ from rmctl.controllers.kinds.job import gate, image_volumes
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running, start_of
 from rmctl.controllers.runtime.watches import Watches
-from rmctl.controllers.workloads.disruption import Request, co_located
+from rmctl.controllers.workloads.disruption import Request, co_located, is_serving
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
@@ -93,13 +93,13 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     # A backup or a move has passed the rules before it held the volume, and has given the job its permit.
     event = Event("JobUpdated", f"is stopping: {reason}")
-    return gate.end_instance(
-        builder, Request("volumeData"), event=event, resuming=bool(builder.view.volumes or builder.view.image_volumes)
-    )
+    resuming = bool(builder.view.volumes or builder.view.image_volumes or builder.view.leaving_volume)
+    return gate.end_instance(builder, Request("volumeData"), event=event, resuming=resuming)
 
 
 def _has_volumes(builder: DecisionBuilder) -> bool:
-    return bool(builder.view.volumes or builder.view.neighbor_volumes or builder.view.image_volumes)
+    view = builder.view
+    return bool(view.volumes or view.neighbor_volumes or view.image_volumes or view.leaving_volume)
 
 
 def _reason_to_stop(builder: DecisionBuilder, node: str) -> str:
@@ -118,12 +118,24 @@ def _reason_to_stop(builder: DecisionBuilder, node: str) -> str:
         builder.job, builder.view, node, None if start is None else start.request
     ):
         return reason
+    leaving = builder.view.leaving_volume
+    if leaving is not None and leaving.node == node and _was_cleared_as_unready(builder):
+        return f"{leaving.ref} {leaving.status.hold}"
     moved = _new_home(builder)
     if moved is None or moved.node == node:
         return ""
     if builder.outdated and not moved.status.is_moving:
         return ""  # only the new spec may share that node, and its update has to pass the rules
     return f"{moved.ref} is now on {moved.node}"
+
+
+def _was_cleared_as_unready(builder: DecisionBuilder) -> bool:
+    """Return True if a move needed no permit for the instance, and has therefore ignored the job's protection.
+
+    Such an instance cannot keep running until the switch, because it may be ready by then.
+    """
+    permit = builder.status.disruption
+    return not is_serving(builder.job) and (permit is None or permit.instance != builder.wanted)
 
 
 def find_placement_wait(builder: DecisionBuilder) -> Wait | None:
@@ -147,10 +159,11 @@ def find_placement_wait(builder: DecisionBuilder) -> Wait | None:
         (_, first), (node, _), *_ = sorted(homes.items(), key=lambda home: home[0] == spec.data_node)
         places = " and ".join(f"{ref} is on {name}" for name, ref in homes.items())
         volumes = (*filter(None, builder.view.volumes.values()), *builder.view.neighbor_volumes)
-        stalls_after = None if any(volume.status.operation for volume in volumes) else 0.0
+        busy = next((volume.ref for volume in volumes if volume.status.operation), None)
         absent = next((ref for name, ref in homes.items() if not builder.view.node(name).connected), None)
-        step = command("migrate", first, "--to", node) if absent is None else command("why", absent)
-        return Wait(f"its volumes to be on one node: {places}", step, stalls_after)
+        obstacle = absent or busy
+        step = command("migrate", first, "--to", node) if obstacle is None else command("why", obstacle)
+        return Wait(f"its volumes to be on one node: {places}", step, 0.0 if busy is None else None)
     moved = _new_home(builder)
     home = next(iter(homes), None) or (moved and moved.node)
     bound = spec.data_node if spec.bundle_volumes or not _homes(builder) else None

@@ -10,12 +10,11 @@ from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volume_requests import REPLACING
 from rmctl.controllers.fleet.volumes import Group, Site
-from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, Trial
 from rmctl.placement import CONTAINER
-from rmctl.resources.commands import Name, quoted
+from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.volume import Operation, Volume
@@ -31,7 +30,8 @@ class Target(NamedTuple):
     node: str | None
     problem: str = ""
     warning: str = ""
-    """Why the jobs will still not start once the volume is on the node."""
+    """Why the jobs will still not start once the volume is on the node. It stays in the volume's history, so it must
+    not suggest a command that changes anything: a restore that was right then would later discard data."""
 
 
 class Chosen(NamedTuple):
@@ -66,17 +66,12 @@ def choose_target(
     switching = (volume.name, *operation.group)
     others = (other for other in group.volumes if other.name not in switching and operation.action in REPLACING)
     for other in (other for other in others if other.node not in (None, target.node)):
-        site = Site.read(other.node or "", reader)
-        if not site.is_lost:
-            move = quoted("migrate", volume.ref, "--to", other.node or "")
-            remedy = f"adopt its copy on {target.node}, or run {move}"
+        if not Site.read(other.node or "", reader).is_lost:
+            remedy = f"adopt its copy on {target.node}, or move this volume to {other.node}"
             return target._replace(warning=f"its jobs also need {other.ref}, which is on {other.node}: {remedy}")
         if other.is_persistent:
-            has_backup = other.spec.backup is not None and other.status.last_backup is not None
-            remedy = quoted("volume restore" if has_backup else "volume reset", Name(other.ref))
-            if not site.abandoned:
-                remedy = f"{node_lost_command(site.name)}, then {remedy}, unless the node will return"
-            return target._replace(warning=f"its jobs also need {other.ref}, which is lost: run {remedy}")
+            why = quoted("why", other.ref)
+            return target._replace(warning=f"its jobs also need {other.ref}, which is lost; see {why}")
     return target
 
 

@@ -261,6 +261,38 @@ def test_a_volume_move_waits_for_a_protected_job_that_only_shares_the_node(fleet
     )
 
 
+def move_beside_a_starting_job(fleet, *, persistent=True):
+    """Hold a move in its last pass, for which it passed the rules while the protected `web` was not ready."""
+    fleet.set_up(2)
+    apply(fleet, service("db", "pg"), service("web"), volumes=["pg"], persistentVolumes=persistent, network="private")
+    protect(fleet, WEB)
+    fleet.becomes_ready = False
+    fleet.exit(WEB, 1)
+    fleet.wait(lambda: fleet.condition(WEB)[1].endswith("is not ready yet"), 30)
+    fleet.becomes_ready = True
+    is_last_pass = lambda request: getattr(request, "final", False)
+    fleet.copy_result = lambda _, command: Deferred("busy", 1.0) if is_last_pass(command.request) else None
+    operate(fleet, "move")
+    assert fleet.get(PG).status.operation.phase == "copying"
+
+
+@pytest.mark.parametrize("persistent", [True, False])
+def test_a_volume_move_stops_a_job_that_shares_the_node_before_it_can_become_ready(fleet, persistent):
+    move_beside_a_starting_job(fleet, persistent=persistent)
+    assert alive(fleet) == {}
+    fleet.copy_result = lambda *_: None
+    fleet.advance(10, step=2)
+    assert [(fleet.get(job).status.node, fleet.condition(job)[0]) for job in (DB, WEB)] == [("b", "Running")] * 2
+
+
+def test_a_job_that_stopped_early_for_an_aborted_move_starts_again_despite_a_cordon(fleet):
+    move_beside_a_starting_job(fleet)
+    fleet.apply("node/a", {"cordoned": True})
+    fleet.write(lambda tx: volume_requests.abort(tx, ref_of(PG)))
+    fleet.advance(10, step=2)
+    assert [(fleet.get(job).status.node, fleet.condition(job)[0]) for job in (DB, WEB)] == [("a", "Running")] * 2
+
+
 @pytest.mark.parametrize(("action", "updated"), [("move", "web"), ("move", "db"), ("backup", "db")])
 def test_a_volume_stops_no_job_whose_update_could_not_start(fleet, action, updated):
     def apply_shop(**fields):

@@ -229,16 +229,23 @@ def test_jobs_name_the_other_volume_that_keeps_their_replica_down(fleet: Elastic
     run(fleet, "backup")
     agent = fleet.agents["a"]
     declare_lost(fleet, "a")
-    assert run(fleet, "restore").warning.startswith(f"its jobs also need {own}, which is lost: run `rmctl volume reset")
+    assert run(fleet, "restore").warning == f"its jobs also need {own}, which is lost; see `rmctl why {own}`"
+    assert "`rmctl volume reset shop/primary/web/own`" in fleet.condition(own)[1]
     assert fleet.get(DB).blocker_for("WaitingForVolume") == f"rmctl why {own}"
     fleet.write(lambda tx: volume_requests.begin(tx, ref_of(own), "reset"))
     agent.instances.clear()
     fleet._connect(agent)
     fleet.advance(10)
     assert running(fleet) == {"b": ["db", "web"]}
-    assert run(fleet, "adopt").warning.endswith("run `rmctl migrate volume/shop/primary/pg --to b`")
+    assert run(fleet, "adopt").warning.endswith("which is on b: adopt its copy on a, or move this volume to b")
     assert fleet.get(DB).blocker_for("WaitingForVolume") == "rmctl migrate volume/shop/primary/pg --to b"
-    assert (run(fleet, "move", node="b").phase, running(fleet)) == ("done", {"b": ["db", "web"]})
+    fleet.copy_result = lambda *_: Deferred("busy", 1.0)
+    fleet.write(lambda tx: volume_requests.begin(tx, ref_of(PG), "move", node="b"))
+    fleet.advance(2)
+    assert fleet.get(DB).blocker_for("WaitingForVolume") == "rmctl why volume/shop/primary/pg"
+    fleet.copy_result = lambda *_: None
+    fleet.advance(10)
+    assert (fleet.get(PG).status.finished[0].phase, running(fleet)) == ("done", {"b": ["db", "web"]})
     assert fleet.get(DB).status.blocker is None
 
 
