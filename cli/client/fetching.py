@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from http import HTTPStatus
@@ -18,7 +17,6 @@ from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.terminal import print_info
 from rmctl.cli.views.summary import Summary, read_table
 from rmctl.cli.views.wire import Document, metadata, name, project_and_name, spec, status
-from rmctl.resources.graphs import reachable
 from rmctl.resources.names import JobKey, job_key, label_problem
 
 RESERVATION_ORDER = 40
@@ -158,26 +156,6 @@ def find_jobs(session: Session, words: Sequence[str], *, manual: bool) -> list[T
     return resolved
 
 
-def dependents_first(session: Session, targets: Sequence[Target]) -> list[Target]:
-    """Put each job before those that it depends on. A job's stop waits only for dependents that are stopping too."""
-    bundles = Counter(key.bundle for target in targets if (key := job_key(target.name)))
-    depths: dict[str, int] = {}
-    for bundle in [bundle for bundle, count in bundles.items() if count > 1]:
-        items = fetch_all(session, JOB, {"labelSelector": f"rmctl/bundle={bundle}"}).items
-        entries = {name(job): _entry_of(job) for job in items}
-        graph = {
-            entries[name(job)]: [key.removeprefix(f"{bundle}/") for key in spec(job).get("after") or ()]
-            for job in items
-        }
-        depths |= {job: len(reachable(graph, entry)) for job, entry in entries.items()}
-    return sorted(targets, key=lambda target: -depths.get(target.name, 0))
-
-
-def _entry_of(job: Document) -> str:
-    job_name, member = str(spec(job).get("jobName")), spec(job).get("member", 1)
-    return job_name.removesuffix(f"-{member}") if member > 1 else job_name
-
-
 def find_job(session: Session, *words: str) -> Target:
     """Resolve a job's name, or the name of a bundle with one job."""
     first, *others = find_jobs(session, words, manual=True)
@@ -193,6 +171,8 @@ def _jobs_of(session: Session, bundle: str, *, manual: bool) -> list[Target]:
             problem = f"bundle/{bundle} has no jobs yet: it is waiting to be reconciled"
             raise UsageError(problem, hint=session.command("reconcile", Target(BUNDLE, bundle)))
         raise UsageError(f"bundle/{bundle} has no jobs")
+    # If all jobs are being deleted, the server says so.
+    bundle_jobs = [job for job in bundle_jobs if not metadata(job).get("deletionTimestamp")] or bundle_jobs
     selected = [Target(JOB, name(job)) for job in bundle_jobs if manual or spec(job).get("startMode") != "manual"]
     if not selected:
         example = spec(bundle_jobs[0]).get("jobName")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Any
 
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.fetching import dependents_first, fetch, find_jobs
+from rmctl.cli.client.fetching import fetch
+from rmctl.cli.client.job_selection import JobSelection
 from rmctl.cli.client.kinds import MIGRATION, NODE
 from rmctl.cli.client.name_lookup import bundle_or_targets, find_targets
 from rmctl.cli.client.patching import patch, patch_resource, print_changed
@@ -57,11 +59,16 @@ def start(context: typer.Context, names: Jobs) -> int:
     """
     session: Session = context.obj
     output_format = session.output("json", "yaml", "name")
-    targets = find_jobs(session, names, manual=False)
-    jobs = [patch(session, target, {"active": True}) for target in targets]
+    selection = JobSelection.of(session, names, manual=False)
+    patched = selection.patch(session, {"active": True}, selection.targets)
+    targets, jobs = list(patched), list(patched.values())
     ended = {target: end for target, job in zip(targets, jobs, strict=True) if (end := _describe_end(job))}
-    advice = "" if ended else session.command("get", *targets[:1], "-w")
-    code = print_changed(output_format, targets, jobs, "started", advice, unchanged=ended)
+    unchanged = {*ended, *filter(selection.was_active, targets)}
+    started = [target for target in targets if target not in unchanged]
+    advice = "" if ended else session.command("get", *started[:1], "-w")
+    code = print_changed(output_format, targets, jobs, "started", advice, unchanged=unchanged)
+    if not output_format:
+        _mention_members(session, selection.omitted_members(active=False), "start")
     for target, job in () if output_format else zip(targets, jobs, strict=True):
         if status(job).get("ended"):
             edit = session.command("edit", f"bundle/{spec(job).get('bundle')}")
@@ -70,6 +77,17 @@ def start(context: typer.Context, names: Jobs) -> int:
             restart = session.command("restart", target, "--all" if spec(job).get("tasks") else "")
             print_info(f"{target} {ended[target]}; run it again with {restart}")
     return code
+
+
+def _mention_members(session: Session, omitted: Iterable[tuple[Target, list[Target]]], verb: str, *flags: str) -> None:
+    """For `scale`, BUNDLE/JOB is a whole entry, but here it is the entry's first job."""
+    for first, others in omitted:
+        command = session.command(verb, *map(_argument, others), *flags)
+        print_info(f"{_argument(first)} is only the first job of its entry; to {verb} the others too: {command}")
+
+
+def _argument(job: Target) -> str:
+    return str(job).partition("/")[2]
 
 
 def _describe_end(job: Document) -> str:
@@ -89,9 +107,10 @@ def stop(
     changes: dict[str, Any] = {"active": False}
     if now:
         changes["restartedAt"] = rfc3339(session.now())
-    targets = find_jobs(session, names, manual=True)
-    patched = {job: patch(session, job, changes) for job in (dependents_first(session, targets) if now else targets)}
-    jobs = [patched[target] for target in targets]
+    selection = JobSelection.of(session, names, manual=True)
+    # A rollout moves on once the job that it is waiting for is stopped, so the jobs that it has not reached go first.
+    patched = selection.patch(session, changes, selection.dependents_first() if now else selection.oldest_first())
+    targets, jobs = list(patched), list(patched.values())
     if output_format:
         emit_all(jobs, output_format)
         return 0
@@ -103,6 +122,7 @@ def stop(
             out(f"{target} stopped")
         else:
             out(safe(f"{target} {_describe_stopping(job) if now else _describe_remaining_process(session, job)}"))
+    _mention_members(session, selection.omitted_members(active=True), "stop", "--now" if now else "")
     print_info(f"Next: {session.command('start', *_names_to_start(names, targets, jobs))}")
     return 0
 
@@ -128,7 +148,7 @@ def _names_to_start(names: list[str], targets: list[Target], jobs: list[Document
     bundles = {str(spec(job).get("bundle")) for job in jobs if spec(job).get("startMode") != "manual"}
     bundles &= set(map(parse_bundle_name, names))
     arguments = (
-        str(bundle) if (bundle := spec(job).get("bundle")) in bundles else str(target).partition("/")[2]
+        str(bundle) if (bundle := spec(job).get("bundle")) in bundles else _argument(target)
         for target, job in zip(targets, jobs, strict=True)
     )
     return list(dict.fromkeys(arguments))
@@ -208,17 +228,22 @@ def restart(
         out(
             f"{target} {'triggered' if spec(document).get('active') is not False else 'is stopped and was not started'}"
         )
-    dormant = {label(document) for document in documents if wait and ready(document).reason == DORMANT}
+    dormant = {label(document) for document in documents if _stays_stopped(document, has_waited=wait)}
     paused = {owner for document in documents if wait for owner in paused_rollouts(document)}
     for target in awaited:
-        outcome = "is stopped and was not started" if str(target) in dormant else "restarted"
-        outcome = (
-            "restarted its canary; the other jobs restart when it is promoted" if str(target) in paused else outcome
-        )
-        out(f"{target} {outcome if wait else 'is being restarted'}")
+        if str(target) in paused:
+            out(f"{target} restarted its canary; the other jobs restart when it is promoted")
+        elif str(target) in dormant:
+            out(f"{target} is stopped and was not started")
+        else:
+            out(f"{target} {'restarted' if wait else 'is being restarted'}")
     if not wait or cron_jobs:
         print_info(f"Next: {session.command('get', targets[0], '-w')}")
     return 0
+
+
+def _stays_stopped(document: Document, *, has_waited: bool) -> bool:
+    return spec(document).get("active") is False or (has_waited and ready(document).reason == DORMANT)
 
 
 def pause(

@@ -10,14 +10,14 @@ import typer
 from rmctl.cli.client import paths, volumes
 from rmctl.cli.client.compose_bundles import load_manifests, refuse_data_loss
 from rmctl.cli.client.deleting import CONFLICT, NOT_FOUND, preview_deletions, request_deletions
-from rmctl.cli.client.fetching import select_targets
+from rmctl.cli.client.fetching import has_bundle, select_targets
 from rmctl.cli.client.kinds import NODE, VOLUME
 from rmctl.cli.client.patching import patch_resource
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, target_named
 from rmctl.cli.client.targets import targets as parse_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal
-from rmctl.cli.errors import ApiStatusError, SeveralErrors, UsageError
+from rmctl.cli.errors import ApiStatusError, SeveralErrors, UnknownKind, UsageError
 from rmctl.cli.manifests.compose_options import ComposeName, ComposeOptions, EnvFiles
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
@@ -163,6 +163,16 @@ def _abandon_volumes(session: Session, targets: Sequence[Target]) -> None:
         patch_resource(session, node, {"metadata": {"annotations": {ABANDON_ANNOTATION: "true"}}})
 
 
+def _named_targets(session: Session, what: list[str]) -> list[Target]:
+    """Unlike in other commands, a bare name does not mean a bundle, because a slip cannot be taken back."""
+    try:
+        return named_targets(what, session.kind)
+    except UnknownKind as error:
+        if has_bundle(session, what[0]):
+            error.hint = f"to delete the bundle, run `{session.command('delete', f'bundle/{what[0]}')}`"
+        raise
+
+
 def _targets(
     session: Session,
     what: list[str],
@@ -179,7 +189,7 @@ def _targets(
     if bool(what) == bool(files):
         raise UsageError("nothing to delete: specify KIND NAME, KIND/NAME or -f FILE", hint="rmctl delete --help")
     if what:
-        return named_targets(what, session.kind)
+        return _named_targets(session, what)
     manifests = load_manifests(session, files, recursive, compose, names_only=True)[::-1]
     targets = [target_named(session.kind(manifest.kind), manifest.name, manifest.project) for manifest in manifests]
     bundle = next((manifest.name for manifest in manifests if manifest.is_compose), None)

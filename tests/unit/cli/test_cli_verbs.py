@@ -797,6 +797,7 @@ def test_start_and_stop_expand_a_bundle_to_its_jobs(api: FakeApi, rmctl: Rmctl) 
     both = "job/hello/primary/web is stopping\njob/hello/primary/tidy stopped\n"
     assert rmctl("stop", "hello", "--now").out == rmctl("stop", "bundle/hello", "--now").out == both
     assert api.sent("GET", "jobs")[0].query == {"labelSelector": "rmctl/bundle=hello"}
+    api.lists("jobs", {**web, "spec": {**web["spec"], "active": False}}, tidy)
     assert rmctl("start", "hello").out == "job/hello/primary/web started\n"
 
 
