@@ -56,9 +56,12 @@ class BundleChange:
     @cached_property
     def outcome(self) -> tuple[ExpectedJob, ...]:
         """The jobs that the bundle will have unless an operator continues its rollout."""
-        if not self.is_held_back:
+        if self.is_held_back:
+            held, added = self.rollout.held, self.rollout.added
+        elif any(job.outlasts_stop for job in self.jobs.values()):
+            held, added = self.rollout.spared, {}
+        else:
             return self.expected
-        held, added = self.rollout.held, self.rollout.added
         kept = {name: KeptJob.of(job) for name, job in self.jobs.items() if name in held}
         return tuple(added.get(job.key.wire) or kept.get(job.key.wire) or job for job in self.expected)
 

@@ -16,7 +16,7 @@ from rmctl.resources.commands import Name, quoted
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_dependencies import EntryKey
-from rmctl.resources.names import job_display_name
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.messages import abridged
 
 MAX_NAMED = 5
@@ -49,6 +49,7 @@ def change_warnings(
         *_ignored_edit(change),
         *_stopped_rollout(change),
         *_surplus_jobs(change),
+        *_stopped_jobs(change),
         *(
             JobWarning.of(job, text)
             for job, desired in change.updated
@@ -97,6 +98,25 @@ def _stopped_rollout(change: BundleChange) -> Iterator[JobWarning]:
         "will get the version that failed, because no last good version is available; "
         f"see {quoted('why', change.bundle.ref)}",
     )
+
+
+def _stopped_jobs(change: BundleChange) -> Iterator[JobWarning]:
+    """Warn if the change ends processes that have outlasted `rmctl stop`, or adds members to a stopped entry."""
+    yield from _warn_of_all(
+        [job.name for job, _ in change.updated if job.outlasts_stop],
+        "will be ended by this change and not replaced, because of `rmctl stop`",
+    )
+    stopped = {job.spec.entry for job in change.jobs.values()}
+    stopped -= {job.spec.entry for job in change.jobs.values() if job.spec.active}
+    added = [job for job in change.expected if job.key.wire not in change.jobs and job.spec.active]
+    for entry in sorted(stopped):
+        names = [job.key.wire for job in added if job.spec.entry == entry]
+        refs = [Ref("job", name, change.bundle.project) for name in names]
+        if len(refs) > MAX_NAMED:
+            remedy = f"{quoted('stop', Name(change.bundle.ref), '--now')} stops the whole bundle"
+        else:
+            remedy = f"to undo that, run {quoted('stop', *map(Name, refs), '--now')}"
+        yield from _warn_of_all(names, f"will start, although the other jobs of {entry} are stopped; {remedy}")
 
 
 def _warn_of_all(names: Collection[str], text: str) -> Iterator[JobWarning]:

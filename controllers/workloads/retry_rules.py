@@ -9,7 +9,7 @@ from rmctl.controllers.workloads.dependencies import list_dependents
 from rmctl.controllers.workloads.spec_fields import entries
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec
+from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job
 from rmctl.resources.kinds.job_dependencies import EntryKey
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.template import Template
@@ -18,36 +18,39 @@ POLICY_FIELDS = frozenset({"onRuntimeFailure", "maxRestartsPerHour", "failurePol
 
 
 def keeps_trying(job: Job, reader: Reader) -> bool:
-    """Return True for a service whose manifests state no failure policy, and whose end nothing relies on.
+    """Return True for a service whose manifests state no failure policy, and whose end nothing relies on."""
+    return not explain_final_limit(job, reader)
+
+
+def explain_final_limit(job: Job, reader: Reader) -> str:
+    """Return why the job is not tried again after its restart limit, as a clause to follow "because", or "".
 
     This reads the applied documents, because the job's spec cannot tell a default from a value that was written.
     """
     spec = job.spec
-    if not _is_service_without_limit(spec):
-        return False
+    if spec.runs_to_completion or spec.node_service:
+        return "it is not a service of a bundle"
+    if spec.single_use or spec.owner:
+        return "it is singleUse" if spec.single_use else "it is in a personal project"
     bundle = reader.by_name(Bundle, spec.bundle, job.project)
-    if bundle is None or bundle.spec.delete_after_seconds is not None:
-        return False
-    entry = entries(bundle.name, bundle.document).get(spec.entry)
+    entry = None if bundle is None else entries(bundle.name, bundle.document).get(spec.entry)
+    if bundle is None or entry is None:
+        return "its entry has been removed"
+    if bundle.spec.delete_after_seconds is not None:
+        return "its bundle sets deleteAfterSeconds"
     template = reader.by_name(Template, spec.template or spec.entry, job.project)
     pool = reader.by_name(Pool, spec.pool)
-    if entry is None or _states_policy(entry.get("requirements")) or (pool and _states_policy(pool.document)):
-        return False
-    if template is not None and _states_policy(template.document.get("requirements")):
-        return False
-    return not _is_awaited_as_ended(job, reader)
-
-
-def _is_service_without_limit(spec: JobSpec) -> bool:
-    """A job that a rollout has not reached yet may have a policy that its entry has lost."""
-    has_policy = (
-        spec.requirements.on_runtime_failure != "avoidSpare" or spec.requirements.max_restarts_per_hour is not None
-    )
-    return not (has_policy or spec.runs_to_completion or spec.single_use or spec.owner or spec.node_service)
-
-
-def _states_policy(document: Document | None) -> bool:
-    return not POLICY_FIELDS.isdisjoint(document or ())
+    documents: dict[str, Document | None] = {
+        "entry": entry.get("requirements"),
+        "template": None if template is None else template.document.get("requirements"),
+        "pool": None if pool is None else pool.document,
+    }
+    for source, document in documents.items():
+        if fields := sorted(POLICY_FIELDS.intersection(document or ())):
+            return f"its {source} sets {' and '.join(fields)}"
+    if spec.requirements.on_runtime_failure != "avoidSpare" or spec.requirements.max_restarts_per_hour is not None:
+        return "its version sets a failure policy"  # the entry has lost it, but the rollout has not reached the job
+    return "another job awaits it as `ended`" if _is_awaited_as_ended(job, reader) else ""
 
 
 def _is_awaited_as_ended(job: Job, reader: Reader) -> bool:

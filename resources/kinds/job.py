@@ -828,6 +828,8 @@ class JobStatus(Status):
     """When a scheduling attempt last failed to find a node."""
     image_digest: str | None = None
     """The digest of the image that this run became ready with. It is reused for restarts after a failure."""
+    pending_fingerprint: str = ""
+    """The `runFingerprint` of a change that is waiting to be applied. After `rmctl stop`, it waits for the exit."""
     kept: bool = False
     """Whether the instance is ready but does not have the latest spec or files yet. See `deferred` for the reason."""
     disruption: Permit | None = None
@@ -943,6 +945,12 @@ class Job(Resource[JobSpec, JobStatus]):
         return (status.phase == "pending" and not status.node and not self.is_held_back) or (
             status.tasks is not None and status.tasks.needs_slots
         )
+
+    @property
+    def outlasts_stop(self) -> bool:
+        """Whether a service's process is still running after `rmctl stop`."""
+        is_service = not self.spec.runs_to_completion and self.spec.schedule is None
+        return is_service and not self.spec.active and self.status.phase in ("starting", "running")
 
     @property
     def is_retried(self) -> bool:

@@ -15,6 +15,7 @@ from rmctl.api.http.explain.visibility import for_limited_caller
 from rmctl.api.http.notices import RESUME, bulk_apply_notice, pause_notice, worker_notice
 from rmctl.api.http.presentation import as_shown, with_live_status
 from rmctl.api.http.presenters.base import Sources
+from rmctl.api.http.presenters.node_selectors import mismatch_section
 from rmctl.api.http.presenters.registry import present
 from rmctl.api.http.presenters.report import Report, Section
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
@@ -24,6 +25,7 @@ from rmctl.api.http.secret_holders import old_secrets_section
 from rmctl.controllers.messages import counted
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
+from rmctl.resources.conditions import Condition
 from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.incidents import state_of
 from rmctl.resources.kinds.job import Job
@@ -68,10 +70,12 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
     presenter = present(resource, tx.now)
     findings = presenter.explain(tx, sources)
     headline, steps = findings.headline or presenter.headline(), findings.steps or (presenter.command("describe"),)
+    jobs = [job for job in (resource, *owned) if isinstance(job, Job)]
     sections = (
         *findings.sections,
         *([_conditions(resource, headline, findings.omitted_conditions)] if presenter.lists_conditions else ()),
-        old_secrets_section(tx, (job for job in (resource, *owned) if isinstance(job, Job))),
+        old_secrets_section(tx, jobs),
+        mismatch_section(tx, jobs),
         _open_effects(tx, resource.uid),
         _recent_events(tx, resource.uid),
     )
@@ -101,13 +105,17 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
 def _conditions(resource: Resource[Any, Any], headline: str, omitted: tuple[str, ...]) -> Section:
     """List the conditions, omitting Ready=True, Moving (which is shown separately), and any quoted in the summary."""
     rows = tuple(
-        (condition.type, condition.status, condition.reason, shortened(condition.message))
+        (condition.type, condition.status, condition.reason, shortened(_without_reason(condition)))
         for condition in resource.status.conditions
         if condition.type not in ("Moving", *omitted)
         and (condition.type != "Ready" or condition.status != "True")
         and (not condition.message or on_one_line(condition.message) not in headline)
     )
     return Section("conditions", "Conditions", rows)
+
+
+def _without_reason(condition: Condition) -> str:
+    return condition.message.removeprefix(f"{condition.reason}: ")
 
 
 def _open_effects(tx: Tx, uid: str) -> Section:

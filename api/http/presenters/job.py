@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from rmctl.api.http.presenters import batch, history, machines, moves, node_data, permits
+from rmctl.api.http.presenters import batch, history, machines, moves, node_data, node_selectors, permits
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
 from rmctl.api.http.presenters.usage import usage_section
 from rmctl.api.http.services import Explanation
 from rmctl.controllers.fleet import image_volumes
+from rmctl.controllers.kinds.job.retries import is_proven
 from rmctl.controllers.messages import despite_protection, retry_command
 from rmctl.controllers.planning.improvement.survey import needs_gpus
+from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.workloads.retry_rules import explain_final_limit
 from rmctl.controllers.workloads.rollout_cause import helpful_undo
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, command, quoted
@@ -19,7 +22,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.health import assess
 from rmctl.resources.instants import rfc3339, utc_time
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Clock, Job, LastExit, Run
+from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Clock, Job, LastExit, Run
 from rmctl.resources.kinds.job_entry import LOOPBACK
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.kinds.job_references import Place
@@ -383,6 +386,7 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
     if (deferred := job.status.deferred) is not None:
         yield Section("deferred", "Deferred", ((deferred.cause, deferred.reason, deferred.message),))
     yield _pending_change(tx, job)
+    yield _final_limit(tx, job)
     yield permits.relevant_to(tx, job)
     yield from launch_sections(tx, job)
     runs = (job.status.schedule or Clock()).runs[:MAX_RUNS]
@@ -395,6 +399,16 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
     if job.status.node and (ready := conditions.find(job.status.conditions, "Ready")) and ready.status == "True":
         yield Section("history", "Startup timeline", history.steps(tx, job))
         yield Section("choice", "Why this node", history.placement_rows(tx, job))
+
+
+def _final_limit(tx: Tx, job: Job) -> Section:
+    """Say why a service that has reached its restart limit is not tried again."""
+    verdict, cause = job.status.verdict, ""
+    if verdict is not None and verdict.reason == "RestartCeiling" and job.status.retry is None:
+        unproven = "" if is_proven(job) else "this version was never ready for a minute"
+        cause = "" if job.spec.runs_to_completion else explain_final_limit(job, Reader(tx, 0.0)) or unproven
+    text = f"final, because {cause}. Otherwise, a service is tried again every {RETRY_INTERVAL_SECONDS / 60:g} minutes"
+    return Section("final-limit", "Restart limit", (text,) if cause else ())
 
 
 def launch_sections(tx: Tx, job: Job) -> list[Section]:
@@ -478,11 +492,11 @@ def _steps_for_reason(tx: Tx, job: Job) -> tuple[str, ...]:
         case "NoFit" if machines.backoffs_for(tx, job).rows:
             return (f"rmctl describe pool/{job.spec.pool}",)
         case "NoFit" if not _has_nodes(tx, job.spec.pool):
-            return (_add_capacity_command(tx, job.spec.pool),)
+            return (_add_capacity_command(tx, job),)
         case "Provisioning" if job.status.node:
             return (f"rmctl get node/{job.status.node} -w",)
         case "NoFit" | "Provisioning":
-            return (command("edit", job.belongs_to), _add_capacity_command(tx, job.spec.pool))
+            return (command("edit", job.belongs_to), _add_capacity_command(tx, job))
         case _ if health.meaning.is_refusal:
             return (command("restart", Name(job.ref)),)
         case "RunFailed":
@@ -528,6 +542,8 @@ def _pending_change(tx: Tx, job: Job) -> Section:
         stop = quoted("stop", Name(job.ref), "--now") + despite_protection(job)
         return Section("held", "Pending change", (f"{kept}, or after {stop}",))
     is_held = bundle is not None and job_display_name(job.name) in bundle.status.held
+    if job.outlasts_stop and (is_held or job.status.pending_fingerprint):
+        return Section("held", "Pending change", ("gets its new spec when it is started or its process exits",))
     waiting = f"waiting for its turn in the rollout; {quoted('why', job.belongs_to)} shows the progress"
     return Section("held", "Pending change", (waiting,) if is_held else ())
 
@@ -543,8 +559,10 @@ def _has_nodes(tx: Tx, pool: str) -> bool:
     return has_capacity or any(node.spec.pool == pool for node in resources.list_all(tx, "node"))
 
 
-def _add_capacity_command(tx: Tx, name: str) -> str:
+def _add_capacity_command(tx: Tx, job: Job) -> str:
     """Return the command that adds capacity. If all of the pool's tiers are fixed, a new machine has to join it."""
-    pool = resources.find(tx, Ref("pool", name))
-    fixed = pool is None or all(tier.scale_out == "fixed" for tier in pool.spec.tiers)
-    return command("node join NAME --pool", name) if fixed else command("edit", Ref("pool", name))
+    ref = Ref("pool", job.spec.pool)
+    pool = resources.find(tx, ref)
+    if pool is None or all(tier.scale_out == "fixed" for tier in pool.spec.tiers):
+        return command("node join NAME --pool", ref.name, *node_selectors.label_flags(job))
+    return command("edit", ref)

@@ -183,12 +183,17 @@ def interrupted_by_node_service(tx: Tx, service: AnyResource, *_: object) -> Int
 def warn_of_stopped_jobs(tx: Tx, live: Bundle, written: Bundle) -> list[str]:
     """Warn about a bundle's stopped jobs, unless the write changes only its labels or annotations."""
     is_applied = written is live or written.generation != live.generation
-    return _stopped_warning(list_jobs(tx, written.uid)) if is_applied else []
+    jobs = [job for job in list_jobs(tx, written.uid) if not job.deleting] if is_applied else []
+    if len(jobs) > 1 and all(not job.spec.active and job.spec.start_mode == "auto" for job in jobs):
+        start = quoted("start", Name(written.ref))
+        return [f"the bundle is stopped: none of its {len(jobs)} jobs will start until you run {start}"]
+    return _stopped_warning(jobs)
 
 
 def warn_of_job_write(_tx: Tx, live: Job, written: Job) -> list[str]:
     overridden = _overridden_protection(live, written)
-    if live.document.get("active") is False and written.generation != live.generation:
+    ends_process = live.status.phase in RUNNING_PHASES and written.spec.restarted_at != live.spec.restarted_at
+    if live.document.get("active") is False and written.generation != live.generation and not ends_process:
         return [*overridden, *_stopped_warning([written])]
     return [*overridden, *map(str, stop_warnings(live, written))]
 

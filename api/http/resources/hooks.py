@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
+from rmctl.api.http.presenters.node_selectors import warn_of_unselected_jobs
 from rmctl.api.http.resources import (
     affected_jobs,
     deletion_checks,
@@ -154,7 +155,7 @@ HOOKS = {
     ),
     "node": Hooks(
         validate=validate_node,
-        warnings=warn_of_abandoned_data,
+        warnings=lambda *write: (*warn_of_abandoned_data(*write), *warn_of_unselected_jobs(*write)),
         immutable=("pool",),
         validate_deletion=deletion_checks.check_node_unused,
     ),

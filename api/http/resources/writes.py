@@ -472,7 +472,7 @@ def _result(
         return [*consequences, *map(str, interrupted.job_warnings)], interrupted
 
     # The report reads every affected job. It is only informational, so the rehearsal's result is recent enough.
-    inputs = (live.uid, live.generation, live.annotations, written.document, written is live)
+    inputs = (live.uid, live.generation, live.annotations, live.labels, written.document, written is live)
     consequences, interrupted = options.memo.get_or_compute(("jobs", live.ref), inputs, lookups, report)
     all_warnings = (*warnings, *consequences)
     if written is live:

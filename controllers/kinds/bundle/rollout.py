@@ -54,6 +54,8 @@ class RolloutPlan:
     surplus: Surplus = field(default_factory=Surplus)
     is_stopped: bool = False
     """Whether the rollout is halted or paused, so that the held jobs are waiting for an operator."""
+    spared: frozenset[str] = frozenset()
+    """The held jobs that were stopped before their turn. The rollout does not wait for them."""
     added: Mapping[str, ExpectedJob] = field(default_factory=dict)
     """The held jobs that do not exist yet, and are created with the last good version."""
 
@@ -91,9 +93,11 @@ def plan_rollout(
     ended = {name for name, spec in desired.items() if spec.is_over(now)}  # they take any spec, and cannot fail it
     if ended and before.halt is not None and before.halt.job in ended:
         before = before.model_copy(update={"halt": None})
+    spared = _stopped_midway(members, jobs) if before.target == version.target else frozenset()
+    skipped = ended | spared
 
     def batch_of(candidates: Iterable[Member]) -> Batch:
-        return next_batch([member for member in candidates if member.name not in ended], version, policy, before, now)
+        return next_batch([member for member in candidates if member.name not in skipped], version, policy, before, now)
 
     good: Mapping[str, ExpectedJob] = {}
     if view.good_version is not None:
@@ -115,8 +119,9 @@ def plan_rollout(
     next_check = earliest((batch.next_check, now + RECHECK_SECONDS)) if surplus.jobs else batch.next_check
     plan = RolloutPlan(
         rollout,
-        batch.held,
+        batch.held | (spared - ended),
         next_check,
+        spared=spared - ended,
         backup_problem=backup_problem,
         surplus=surplus,
         is_stopped=rollout.is_in_doubt,
@@ -126,6 +131,12 @@ def plan_rollout(
         return changed(plan, progress=describe_wait(batch, policy, bundle))
     unchanged = f"; {len(batch.held)} of {counted(len(members), 'job')} unchanged" if batch.held else ""
     return changed(plan, failed=rollout.halt.message + unchanged)
+
+
+def _stopped_midway(members: Sequence[Member], jobs: Mapping[str, Job]) -> frozenset[str]:
+    """Return the outdated jobs that are still running after `rmctl stop`. The new spec would only end them."""
+    outdated = (member.name for member in members if member.state == "outdated" and not member.splits_gang)
+    return frozenset(name for name in outdated if jobs[name].outlasts_stop)
 
 
 def _with_added_backup(before: Rollout, expected: Sequence[ExpectedJob], version: Version) -> Rollout:

@@ -423,8 +423,7 @@ def resilience_condition(
     if violations:
         busy = {name for name, volume in volumes.items() if volume.status.operation is not None}
         movable = (job for job in misplaced if busy.isdisjoint(job.spec.volumes.values()))
-        migrate = next(filter(None, map(migrate_command, movable)), "")
-        remedy = f". Run `{migrate}` to find a better node" if migrate else ""
+        remedy = next(filter(None, map(_suggest_migration, movable)), "")
         return condition(
             "ResilienceDegraded", True, violations[0][0], "; ".join(text for _, text in violations) + remedy
         )
@@ -432,6 +431,15 @@ def resilience_condition(
         return None
     spread = "the jobs of each entry with count are spread across nodes"
     return condition("ResilienceDegraded", False, "Compliant", COMPLIANT_MESSAGE if policy is not None else spread)
+
+
+def _suggest_migration(job: Job) -> str:
+    """The bundle does not watch the nodes, so it cannot tell whether another one matches the job's selector."""
+    if not (migrate := migrate_command(job)):
+        return ""
+    if job.spec.node_selector:
+        return f'. If another node matches nodeSelector "{job.spec.node_selector}", run `{migrate}`'
+    return f". Run `{migrate}` to find a better node"
 
 
 def _violations(

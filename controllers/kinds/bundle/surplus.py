@@ -92,10 +92,19 @@ def keep_surplus(
             kept += candidates[: len(lacking)]
             awaited += lacking
     until = f"{awaited[0]} is ready" if awaited else "the rollout is complete"
+    stopped = [job for job in surplus if job not in kept and _is_stopped_midway(bundle, job)]
+    if stopped and rollout.target == bundle.status.rollout.target:
+        until = until if kept else "`rmctl stop --now` or `rmctl start`"
+        kept += stopped
     is_failing = rollout.halt is not None and rollout.halt.reason != "TimedOut"
     leaving = None if is_failing else _choose_obstacle(bundle, expected, jobs, kept, obstacles)
     enqueue = () if leaving is None else (obstacles[leaving.name].ref,)
     return Surplus(tuple(job for job in kept if job is not leaving), until, enqueue)
+
+
+def _is_stopped_midway(bundle: Bundle, job: Job) -> bool:
+    """Return True for a job that was stopped while it was being kept. Stopping the others completes their rollout."""
+    return job.outlasts_stop and job_display_name(job.name) in bundle.status.surplus
 
 
 def _may_serve(bundle: Bundle, job: Job, jobs: Collection[Job]) -> bool:

@@ -30,6 +30,8 @@ def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
     if not restarting_peers(spec, status.peers) and not spec.runs_to_completion:
         event = Event("PeerMoved", f"is reloading its files because {_describe_changes(changed)}")
         return builder.with_status(peers=current).adding(events=(event,))
+    if builder.job.outlasts_stop:  # it would not start again
+        return builder
     if permits.is_ready(builder) and (waiting := stopping.defer_for_older_instance(builder, "addresses")) is not None:
         return waiting
     event = Event("PeerMoved", f"restarted because {_describe_changes(changed)}")

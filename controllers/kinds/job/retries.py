@@ -12,7 +12,7 @@ from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, InstanceEnd
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.rollout_inputs import spec_version
 from rmctl.resources import conditions
-from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, JobSpec, JobStatus, Retry
+from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Job, JobSpec, JobStatus, Retry
 from rmctl.resources.model import updated
 from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.event import Event
@@ -108,6 +108,11 @@ def _ready_since(status: JobStatus) -> float | None:
     if ready is None or ready.status != "True" or not meaning_of("job", ready.reason).has_instance:
         return None
     return ready.last_transition_time
+
+
+def is_proven(job: Job) -> bool:
+    """Return True if the job's version was ready for a minute before its last failure."""
+    return job.status.proven_version == _version(job.spec)
 
 
 def _version(spec: JobSpec) -> str:

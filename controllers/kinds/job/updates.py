@@ -64,7 +64,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     job, spec = builder.job, builder.job.spec
     if spec.history_generation > builder.status.history_generation:
         builder = changed(builder, status=without_failures(job, builder.status))
-    if not builder.outdated:
+    if not builder.outdated or _is_stopped_midway(builder):
         return builder
     request, node = _request(builder), None
     verdict = permits.check(builder, request)
@@ -88,6 +88,16 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     if isinstance(verdict, Wait):
         return permits.wait(builder, request.stored_as, verdict)
     return _begin_run(builder, request, node)
+
+
+def _is_stopped_midway(builder: DecisionBuilder) -> bool:
+    """Return True if a plain `rmctl stop` has overtaken the pending change, which would now only end the process.
+
+    `stop --now` and any later change give the spec another fingerprint.
+    """
+    job = builder.job
+    is_pending = job.outlasts_stop and builder.status.pending_fingerprint == run_fingerprint(job.spec)
+    return is_pending and isinstance(builder.wanted_state, Running)
 
 
 def _request(builder: DecisionBuilder) -> Request:
@@ -408,7 +418,11 @@ def cancel_pulls(builder: DecisionBuilder) -> DecisionBuilder:
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:
     """Mark a job with a deferred change as not Ready, even if its old instance is still ready."""
-    if builder.status.deferred is None and builder.outdated and not builder.job.deleting:
+    is_stopped_midway = _is_stopped_midway(builder)
+    is_pending = builder.outdated and (builder.job.spec.active or is_stopped_midway)
+    if (pending := run_fingerprint(builder.job.spec) if is_pending else "") != builder.status.pending_fingerprint:
+        builder = builder.with_status(pending_fingerprint=pending)
+    if builder.status.deferred is None and builder.outdated and not (builder.job.deleting or is_stopped_midway):
         builder = builder.deferring("update", "Moving", "it will restart after its move")
     status, deferred = builder.status, builder.status.deferred
     if not builder.outdated and status.restarted_at != builder.job.spec.restarted_at:

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from rmctl.api.http.queries import WriteOptions
+from rmctl.api.http.resources import patches, writes
+from rmctl.api.http.resources.references import References
 from rmctl.controllers.fleet import drains
 from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import Invalid, parse
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
@@ -76,6 +80,45 @@ def test_a_changed_label_moves_no_job_but_a_changed_selector_does_once_it_fits(f
     label(fleet, "n3", disk="nvme")
     fleet.wait(fleet.is_running, 31)
     assert nodes(fleet) == ["n3"]
+
+
+def patch_labels(fleet, name, **labels):
+    """Change labels as the API does, and return the warnings."""
+    results, ref = [], ref_of(f"node/{name}")
+    change = patches.read_patch(patches.MERGE, {"metadata": {"labels": labels}}, BY_NAME["node"])
+    fleet.write(lambda tx: results.append(writes.change(tx, ref, change, WriteOptions("test"), References(tx))))
+    return results[0].warnings
+
+
+def test_a_label_change_and_why_mention_the_jobs_that_no_longer_match(fleet):
+    fleet.apply(SHOP, a_bundle(SSD))
+    assert (patch_labels(fleet, "n2", rack=None), "no longer matches" in str(fleet.why(SHOP))) == ((), False)
+    assert patch_labels(fleet, "n2", disk=None) == (
+        (
+            'n2 no longer matches the nodeSelector "disk=ssd" of shop/primary/web in project default. '
+            "Running jobs stay, but their next update or restart needs a node that matches"
+        ),
+    )
+    assert all('n2 no longer matches the nodeSelector "disk=ssd"' in str(fleet.why(name)) for name in (WEB, SHOP))
+    assert patch_labels(fleet, "n2", rack="2") == ()
+
+
+def test_a_suggested_node_has_the_selected_labels(fleet):
+    fleet.apply("pool/empty", a_pool(tiers=[FIXED]))
+    fleet.apply(SHOP, a_bundle(a_job_entry(nodeSelector="disk=nvme, gpu, !slow"), pool="empty"))
+    assert fleet.why(WEB).steps[-1] == "rmctl node join NAME --pool empty --label disk=nvme --label gpu=VALUE"
+
+
+def test_the_advice_to_spread_an_entry_names_its_selector(fleet):
+    fleet.apply(SHOP, a_bundle(SSD | {"count": 2}))
+    (section,) = (section for section in fleet.why(SHOP).sections if section.id == "conditions")
+    assert section.rows[-1][2:] == (
+        "SameNode",
+        (
+            "shop/primary/web through web-2 are all on n2. "
+            'If another node matches nodeSelector "disk=ssd", run `rmctl migrate shop/primary/web-2`'
+        ),
+    )
 
 
 def test_a_group_follows_the_selector_of_any_member_but_only_when_it_is_placed(fleet):

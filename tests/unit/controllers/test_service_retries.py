@@ -232,3 +232,18 @@ def test_no_try_follows_the_end_time(fleet):
     await_try(fleet)
     status = fleet.get(WEB).status
     assert (status.phase, status.retry, "will not be restarted" in fleet.condition(WEB)[1]) == ("dropped", None, True)
+
+
+@pytest.mark.parametrize(
+    ("fields", "seconds", "cause"),
+    [
+        ({"requirements": {"maxRestartsPerHour": 1}}, 60, "its entry sets maxRestartsPerHour"),
+        ({"requirements": {"onRuntimeFailure": "avoidSpare"}}, 60, "its entry sets onRuntimeFailure"),
+        ({}, 5, "this version was never ready for a minute"),
+    ],
+)
+def test_why_says_what_makes_the_limit_final(fleet, fields, seconds, cause):
+    deploy(fleet, service(**fields), seconds=seconds)
+    crash_until_marked(fleet)
+    (section,) = (section for section in fleet.why(WEB).sections if section.id == "final-limit")
+    assert section.rows[0].startswith(f"final, because {cause}")
