@@ -28,6 +28,7 @@ EXCEPTIONS = {
     "api/agents/messages.py: parse_result": "an old agent can only reject files by quoting a marker",
     "api/http/operations/exec.py: _run": "this detail is a document",
     "api/http/resources/agent_log_reader.py: read": "this detail is a document",
+    "api/http/explain/why.py: _without_reason": "drops a prefix that repeats the reason, whatever that is",
     "api/http/presenters/base.py: headline": "chooses the final punctuation",
     "agent/containers/runner.py: redacted": "removes secret values from an engine's error",
     "agent/volumes/restic.py: open_repository": "before 0.17, restic reports a wrong password only in its message",

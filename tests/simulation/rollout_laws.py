@@ -276,6 +276,8 @@ def _is_ready_with_spec(job: Job) -> bool:
 def _is_outdated(owner: Owner, job: Job) -> bool:
     if isinstance(owner, NodeService):
         return job.spec.parameters != owner.spec.job.parameters
+    if not job.spec.active and job.status.phase in ("starting", "running"):  # it is updated once its process exits
+        return False
     entry = next(entry for entry in owner.spec.jobs if entry.job_name == job.spec.entry)
     return not has_version(job, entry)
 

@@ -46,7 +46,7 @@ def check_deletion(world: World, job: Job) -> None:
 
 
 def leftovers(world: World) -> Iterator[str]:
-    """A surplus job remains only while its bundle says so, and has a rollout or an unready job to show for it."""
+    """A surplus job remains only while its bundle says so, and for a rollout, an unready job or `rmctl stop`."""
     for job in world.watcher.jobs.values():
         bundle = world.watcher.owners.get(job.owner or "")
         if not isinstance(bundle, Bundle) or not is_surplus(bundle, job):
@@ -56,7 +56,8 @@ def leftovers(world: World) -> Iterator[str]:
             other.spec.entry == job.spec.entry and not is_surplus(bundle, other) and not ready_instance(other)
             for other in remaining
         )
-        if not is_needed or job_display_name(job.name) not in bundle.status.surplus:
+        outlasts_stop = not job.spec.active and ready_instance(job) is not None
+        if not (is_needed or outlasts_stop) or job_display_name(job.name) not in bundle.status.surplus:
             yield f"{job.ref} is no longer in {bundle.ref}, but has not been deleted"
 
 
