@@ -127,7 +127,8 @@ def _is_about_to_stop(builder: DecisionBuilder, dependent: Job, node: str) -> bo
         return True
     if spec.active:
         return False
-    is_stopped_now = spec.restarted_at != status.restarted_at and run_fingerprint(spec) != status.run_fingerprint
+    is_changed = run_fingerprint(spec) not in (status.run_fingerprint, status.pending_fingerprint)
+    is_stopped_now = spec.restarted_at != status.restarted_at and is_changed
     is_drained = status.node == node and node in builder.view.drains
     return is_stopped_now or (is_drained and find_own_wait(dependent, Request("stoppedJob")) is None)
 

@@ -50,6 +50,14 @@ def test_a_plain_stop_reaches_the_job_that_a_rollout_waits_for_last(api, rmctl):
     assert patched == ["w-3", "w-2", "w"]
 
 
+def test_stop_now_reaches_dependents_first(api, rmctl):
+    needs = {"db": {}, "proxy": {"lab/web": "ready"}, "web": {"db": "ready"}}
+    serve(api, *(a_running_job(f"lab/primary/{job}", "node-a", 1, spec={"after": needs[job]}) for job in needs))
+    rmctl("stop", "lab", "--now")
+    patched = [request.path.rpartition(".")[2] for request in api.requests if request.method == "PATCH"]
+    assert patched == ["proxy", "web", "db"]
+
+
 def test_naming_an_entry_mentions_its_other_members(api, rmctl):
     serve(api, member(1), member(2), member(3, active=False))
     note = "lab/primary/w is only the first job of its entry; to stop the others too: rmctl stop lab/primary/w-2 --now"

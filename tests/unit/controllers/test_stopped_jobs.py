@@ -69,6 +69,15 @@ def test_a_pending_restart_ends_no_stopped_job_but_stop_now_does(fleet):
     assert serving(fleet) == MEMBERS[1:]
 
 
+def test_a_stop_does_not_wait_for_a_dependent_whose_restart_was_overtaken(fleet):
+    apply(fleet, a_job_entry(after={"db": "ready"}), a_job_entry("db"))
+    fleet.apply("node/n1", {"cordoned": True})
+    patch(fleet, WEB, restartedAt=rfc3339(fleet.clock.time))
+    patch(fleet, WEB, active=False)
+    patch(fleet, "job/w/primary/db", active=False, restartedAt=rfc3339(fleet.clock.time))
+    assert (fleet.get("job/w/primary/db").status.phase, serving(fleet)) == ("dormant", ["web"])
+
+
 def test_the_rollout_continues_at_its_pace_once_the_jobs_are_started(fleet):
     apply(fleet, a_job_entry(count=3, **V2), **SLOWLY)
     before = instances(fleet)
