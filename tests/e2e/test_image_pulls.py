@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 from pathlib import Path
+from unittest.mock import ANY
 
 import anyio
 import pytest
@@ -19,6 +20,7 @@ from tests.support import container_engine
 from tests.support.agent_world import World
 from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, running_engine
 
+PULLED = Applied("e1", {"digests": [ANY]})
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
 site, world = container_engine.site, container_engine.world
 IMAGE_CONTENT = b"of an image"
@@ -52,7 +54,7 @@ async def test_a_node_reports_its_images_when_it_connects_and_when_they_change(w
     await world.agent(engine=f"unix:{site.socket}")
     images = await reported(world, first)
     assert second not in images
-    assert await pull(world, second.removesuffix(":latest")) == Applied("e1")
+    assert await pull(world, second.removesuffix(":latest")) == PULLED
     assert await reported(world, first, second) == tuple(sorted((*images, second)))
 
 
@@ -62,7 +64,7 @@ async def test_a_cached_image_is_not_pulled_again(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     first = await pull(world, image)
     request_count = site.requests("twice/app")
-    assert (first, await pull(world, image)) == (Applied("e1"), Applied("e1"))
+    assert (first, await pull(world, image)) == (PULLED, PULLED)
     assert (site.requests("twice/app"), request_count > 0) == (request_count, True)
 
 
@@ -77,7 +79,7 @@ async def test_unused_images_are_removed_from_a_full_disk(world: World, site: Si
         "removal.DISK_USAGE_THRESHOLD, images.LIST_INTERVAL_SECONDS = 0.0, 0.5"
     )
     await world.agent(engine=f"unix:{site.socket}", first=full)
-    assert (await pull(world, old), await pull(world, named)) == (Applied("e1"), Applied("e1"))
+    assert (await pull(world, old), await pull(world, named)) == (PULLED, PULLED)
 
     def images(tx: Tx) -> set[str]:
         facts = nodes.facts(tx, "node-a")
@@ -96,7 +98,7 @@ async def test_an_image_pulled_by_digest_is_reported_by_digest(world: World, sit
     await world.agent(engine=f"unix:{site.socket}")
     by_digest = f"{site.registry}/digest/app@{digest}"
     assert by_digest not in await reported(world, image)
-    assert await pull(world, f"{image}@{digest}") == Applied("e1")
+    assert await pull(world, f"{image}@{digest}") == Applied("e1", {"digests": [digest]})
     await reported(world, image, by_digest)
 
 
@@ -149,7 +151,7 @@ async def test_the_agent_users_login_authenticates_to_a_private_registry(world: 
     await world.agent(
         engine=f"unix:{site.socket}", first=f"import os; os.environ['DOCKER_CONFIG'] = {str(site.login)!r}"
     )
-    assert await pull(world, image) == Applied("e1")
+    assert await pull(world, image) == PULLED
 
 
 async def test_a_credential_helper_authenticates_to_a_private_registry(world: World, site: Site, tmp_path: Path):
@@ -159,7 +161,7 @@ async def test_a_credential_helper_authenticates_to_a_private_registry(world: Wo
     (tmp_path / "config.json").write_text(json.dumps({"credsStore": "test"}))
     environment = {"DOCKER_CONFIG": str(tmp_path), "PATH": f"{tmp_path}:/usr/bin:/bin"}
     await world.agent(engine=f"unix:{site.socket}", first=f"import os; os.environ.update({environment!r})")
-    assert await pull(world, public) == Applied("e1")
+    assert await pull(world, public) == PULLED
     denied = await pull(world, f"{site.private}/helper/app:2")
     assert isinstance(denied, Deferred)
     assert denied.reason.endswith(
@@ -168,7 +170,7 @@ async def test_a_credential_helper_authenticates_to_a_private_registry(world: Wo
     helper, login = tmp_path / "docker-credential-test", json.dumps({"Username": USER, "Secret": PASSWORD})
     helper.write_text(f"""#!/bin/sh\ntest "$1 $(cat)" = "get {site.private}" && echo '{login}'\n""")
     helper.chmod(0o755)
-    assert await pull(world, private) == Applied("e1")
+    assert await pull(world, private) == PULLED
 
 
 async def test_a_node_without_an_engine_runs_processes_and_explains_failed_pulls(world: World):
@@ -211,7 +213,7 @@ async def test_a_job_starts_during_a_hung_pull_and_a_restarted_agent_resumes_the
         agent.process.send_signal(signal.SIGTERM)
         assert await agent.ended() == 0
     await world.agent(engine=f"unix:{site.socket}")
-    assert await pull(world, image) == Applied("e1")
+    assert await pull(world, image) == PULLED
 
 
 @pytest.mark.night

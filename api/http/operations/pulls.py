@@ -56,7 +56,7 @@ class Entry(NamedTuple):
 
 
 class Resolved(NamedTuple):
-    """The digests of a node's image before and after its pull, the preferred one first."""
+    """The digests of a node's image before and after its pull, the preferred one first. A local build may have none."""
 
     before: Sequence[str]
     after: Sequence[str]
@@ -108,7 +108,9 @@ class PullRoutes(RouteGroup):
     async def _resolve(self, source: Source) -> Resolved:
         command = PullImage(f"pull:{self._services.token()}", "", source.image, await self._read_login(source))
         before = await self._pull(source, command)
-        return Resolved(before, await self._pull(source, replace(command, always=True)))
+        if not (after := await self._pull(source, replace(command, always=True))):
+            raise _failure(source, "its agent is too old to report an image's digest; upgrade it")
+        return Resolved(before, after)
 
     async def _read_login(self, source: Source) -> str:
         if source.login is None:
@@ -125,10 +127,8 @@ class PullRoutes(RouteGroup):
             raise Problem(503, "ServiceUnavailable", "this server cannot reach nodes")
         while True:
             match await asyncio.to_thread(execute, source.node, command, RESPONSE_TIMEOUT_SECONDS):
-                case Applied(detail={"digests": digests}):
-                    return tuple(digests)
-                case Applied():
-                    raise _failure(source, "its agent is too old to report an image's digest; upgrade it")
+                case Applied(detail=detail):
+                    return tuple(detail.get("digests", ()))
                 case Deferred(reason, seconds, code):
                     if code or not await self._threads.read(lambda tx: _can_pull(tx, source.node)):
                         raise _failure(source, reason)
@@ -182,7 +182,7 @@ def _find_current_digest(entry: Entry, resolved: Resolved, entries: Sequence[Ent
         return None
     siblings = (other.pin for other in entries if other.document == entry.document)
     pins = (pin for pin in (entry.pin, *siblings) if pin is not None and pin.image == entry.pin.image)
-    return next((pin.digest for pin in pins if pin.digest), resolved.before[0])
+    return next((pin.digest for pin in pins if pin.digest), next(iter(resolved.before), None))
 
 
 def _failure(source: Source, reason: str) -> Problem:
