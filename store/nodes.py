@@ -20,7 +20,6 @@ from rmctl.resources.devices import Device
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, LogTail, Nic, NodeFacts
 from rmctl.resources.records.floating import Rank
 from rmctl.resources.values import changed
-from rmctl.store.capacity import ledger
 from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import instances, log_tails, node_facts, node_samples, streams, volume_copies
@@ -212,14 +211,14 @@ def list_early_exits(tx: Tx, node: str, since: float, within: float) -> tuple[In
     return tuple(map(_read_instance, rows))
 
 
-def put_instance(tx: Tx, instance: Instance, *, trim: bool = True) -> None:
+def put_instance(tx: Tx, instance: Instance, *, trim: bool = True, allocated: Collection[str] = ()) -> None:
     """Store an instance. If `trim` is False, the caller must ensure that `trim_instances` follows an exit."""
     values = {**instance.__dict__, "ports": canonical(list(instance.ports)), "ready": int(instance.ready)}
     values["image_volumes"] = canonical(list(instance.image_volumes)) if instance.image_volumes else None
     del values["cpu_seconds"], values["peak_memory_bytes"], values["cut_connections"]
     INSTANCES.put(tx, _upsert_instance, values, instance)
     if trim and not instance.alive:
-        trim_instances(tx, instance.uid, keep_allocated=True)
+        trim_instances(tx, instance.uid, allocated)
 
 
 def drop_instances(tx: Tx, uid: str) -> None:
@@ -253,16 +252,13 @@ def list_log_tails(tx: Tx, uid: str) -> tuple[LogTail, ...]:
     )
 
 
-def trim_instances(tx: Tx, uid: str, *, keep_allocated: bool = False) -> None:
+def trim_instances(tx: Tx, uid: str, allocated: Collection[str] = ()) -> None:
     """Delete all but the newest of a job's exited instances. This visits every instance of the job.
 
-    `keep_allocated` counts the exits that the job has yet to act on as the newest, whatever their time. A node's clock
-    may be behind, especially after a power cut.
+    The job has yet to act on the exits of the `allocated` instances, so they count as the newest. A node's clock may be
+    behind, especially after a power cut.
     """
     ended = [i for i in list_instances(tx, uid=uid) if not i.alive]
-    if len(ended) <= KEEP_ENDED:
-        return
-    allocated = {each.instance for each in ledger.list_allocations(tx, uid=uid)} if keep_allocated else set()
     for instance in sorted(ended, key=lambda i: (i.id in allocated, i.at))[:-KEEP_ENDED]:
         INSTANCES.remove(tx, _drop_instance, {"b_uid": uid, "b_id": instance.id}, instance)
 

@@ -81,7 +81,9 @@ def _add_consumption(tx: Tx, instance: Instance) -> None:
 def put_instance(tx: Tx, instance: Instance, progress: SlotProgress | None = None) -> None:
     """Store the instance and enqueue its job. An exit also enqueues the node, since it may indicate a node failure."""
     slot = slot_reports.slot_of(tx, instance)
-    nodes.put_instance(tx, instance, trim=slot is None)  # an array is trimmed when its slots are released
+    trim = slot is None and not instance.alive  # an array is trimmed when its slots are released
+    allocations = ledger.list_allocations(tx, uid=instance.uid) if trim else ()
+    nodes.put_instance(tx, instance, trim=trim, allocated={allocation.instance for allocation in allocations})
     if slot is not None:
         slot_reports.store_change(tx, slot, instance, progress)
     job_exists = slot is not None or enqueue_job(
