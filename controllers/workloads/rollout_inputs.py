@@ -90,7 +90,7 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
         gated=gated,
         stop_wait_seconds=longest_stop(job).wait_seconds,
         backup=job.spec.role == "backup",
-        serving=is_serving(job) or is_unheard(job) or _is_handing_over(job),
+        serving=is_serving(job) or is_unheard(job) or is_handing_over(job),
         unheard=is_unheard(job),
         exempt=is_exempt(job.spec) or (observed and not outdated and status.phase == "scheduled"),
         ready_since=0.0 if ready is None or status.phase == "completed" else ready.last_transition_time,
@@ -100,7 +100,7 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
     )
 
 
-def _is_handing_over(job: Job) -> bool:
+def is_handing_over(job: Job) -> bool:
     """A job is unready while its output is paused, but unless that lasts, it is not down."""
     stalled = conditions.find(job.status.conditions, "Stalled")
     is_paused = any(each.reason == "OutputPaused" for each in job.status.conditions)
