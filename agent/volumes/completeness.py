@@ -35,6 +35,9 @@ find /data/volume -mindepth 1 -maxdepth 5 \( -false "${names[@]}" \) -printf '%h
 """
 MAX_SEARCHED_NAMES = 20
 MAX_NAMED = 3
+MOVE_TO_NAMED_VOLUME = (
+    "first save that data, then mount a named volume at exactly that path, which starts empty, and import the data"
+)
 
 
 class Directory(NamedTuple):
@@ -49,6 +52,9 @@ class Directory(NamedTuple):
         points = mount_points(instance.request, copy)
         for point in points:
             if path in ("", point) or is_below(path, point):
+                if path and (other := _find_cover(instance, point, path, points)):
+                    mounted = f"{instance.request.job} mounts something else at {other}"
+                    raise Failed(f'dump.path "{path}" is not in the volume: {mounted}; back up that volume instead')
                 return cls(point, posixpath.relpath(path or point, point))
         mounted = f"at {' and '.join(points)}" if points else "nowhere"
         raise Failed(f'dump.path "{path}" is not in the volume, which {instance.request.job} mounts {mounted}')
@@ -58,6 +64,14 @@ class Directory(NamedTuple):
 
     async def list_entries(self, helper: Helper) -> set[str]:
         return lines_of(await helper.run(f"list {self}", LIST_DIRECTORY, self.relative))
+
+
+def _find_cover(instance: JobInstance, point: str, path: str, own: Collection[str]) -> str:
+    """Return the mount below `point` that holds `path`. An image's `VOLUME` is reported by `Omissions`."""
+    volumes = instance.request.container.volumes
+    mounted = (posixpath.normpath(other) for other, source in volumes.items() if not source.startswith(MOUNT_PREFIX))
+    below = (other for other in mounted if other not in own and is_below(other, point))
+    return max((other for other in below if other == path or is_below(path, other)), default="")
 
 
 def lines_of(output: bytes) -> set[str]:
@@ -109,7 +123,7 @@ class Omissions(NamedTuple):
                 is_bypassed = any(is_below(point, path) for point in points) and not await _has_files(helper)
                 if (is_hidden or is_bypassed) and await self._has_data(instance, path):
                     where = f"{path}, which is a separate VOLUME of the image {instance.request.image}"
-                    return f"it lacks the data in {where}; mount a named volume at exactly that path"
+                    return f"it lacks the data in {where}; {MOVE_TO_NAMED_VOLUME}"
         return ""
 
     async def _has_data(self, instance: JobInstance, path: str) -> bool:

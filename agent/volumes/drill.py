@@ -8,7 +8,7 @@ from anyio import to_thread
 from rmctl.agent.jobs import exec as commands
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.shim.output import read_tail
-from rmctl.agent.volumes.helper import Failed
+from rmctl.agent.volumes.helper import Failed, Helper
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.copies import MAX_CHECK_OUTPUT_BYTES, CheckResult
 from rmctl.resources.records.copy_requests import CheckCopy
@@ -17,6 +17,18 @@ from rmctl.resources.streams import Channel, Exec
 FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 1.0, 5.0
 EXIT_WAIT_SECONDS = 2.0
 """A command can fail with its container before the container's exit is known."""
+EMPTY_DIRECTORIES = r"""
+for path; do
+    path=/data/volume/$path
+    if [[ -d $path && $(realpath "$path") = "$path" ]]; then find "$path" -mindepth 1 -delete; fi
+done
+"""
+"""Follows no symlink, because its target is not what the mount covers."""
+
+
+async def empty_directories(helper: Helper, paths: tuple[str, ...]) -> None:
+    if paths:
+        await helper.run("prepare the drill's copy", EMPTY_DIRECTORIES, *paths)
 
 
 async def check(instance: JobInstance | None, request: CheckCopy) -> CheckResult:

@@ -201,6 +201,7 @@ class CopyOperations:
                     self._report_progress(helper, name, "wchar")
                     snapshot = await restic.get_snapshot(helper, request.snapshot)
                     await restic.restore(helper, snapshot, request.directory)
+                    await drill.empty_directories(helper, request.covered)
                     size = await helper.measure()
             elif request.source:
                 async with self.helpers.open(name, writable=True, tool=RSYNC) as helper:

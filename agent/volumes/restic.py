@@ -28,6 +28,7 @@ from rmctl.resources.records.copies import (
     RESTIC,
     Snapshot,
     check_repository,
+    describe_missing_config,
     helper_host_prefix,
 )
 from rmctl.resources.records.copy_requests import BackUp, Repository
@@ -46,6 +47,7 @@ printf '%s\n' "$KNOWN_HOSTS" >/dev/shm/hosts
 mkdir -p /tmp/.ssh
 printf '%s\n' 'IdentityFile /dev/shm/key' 'UserKnownHostsFile /dev/shm/hosts' 'BatchMode yes' >/tmp/.ssh/config
 """
+FIND_REMAINS = "[[ -e /repository/config ]] || find /repository/{keys,snapshots} -type f -print -quit 2>/dev/null || :"
 PREPARE = "restic unlock 2>&1 | tee /tmp/problem >&2 || { ! grep -q password /tmp/problem && restic init; }"
 SAVE = """
 cd /data
@@ -145,6 +147,8 @@ async def back_up(
     helper: Helper, request: BackUp, instance: JobInstance | None, note: Note, find_omission: FindOmission
 ) -> Snapshot:
     """Take a backup, with the dump command running in `instance`. A failure after that is only a warning."""
+    if await helper.run("open the repository", FIND_REMAINS, stall_seconds=OPEN_SECONDS):
+        raise Failed(f"cannot open the repository: {describe_missing_config('/repository')}")
     created = await helper.run("open the repository", PREPARE, stall_seconds=OPEN_SECONDS)
     if request.failed_on:
         await _remove_abandoned_locks(helper, request.failed_on)

@@ -17,7 +17,7 @@ from rmctl.cli.server.settings import Backup
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.resources.backups import Keep
 from rmctl.resources.records import retention
-from rmctl.resources.records.copies import GOOD_TAG
+from rmctl.resources.records.copies import GOOD_TAG, describe_missing_config
 from rmctl.store import events, pauses
 from rmctl.store.cluster import servers
 from rmctl.store.environment import Environment
@@ -110,6 +110,8 @@ class ServerBackups:
         except Refused as unreadable:
             if not may_create:
                 raise
+            if self._repository.has_lost_config():
+                raise Refused(describe_missing_config(self._settings.to)) from None
             try:
                 self._repository.run("init")
             except Refused as error:

@@ -62,6 +62,13 @@ class Repository:
         if locks.are_abandoned(held, lost_hosts.__contains__, datetime.now(UTC)):
             run("unlock", "--remove-all")
 
+    def has_lost_config(self) -> bool:
+        """Only a directory can be inspected without its config."""
+        path = Path(self.url)
+        if not path.is_absolute() or (path / "config").exists():
+            return False
+        return any(path.glob("keys/*")) or any(path.glob("snapshots/*"))
+
     def opens_with(self, password_file: Path) -> bool:
         try:
             self.run("cat", "config", "--no-lock", password_file=password_file)

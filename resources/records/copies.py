@@ -143,6 +143,12 @@ class LegacyName(NamedTuple):
     volume: str
 
 
+def describe_missing_config(directory: str) -> str:
+    """`restic init` would add a second master key to such a repository, after which it may open with neither."""
+    remedy = "put the file back, or move the directory away to start a new repository"
+    return f"{directory}/config is missing, but the repository is not empty; {remedy}"
+
+
 def check_repository(text: str) -> str:
     """Return the location unchanged, or raise ValueError. Other restic backends can run arbitrary commands."""
     if not REPOSITORY.fullmatch(text):

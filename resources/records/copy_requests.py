@@ -35,6 +35,8 @@ class FillCopy:
     size_bytes: int = 0
     directory: str = ""
     """Where in the copy to unpack a `tar` dump that does not record its directory."""
+    covered: tuple[str, ...] = ()
+    """The directories to empty in a drill's copy, because the original job has other mounts over them."""
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,15 @@ import pytest
 
 from rmctl.resources.records.image_volumes import mount_name, stored_name
 from tests.architecture.tree import PACKAGES, ROOT
-from tests.support.database_site import BASE_BACKUP, VOLUME_PROGRAMS, DatabaseSite, a_compose_file, a_database_site
+from tests.support.database_site import (
+    BASE_BACKUP,
+    IMAGE,
+    VOLUME_PROGRAMS,
+    DatabaseSite,
+    a_bundle,
+    a_compose_file,
+    a_database_site,
+)
 from tests.support.fleet import COMMAND
 from tests.support.restic import PASSWORD, snapshots_in
 from tests.support.waiting import until
@@ -69,7 +77,8 @@ def await_states(site: DatabaseSite, volume: str, *expected: tuple[str, str]) ->
 def test_a_database_below_the_mount_point_fails_the_backup_but_survives_a_move_and_an_undo(site: DatabaseSite) -> None:
     deploy(site, 17, HOME)
     site.back_up_with(stop=True)
-    assert f"it lacks the data in {DATA}, " in back_up_in_vain(site)
+    error = back_up_in_vain(site)
+    assert (f"it lacks the data in {DATA}, " in error, "which starts empty" in error) == (True, True)
     assert "BackupFailed" in site.ok("get", "volumes", "--problems")
     assert "has no good backup" in site.rmctl("volume", "restore", "shop/pg", "--yes").err
     site.add_node("b", "database:17")
@@ -254,6 +263,65 @@ def opens(repository: Path, password: str) -> bool:
     command = ["restic", "cat", "config", "--no-lock", "--no-cache", f"--repo={repository}"]
     environment = {**os.environ, "RESTIC_PASSWORD": password}
     return subprocess.run(command, env=environment, capture_output=True, check=False).returncode == 0
+
+
+@night
+def test_a_backup_does_not_initialize_a_repository_that_has_lost_its_config(site: DatabaseSite) -> None:
+    run_idle_job(site, {"/data": "pg"})
+    repository = site.back_up_with()
+    until(lambda: site.status("volume/shop/pg").get("lastBackup"))
+    keys, config = list(repository.glob("keys/*")), (repository / "config").rename(site.backups / "config")
+    failed = site.rmctl("volume", "backup", "shop/pg")
+    assert (list(repository.glob("keys/*")), (repository / "config").exists()) == (keys, False)
+    assert (failed.code, f"{repository}/config is missing" in failed.err) == (8, True), failed
+    config.rename(repository / "config")
+    site.ok("volume", "backup", "shop/pg")
+
+
+def run_idle_job(site: DatabaseSite, volumes: dict[str, str], image: str = IMAGE) -> None:
+    if "a" not in site.hosts:
+        site.add_node("a")
+    container = {"volumes": volumes, "user": "0", "init": True}
+    job = {"jobName": "db", "image": image, "command": ["/bin/busybox", "sleep", "999"], "container": container}
+    site.apply(a_bundle(jobs=[job], persistentVolumes=True), "--wait")
+
+
+@night
+def test_neither_a_drill_nor_a_dump_passes_on_files_that_another_mount_covers(site: DatabaseSite) -> None:
+    run_idle_job(site, {"/data": "pg"})
+    site.ok("exec", "shop/db", "--", "/bin/sh", "-c", "busybox mkdir /data/sub; echo 1 >/data/sub/old; : >/data/top")
+    run_idle_job(site, {"/data": "pg", "/data/sub": "own"})
+    listing = ["/bin/busybox", "find", "/data", "-type", "f"]
+    site.back_up_with(verify={"command": listing})
+    until(lambda: site.status("volume/shop/pg").get("lastBackup"))
+    site.ok("volume", "restore", "shop/pg", "--verify-only")
+    assert site.status("volume/shop/pg")["finished"][0]["drill"]["output"] == "/data/top\n"
+    site.ok("volume", "restore", "shop/pg", "--yes")
+    assert until(lambda: site.rmctl("exec", "shop/db", "--", *listing).out) == "/data/top\n"
+
+    command = ["/bin/busybox", "tar", "-C/data/sub", "-c", "."]
+    site.back_up_with(dump={"job": "db", "tar": True, "path": "/data/sub", "command": command})
+    failed = site.rmctl("volume", "backup", "shop/pg")
+    assert (failed.code, "mounts something else at /data/sub" in failed.err) == (8, True), failed
+
+
+@night
+def test_a_drill_sees_what_a_restore_gives_a_job_whose_image_has_a_volume_below_the_mount_point(
+    site: DatabaseSite,
+) -> None:
+    """The archive has a file in the `VOLUME`, which a job without its old copy does not get back."""
+    site.add_node("a", "database:17")
+    run_idle_job(site, {HOME: "pg"}, "database:17")
+    site.ok("exec", "shop/db", "--", "/bin/sh", "-c", f": >{HOME}/top; : >{DATA}/rows")
+    listing = ["/bin/busybox", "find", HOME, "-type", "f"]
+    dump = {"job": "db", "tar": True, "command": ["/bin/busybox", "tar", f"-C{HOME}", "-c", "."]}
+    site.back_up_with(dump=dump, verify={"command": listing})
+    backup = re.search(r"backup (\w+) is incomplete", back_up_in_vain(site))[1]
+    site.ok("volume", "restore", "shop/pg", "--verify-only", "--from", backup)
+    assert site.status("volume/shop/pg")["finished"][0]["drill"]["output"] == f"{HOME}/top\n"
+    site.ok("exec", "shop/db", "--", "/bin/busybox", "rm", f"{DATA}/rows")
+    assert f"does not apply to {DATA}" in site.ok("volume", "restore", "shop/pg", "--from", backup, "--yes")
+    assert until(lambda: site.rmctl("exec", "shop/db", "--", *listing).out) == f"{HOME}/top\n"
 
 
 @night

@@ -67,7 +67,8 @@ def _check(builder: DecisionBuilder, operation: Operation, verify: Verify, copy:
     request = CheckCopy(copy_ref(builder.volume, copy), instance, verify.command, verify.timeout_seconds)
     builder, record = builder.send(step, copy, request)
     if record is None:
-        return changed(builder, waiting=f"waiting for {verify.command[0]} to succeed in {job.ref}")
+        timeout = format_duration(int(verify.timeout_seconds))
+        return changed(builder, waiting=f"waiting up to {timeout} for {verify.command[0]} to succeed in {job.ref}")
     if record.state == "rejected":
         return _fail(builder, operation, record.error or "its node rejected the command")
     result = CheckResult.parse(record.external_ref or "")

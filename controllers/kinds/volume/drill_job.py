@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -26,6 +27,7 @@ from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.container_options import DEFAULT_CAPABILITIES
 from rmctl.resources.records.copies import RESTIC
+from rmctl.resources.records.image_volumes import is_below
 from rmctl.resources.records.images import split_mode
 from rmctl.resources.resource import Resource
 from rmctl.resources.substitution import FLOATING_ADDRESS, NODE_ADDRESS, OWN_PORT
@@ -117,13 +119,29 @@ def spec_of(volume: Volume, verify: Verify, original: Job, copy: Copy) -> Docume
 
 def _container(volume: Volume, spec: JobSpec) -> Document:
     container = spec.container or Container()
-    mounts = {
-        path: source
-        for path, source in container.volumes.items()
-        if spec.volumes.get(split_mode(source)[0]) == volume.name
-    }
+    mounts = mounts_of(volume, spec)
     options = container.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=INHERITED_OPTIONS)
     return options | {"volumes": mounts, "capAdd": [name for name in container.cap_add if name in DEFAULT_CAPABILITIES]}
+
+
+def mounts_of(volume: Volume, spec: JobSpec) -> dict[str, str]:
+    """Return the entries of `container.volumes` that mount the volume."""
+    mounts = {} if spec.container is None else spec.container.volumes
+    return {path: source for path, source in mounts.items() if spec.volumes.get(split_mode(source)[0]) == volume.name}
+
+
+def list_covered(volume: Volume, users: Sequence[Job]) -> tuple[str, ...]:
+    """Return the paths in the volume that the original job cannot see, because its other mounts cover them.
+
+    The drill's job lacks those mounts, so it could otherwise pass on files that a restore does not give back.
+    """
+    original = None if volume.verify is None else find_original(volume.verify, users)
+    if original is None or isinstance(original, NoJob) or original.spec.container is None:
+        return ()
+    own = mounts_of(volume, original.spec)
+    others = original.spec.container.volumes.keys() - own.keys()
+    covered = [{posixpath.relpath(path, point) for path in others if is_below(path, point)} for point in own]
+    return tuple(sorted(set.intersection(*covered))) if covered else ()
 
 
 def find_rival(users: Sequence[Job]) -> Job | None:

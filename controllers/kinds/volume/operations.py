@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, get_args
 
 from rmctl.controllers.fleet.volumes import copy_ref, new_id
-from rmctl.controllers.kinds.volume import copies, dumps, retention
+from rmctl.controllers.kinds.volume import copies, drill_job, dumps, retention
 from rmctl.controllers.kinds.volume.clearance import Clearance, backup_stops_users
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.workloads.disruption import is_serving
@@ -24,6 +24,7 @@ from rmctl.resources.records.copies import DRILL_SUFFIX, Snapshot
 from rmctl.resources.records.copy_requests import BackUp, FillCopy, Repository, SetCopy
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.image_volumes import is_below
 from rmctl.resources.values import changed
 
 PHASES: tuple[OperationPhase, ...] = get_args(OperationPhase)
@@ -153,7 +154,9 @@ def _fill(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
         case "restore" | "verify" if problem := dumps.find_agent_problem(builder, copy):
             return _fail(builder, operation, problem)
         case "restore" | "verify":
-            request = FillCopy(ref, operation.snapshot, repository, directory=dumps.find_directory(builder))
+            covered = () if operation.drill is None else drill_job.list_covered(builder.volume, builder.view.users)
+            directory = dumps.find_directory(builder)
+            request = FillCopy(ref, operation.snapshot, repository, directory=directory, covered=covered)
         case _:
             request = FillCopy(ref, final=operation.action == "reset")
     builder, record = builder.send(f"fill/{operation.id}", copy, request)
@@ -199,7 +202,8 @@ def _await_turn(builder: DecisionBuilder, operation: Operation) -> DecisionBuild
     if clearance.wait is not None:  # the switch comes last, so that it is not made in vain
         return _await_clearance(builder, operation, clearance)
     builder = builder.adding(changes=clearance.grants)
-    operation = updated(operation, warning=operation.warning or _describe_overridden_protection(builder, operation))
+    warning = operation.warning or _describe_overridden_protection(builder, operation)
+    operation = updated(operation, warning="; ".join(filter(None, (warning, _describe_unreplaced(builder, operation)))))
     if (current := builder.status.current) is not None:
         builder = builder.with_copy(current, sealed=True)
     return _enter(builder, operation, "stopping", stopped_at=builder.now)
@@ -219,6 +223,18 @@ def _describe_overridden_protection(builder: DecisionBuilder, operation: Operati
         if job.status.protection is not None and is_serving(job) and not job.deleting:
             protected = f"{job_display_name(job.name)} is protected until {rfc3339(job.status.protection.until)}"
             return f"{protected}, but was stopped for the {operation.action}"
+    return ""
+
+
+def _describe_unreplaced(builder: DecisionBuilder, operation: Operation) -> str:
+    """An image's `VOLUME` below the mount point hides that part of the new copy."""
+    if operation.action not in ("restore", "import", "reset"):
+        return ""
+    for job in builder.view.users:
+        points = drill_job.mounts_of(builder.volume, job.spec)
+        if paths := [path for path in job.status.image_volumes if any(is_below(path, point) for point in points)]:
+            where = f"{' and '.join(paths)}, which is a separate VOLUME of the image {job.spec.image}"
+            return f"the {operation.action} does not apply to {where}"
     return ""
 
 

@@ -155,3 +155,11 @@ def test_invalid_backup_settings_are_rejected(field: str, value: object, message
         read({"data": "/data", "backup": {"to": "/backups", "passwordFile": "p", field: value}}, environment={})
     (error,) = map(str, raised.value.errors)
     assert (error.startswith(f"settings.backup.{field}"), message in error) == (True, True), error
+
+
+@pytest.mark.needs("restic")
+def test_a_repository_that_has_lost_its_config_is_not_initialized_again(site: Site) -> None:
+    keys = list(site.repository.glob("keys/*"))
+    (site.repository / "config").unlink()
+    good_at, error = site.at(0)
+    assert (good_at, list(site.repository.glob("keys/*")), "config is missing" in error) == (None, keys, True)

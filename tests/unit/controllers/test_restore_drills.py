@@ -11,7 +11,7 @@ from rmctl.controllers.fleet import volume_requests
 from rmctl.resources.kinds.volume import VolumeSpec, VolumeStatus
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.copies import VOLUMES_DRIVER
-from rmctl.resources.records.copy_requests import CheckCopy
+from rmctl.resources.records.copy_requests import CheckCopy, FillCopy
 from rmctl.resources.records.effect import NO_IMAGE, Deferred, Rejected
 from rmctl.resources.validation import Invalid, parse
 from tests.support.builders import a_job_entry, a_pool
@@ -215,3 +215,30 @@ def test_a_dump_that_cannot_be_restored_cannot_be_drilled() -> None:
     policy = {**YEARLY, "dump": {"job": "db", "command": ["pg_dump"]}, "verify": VERIFY}
     with pytest.raises(Invalid, match=r"backup\.verify: requires a backup of the files, or a dump with tar: true"):
         parse(VolumeSpec, {"backup": policy}, path="spec")
+
+
+@pytest.mark.parametrize(
+    ("others", "covered"),
+    [
+        ({"/data/wal/": "own", "/data/a/b": "/srv:ro", "/database": "/srv"}, ("a/b", "wal")),
+        ({"/data/wal": "own", "/again": "pg:ro"}, ()),
+    ],
+)
+def test_a_drill_does_not_see_the_files_that_the_jobs_other_mounts_cover(
+    fleet: ElasticFleet, others: dict[str, str], covered: tuple[str, ...]
+) -> None:
+    database = a_job_entry("db", image="db:1", container={"volumes": {"/data": "pg", **others}})
+    deploy(fleet, database, volumes=["pg"], persistentVolumes=True)
+    protect(fleet)
+    requests = []
+    fleet.copy_result = lambda _, sent: requests.append(sent.request)
+    assert (run(fleet, "verify").phase, run(fleet, "restore").error) == ("done", "")
+    assert [request.covered for request in requests if isinstance(request, FillCopy)] == [covered, ()]
+
+
+def test_a_drill_says_how_long_it_retries_its_command(fleet: ElasticFleet) -> None:
+    shop(fleet)
+    protect(fleet)
+    hang(fleet)
+    run(fleet, "verify")
+    assert "waiting up to 10m for count to succeed" in fleet.condition(PG)[1]

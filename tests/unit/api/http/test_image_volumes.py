@@ -22,7 +22,7 @@ from tests.support.copies import FakeCopy
 from tests.support.elastic_fleet import ElasticFleet, ref_of
 from tests.unit.api.http.test_volume_deletion import WEEK, Rmctl, rmctl  # noqa: F401
 from tests.unit.controllers.test_replicas import DB, declare_lost, deploy, running, service
-from tests.unit.controllers.test_volume_controller import BACKUP, DATA, PG, clouds, copies, fleet, shop  # noqa: F401
+from tests.unit.controllers.test_volume_controller import BACKUP, DATA, PG, clouds, copies, fleet, run, shop  # noqa: F401
 
 PATH, NESTED = "/var/db", "/mnt/0/data"
 
@@ -105,6 +105,16 @@ def test_only_a_path_below_a_named_volume_moves_with_it(fleet: ElasticFleet, rmc
     fleet.advance(10)
     assert (mounted(fleet, NESTED).writes, mounted(fleet).writes) == (DATA, frozenset())
     assert (copies(fleet, volume(NESTED)), len(fleet.agents["b"].starts)) == ([("b", "current")], 1)
+
+
+def test_a_restore_or_reset_names_the_path_below_the_volume_that_it_does_not_replace(fleet: ElasticFleet) -> None:
+    fleet.image_volumes["app:1"] = (NESTED, PATH)
+    shop(fleet)
+    fleet.apply(PG, {"backup": BACKUP})
+    for action in ("restore", "reset"):
+        where = f"{NESTED}, which is a separate VOLUME of the image app:1"
+        assert run(fleet, action).warning == f"the {action} does not apply to {where}"
+        fleet.advance(5)
 
 
 def test_a_copy_whose_job_this_server_does_not_know_waits_for_adopt(fleet: ElasticFleet, rmctl: Rmctl) -> None:
