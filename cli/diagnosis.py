@@ -142,6 +142,8 @@ def agents(facts: dict[str, Any]) -> Iterator[Finding]:
     for problem in sorted(set(problems.values())):
         names = abridged([node for node in problems if problems[node] == problem], MAX_NAMED_AGENTS)
         yield Finding("warn", "limits", f"{names}: {problem}")
+    for node, problem in facts.get("addressProblems", {}).items():
+        yield Finding("warn", "address", f"{node}: {problem}")
     yield from (Finding("warn", "traffic", problem) for problem in facts.get("trafficProblems", ()))
     if shared := facts.get("sharedEdgeNodes"):
         risk = f"process jobs on {abridged(shared, MAX_NAMED_AGENTS)} could read the certificates' private keys"

@@ -33,7 +33,15 @@ KEEP_ENDED = 5
 CACHED_INVENTORIES = 1024
 LOST_SECONDS, SILENT_SECONDS = "lostSeconds", "silentSeconds"
 """JSON keys for the timeouts agreed with the agent, which are stored in the inventory column."""
-OPTIONAL_FACTS = ("epoch", "mismatch", "reports_copies", "pace_seconds", "steady_since", "hosts_without_backend")
+OPTIONAL_FACTS = (
+    "epoch",
+    "mismatch",
+    "reports_copies",
+    "pace_seconds",
+    "steady_since",
+    "hosts_without_backend",
+    "address_problem",
+)
 """Facts that are also stored in the inventory column, if they are set."""
 
 _put_facts = insert(node_facts)

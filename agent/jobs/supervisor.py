@@ -761,9 +761,10 @@ class Supervisor:
     ) -> JobInstance:
         tcp = next((port_numbers(port)[0] for port in request.ports if port.endswith("/tcp")), 0)
         job_directory = self._job_directory(request)
+        address = context.env.get("RM_NODE_ADDRESS", self._address)  # an earlier agent may have had another --address
         if request.image:  # the container has its own environment
             wrapper = (*containers.RUNNER, "exec", str(directory.container), request.instance)
-            target = ProbeTarget(job_directory, {"PATH": os.defpath}, self._address, tcp, wrapper)
+            target = ProbeTarget(job_directory, {"PATH": os.defpath}, address, tcp, wrapper)
             target = replace(
                 target,
                 private_address=self.networks.find_address(request),
@@ -772,15 +773,15 @@ class Supervisor:
             )
         elif request.account is not None:
             entry = owners.entry_command(directory.path)
-            target = ProbeTarget(job_directory, {"PATH": os.defpath}, self._address, tcp, entry=entry)
+            target = ProbeTarget(job_directory, {"PATH": os.defpath}, address, tcp, entry=entry)
         elif self._has_owners and facts.alive:  # its probes and `exec` commands would run as root
             raise InvalidSettings(
                 f"--run-as-owner: {request.job} is still running without an owner; drain the node first, "
                 "or stop its jobs with --stop-jobs"
             )
         else:
-            target = ProbeTarget(job_directory, context.env, self._address, tcp, missing=context.missing)
-        references = environment.deferred_values(request, context.env, self._address)
+            target = ProbeTarget(job_directory, context.env, address, tcp, missing=context.missing)
+        references = environment.deferred_values(request, context.env, address)
         target = replace(target, references=references, mask=context.mask)
         engine = self._images if request.image else None
         slot = partial(

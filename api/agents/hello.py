@@ -38,8 +38,9 @@ REPORTED_PREFIXES = (CAPABILITY_PREFIX, DRIVER_PREFIX, DRIVER_KIND_PREFIX, PERMI
 UNCHANGED_NODE_DELAY_SECONDS = 5.0
 """How long to delay reconciling a node that reconnects unchanged, so that the server can accept all agents first."""
 ADDRESS_UNCHANGED = (
-    "the agent reports address {}, but the node keeps its original address, {}; "
-    "to change the address, join the machine as a new node: rmctl node join OTHER-NAME"
+    "the agent reports address {new}, but the node keeps its original address, {old}, so routes and other jobs cannot "
+    "reach the jobs that listen on {new}. Restart the agent with --address {old} and then those jobs, or "
+    "join the machine as a new node: rmctl node join OTHER-NAME"
 )
 STALE_DATABASE = (
     "this server's database (epoch {ours}) was superseded by a restore (epoch {theirs}) that node {node} has switched "
@@ -197,12 +198,12 @@ def _store_facts(tx: Tx, hello: Hello, before: NodeFacts | None, limits: Disconn
 
     The labels and address are fixed at join time, and the capacity can never increase afterwards.
     """
-    inventory = hello.inventory
+    inventory, address_problem = hello.inventory, ""
     if before is not None:
         known = before.inventory
         if inventory.address != known.address:
-            message = ADDRESS_UNCHANGED.format(inventory.address or "none", known.address or "none")
-            warn(tx, hello.node, "NodeAddressKept", message)
+            address_problem = ADDRESS_UNCHANGED.format(new=inventory.address or "none", old=known.address or "none")
+            warn(tx, hello.node, "NodeAddressKept", address_problem)
         inventory = replace(
             inventory,
             capacity_milli=min(inventory.capacity_milli, known.capacity_milli),
@@ -224,6 +225,7 @@ def _store_facts(tx: Tx, hello: Hello, before: NodeFacts | None, limits: Disconn
         epoch=epoch.number,
         steady_since=tx.now,
         ranks=hello.ranks,
+        address_problem=address_problem,
     )
     nodes.put_facts(tx, facts)
     enqueue_addresses(tx, (*hello.ranks, *(before.ranks if before else ())))

@@ -103,6 +103,8 @@ class NodeFacts:
     """The floating addresses that the node is set up for."""
     hosts_without_backend: tuple[str, ...] = ()
     """The host names for which the node's proxy cannot connect to any backend."""
+    address_problem: str = ""
+    """Set while the agent's `--address` differs from the node's address, with the remedy."""
 
     @property
     def late_at(self) -> float:

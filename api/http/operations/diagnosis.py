@@ -75,6 +75,7 @@ def describe_agents(tx: Tx) -> Document:
         "agents": {facts.node: facts.inventory.agent_version for facts in agents},
         "disconnected": {facts.node: facts.mismatch for facts in disconnected},
         "cgroupProblems": {facts.node: problem for facts in agents if (problem := facts.inventory.cgroup_problem)},
+        "addressProblems": {facts.node: facts.address_problem for facts in agents if facts.address_problem},
         "programsMissing": {program: sorted(_lacking(tx, agents, program)) for program in (RESTIC, RSYNC)},
     }
 

@@ -42,12 +42,12 @@ RESOURCES = NodeResources(4000, 4, 1024)
 class Node:
     """Each entry in `faults` makes one report of that state fail."""
 
-    def __init__(self, data: Path) -> None:
+    def __init__(self, data: Path, address: str = "127.0.0.1") -> None:
         self.data = data
         self.faults: list[str] = []
         self.reports: list[Instance] = []
         self.images = ImageManager("none")
-        self.supervisor = Supervisor(data, "node-a", "127.0.0.1", RESOURCES, self._report, self.images)
+        self.supervisor = Supervisor(data, "node-a", address, RESOURCES, self._report, self.images)
         self._reported = anyio.Event()
 
     async def _report(self, facts: Instance) -> None:
@@ -107,6 +107,21 @@ async def test_an_instance_whose_watcher_fails_is_adopted_again(tmp_path: Path) 
         order = touching("a", then="exit 3")
         await node.run(order)
         assert ((await node.exit_of(order.instance)).code, node.faults) == (3, [])
+
+
+async def test_an_adopted_job_is_probed_at_the_address_that_it_was_started_with(tmp_path: Path) -> None:
+    order = touching("a", then="exec sleep 1000")
+    async with a_node(tmp_path) as node:
+        await node.supervisor.start(order, {})
+        restarted = Node(tmp_path, address="127.0.0.2").supervisor
+        async with anyio.create_task_group() as tasks:
+            restarted.open(tasks)
+            await restarted.adopt()
+            tasks.cancel_scope.cancel()
+    adopted = restarted.find(order.instance)
+    for instance in (node.supervisor.find(order.instance), adopted):
+        instance.handover.close()
+    assert adopted.target.address == "127.0.0.1"
 
 
 async def test_an_instance_that_is_superseded_during_a_slow_start_never_runs(tmp_path: Path, monkeypatch) -> None:

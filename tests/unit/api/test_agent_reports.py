@@ -17,7 +17,7 @@ from rmctl.api.agents.reports import MAX_TAKEOVERS, TAKEOVER_WINDOW_SECONDS, Dup
 from rmctl.api.http.operations.diagnosis import describe_agents
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import inventory_from_wire
-from rmctl.cli.diagnosis import connections
+from rmctl.cli.diagnosis import agents, connections
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
@@ -167,6 +167,20 @@ def test_a_changed_address_is_not_stored_and_causes_a_warning(store: Store, fact
     ((type_, message),) = warnings(store)
     assert type_ == "NodeAddressKept"
     assert message.startswith("the agent reports address 10.0.0.1, but the node keeps its original address, 127.0.0.11")
+
+
+def test_doctor_warns_while_an_agent_has_another_address_than_its_node(store: Store, facts: UnbatchedFacts):
+    def problems(address: str) -> list[str]:
+        facts.hello(a_hello(inventory=replace(INVENTORY, address=address)))
+        with store.read() as tx:
+            findings = agents(describe_agents(tx) | {"version": "0.4.0"})
+        return [finding.told for finding in findings if finding.what == "address"]
+
+    assert problems("127.0.0.11") == []
+    (problem,) = problems("10.0.0.1")
+    assert problem.startswith("node-a: the agent reports address 10.0.0.1")
+    assert "--address 127.0.0.11" in problem
+    assert problems("127.0.0.11") == []
 
 
 @pytest.mark.req("B94")
