@@ -13,7 +13,7 @@ from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.edge import SERVICE, EdgeSpec
 from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.kinds.node_service import PROJECT
-from rmctl.resources.kinds.route import CHAIN_KEY, MAX_HOSTS, PRIVATE_KEY, RouteEntry, users_problem
+from rmctl.resources.kinds.route import CHAIN_KEY, MAX_HOSTS, PRIVATE_KEY, RouteEntry, users_problem, wildcard_of
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import CLAIMED, FieldError, Invalid, parse
 
@@ -35,6 +35,7 @@ def check_claims(ref: Ref, spec: BundleSpec, lookups: Lookups) -> Iterator[Field
             yield from _check_address(f"spec.{field}", claim[1], ref, edge, lookups)
     previous = {route.claim: route for _, route in before.routes()} if before else {}
     neighbors = [*others, *((ref, route) for _, route in spec.routes())]
+    in_project = [route for bundle, route in neighbors if bundle.project == ref.project]
     for field, route in spec.routes():
         path, old = f"spec.{field}", previous.get(route.claim)
         error = _check_allowed(path, ref, route, old, edge)
@@ -44,6 +45,8 @@ def check_claims(ref: Ref, spec: BundleSpec, lookups: Lookups) -> Iterator[Field
             yield error
         yield from _check_secrets(path, ref, route, lookups)
         yield from _route_warnings(path, route, edge)
+        if loop := _find_redirect_loop(route, in_project):
+            yield f"{path}: {route.claim} redirects in a loop: {' -> '.join(loop)}"
     yield from _check_limits([route for _, route in neighbors], [*(route for _, route in others), *previous.values()])
 
 
@@ -128,6 +131,26 @@ def _route_warnings(path: str, route: RouteEntry, edge: EdgeSpec | None) -> Iter
         yield f"{path}: {route.claim} will not be served until the fleet has an edge; see `rmctl explain edge`"
     elif route.has_tls and route.certificate is None and edge.acme is None:
         yield f"{path}: {route.host} will have no certificate; set `certificate` here, or `acme` in the edge"
+
+
+def _find_redirect_loop(start: RouteEntry, routes: Sequence[RouteEntry]) -> list[str]:
+    """Follow a request for the route's path, and return its stops if it never reaches a job."""
+    hosts, target = [start.entrance], start.redirect
+    while target is not None:
+        if target in hosts:
+            return [host + start.prefix for host in (*hosts, target)]
+        hosts.append(target)
+        route = _find_route(target, start.prefix, routes)
+        target = route.redirect if route else None
+    return []
+
+
+def _find_route(host: str, path: str, routes: Sequence[RouteEntry]) -> RouteEntry | None:
+    """Match as the proxy does: the longest path wins, and a host with routes never falls back to a wildcard."""
+    own = [route for route in routes if route.host == host]
+    candidates = own or [route for route in routes if route.host == wildcard_of(host)]
+    matches = (route for route in candidates if f"{path}/".startswith(f"{route.prefix}/"))
+    return max(matches, key=lambda route: len(route.prefix), default=None)
 
 
 def _check_limits(after: Sequence[RouteEntry], before: Sequence[RouteEntry]) -> Iterator[FieldError]:

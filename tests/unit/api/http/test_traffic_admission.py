@@ -201,6 +201,27 @@ def test_a_routed_process_without_a_probe_gets_a_warning(server):
     assert "without a readiness probe" in server.apply(to("a.example.com"), dryRun=True).headers["Warning"]
 
 
+@pytest.mark.parametrize(
+    ("routes", "loop"),
+    [
+        ([("a.x.com", "/", "b.x.com"), ("b.x.com", "/", "a.x.com")], "a.x.com -> b.x.com -> a.x.com"),
+        ([("a.x.com", "/v1", "b.x.com"), ("b.x.com", "/", "a.x.com")], "a.x.com/v1 -> b.x.com/v1 -> a.x.com/v1"),
+        ([("*.x.com", "/", "www.x.com")], "*.x.com -> www.x.com -> www.x.com"),
+        ([("*.x.com", "/", "www.x.com"), ("www.x.com", "/", None)], None),
+        ([("a.x.com", "/", "b.x.com"), ("b.x.com", "/", "c.x.com")], None),
+        ([("a.x.com", "/v1", "b.x.com"), ("b.x.com", "/v10", "a.x.com")], None),
+        ([("a.x.com", "/v1", "b.x.com"), ("b.x.com", "/", "a.x.com"), ("b.x.com", "/v1", None)], None),
+    ],
+)
+def test_a_redirect_loop_gets_a_warning(server, routes, loop):
+    sites = (
+        plain(host, f"site-{index}", "other", path=path, redirect=target)
+        for index, (host, path, target) in enumerate(routes)
+    )
+    warnings = server.apply(*sites, dryRun=True).raise_for_status().headers["Warning"]
+    assert f"redirects in a loop: {loop}" in warnings if loop else "loop" not in warnings
+
+
 def test_a_bundle_without_a_backup_cannot_be_switched(server):
     response = server.client.post(f"{API}/bundles/shop/switch", json={"to": "backup"})
     assert (response.status_code, "resiliencePolicy" in response.text) == (400, True)
