@@ -54,16 +54,21 @@ def set_(
     out(safe(f"secret/{name} {key} {response.get('outcome')}"))
     if len(value) < MIN_MASKED_CHARACTERS:
         warn(f"the value is shorter than {MIN_MASKED_CHARACTERS} characters, so it is not masked in logs")
+    routes = response.get("usedByRoutes")
     if key in ("tls.crt", "tls.key"):
         print_info(f"Routes with certificate: {{secret: {name}}} use it as soon as tls.crt and tls.key match")
+    elif routes:
+        print_info(f"Used without a restart by {abridged(routes, MAX_NAMED_HOLDERS)}")
     if old := response.get("oldValueIn"):
         print_info(f"Still running with an old value: {abridged(old, MAX_NAMED_HOLDERS)}")
     if unknown := response.get("unknownValueIn"):
         print_info(f"Running with a value that is not known, and may be old: {abridged(unknown, MAX_NAMED_HOLDERS)}")
     if old or unknown:
         _print_advice(session, [response])
-        return 0
-    print_info(f"Jobs receive the value on their next start via secretEnv: {{NAME: {{secret: {name}, key: {key}}}}}")
+    elif not routes:
+        print_info(
+            f"Jobs receive the value on their next start via secretEnv: {{NAME: {{secret: {name}, key: {key}}}}}"
+        )
     return 0
 
 
@@ -143,6 +148,8 @@ def _decode(data: bytes) -> str:
 def _cells(entry: dict[str, Any], clock: ReferenceClock) -> tuple[str, ...]:
     old = entry.get("oldValueIn", ())
     others = [job for job in entry.get("usedBy") or () if job not in old]
-    used_by = abridged([*(f"{job} (old value)" for job in old), *others], MAX_NAMED_USERS)
+    used_by = abridged(
+        [*(f"{job} (old value)" for job in old), *others, *entry.get("usedByRoutes", ())], MAX_NAMED_USERS
+    )
     digest = "value missing" if entry.get("missing") else str(entry.get("digest", ""))
     return (str(entry.get("name")), str(entry.get("key")), digest, clock.age(entry.get("setAt")), used_by or "-")

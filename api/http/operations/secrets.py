@@ -5,6 +5,7 @@ Values are write-only.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from starlette.requests import Request
@@ -23,6 +24,8 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import set_secret
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY
+from rmctl.resources.kinds.route import Route as EdgeRoute
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import FieldError
 from rmctl.store import resources
@@ -52,8 +55,11 @@ class SecretRoutes(RouteGroup):
         def read(tx: Tx) -> list[Document]:
             users = _jobs_by_secret(tx, project)
             holders = [each for each in find_holders(tx, _list_jobs(tx, project)) if each.is_certain]
+            routes = _list_routes(tx, project)
             return [
-                _secret_document(secret, files, users) | _drift(tx, holders, secret.name, secret.key, request)
+                _secret_document(secret, files, users)
+                | _drift(tx, holders, secret.name, secret.key, request)
+                | _route_users(routes, secret.name, secret.key)
                 for secret in secrets.list_all(tx, project)
             ]
 
@@ -82,7 +88,8 @@ class SecretRoutes(RouteGroup):
             return {"name": name, "key": key, "digest": digest, "revision": digest, "outcome": outcome}
 
         def read_drift(tx: Tx) -> Document:
-            return _drift(tx, find_holders(tx, _list_jobs(tx, project)), name, key, request)
+            drift = _drift(tx, find_holders(tx, _list_jobs(tx, project)), name, key, request)
+            return drift | _route_users(_list_routes(tx, project), name, key)
 
         result = await self._threads.write(write)
         return messages.json_response(result | await self._threads.read(read_drift))
@@ -109,7 +116,10 @@ class SecretRoutes(RouteGroup):
             }
             details = {"name": name, "keys": deleted}
             status = {"kind": "Status", "apiVersion": "v1", "status": "Success", "details": details}
-            return status, [_deletion_warning(project, name, deleted_key, jobs) for deleted_key, jobs in used.items()]
+            warnings = [_deletion_warning(project, name, deleted_key, jobs) for deleted_key, jobs in used.items()]
+            if key is None or stored == {key}:
+                warnings += _lockout_warnings(tx, project, name)
+            return status, warnings
 
         response, warnings = await self._threads.write(write)
         await self._threads.run_writing(lambda: files.remove(project, name, key))
@@ -176,6 +186,30 @@ def _deletion_warning(project: str, name: str, key: str, users: list[str]) -> st
     return f"{jobs} cannot restart or move until you run `{set_secret(project, name, key)}`"
 
 
+def _lockout_warnings(tx: Tx, project: str, name: str) -> list[str]:
+    """Warn about the routes that lose their last user with this secret."""
+    routes = [str(route.ref) for route in _list_routes(tx, project) if _has_users_in(route, name)]
+    if not routes:
+        return []
+    remedy = set_secret(project, name, "USER")
+    return [f"{abridged(routes, MAX_NAMED_JOBS)} will respond with 503 until you run `{remedy}`"]
+
+
+def _route_users(routes: Iterable[EdgeRoute], name: str, key: str) -> Document:
+    """Return the field that lists the routes that use a key, which is omitted if none does."""
+    users = []
+    for route in routes:
+        own = route.spec.certificate
+        is_certificate = own is not None and own.secret == name and key in (CHAIN_KEY, PRIVATE_KEY)
+        if is_certificate or _has_users_in(route, name):
+            users.append(str(route.ref))
+    return {"usedByRoutes": users} if users else {}
+
+
+def _has_users_in(route: EdgeRoute, secret: str) -> bool:
+    return route.spec.basic_auth is not None and route.spec.basic_auth.secret == secret
+
+
 def _jobs_by_secret(tx: Tx, project: str) -> dict[tuple[str, str], list[str]]:
     """Map each (secret, key) to the jobs that use it."""
     users: dict[tuple[str, str], list[str]] = {}
@@ -187,3 +221,7 @@ def _jobs_by_secret(tx: Tx, project: str) -> dict[tuple[str, str], list[str]]:
 
 def _list_jobs(tx: Tx, project: str) -> list[Job]:
     return [job for job in resources.list_all(tx, "job", project) if isinstance(job, Job)]
+
+
+def _list_routes(tx: Tx, project: str) -> list[EdgeRoute]:
+    return [route for route in resources.list_all(tx, "route", project) if isinstance(route, EdgeRoute)]
