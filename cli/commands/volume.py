@@ -13,7 +13,7 @@ from rmctl.cli.client import paths, volumes
 from rmctl.cli.client.copying import read_output
 from rmctl.cli.client.deleting import CONFLICT
 from rmctl.cli.client.fetching import fetch, fetch_all
-from rmctl.cli.client.kinds import BUNDLE, VOLUME
+from rmctl.cli.client.kinds import BUNDLE, JOB, VOLUME
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.stream import Stream, open_stream
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, volume_target
@@ -26,6 +26,7 @@ from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import Document, name, namespace, spec, status
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.names import job_display_name
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.copies import Snapshot
 
@@ -99,6 +100,7 @@ def restore(
             for member, s in chosen.items()
         ]
         plans += (f"{other} has no backups, and is not restored." for other in others)
+        plans += _describe_protections(session, members)
         is_group = bundle is not None and len(chosen) > 1
         if is_group and session.client.server.predates(BUNDLE_RESTORES_SINCE):
             plans.append("The server is too old to switch them together, so the jobs will run on a mix in between.")
@@ -164,6 +166,15 @@ def _snapshots(session: Session, volume: Target, node: str | None) -> list[Snaps
         raise Stalled(f"cannot list the backups of {volume}: {error.message}", hint=error.hint) from None
 
 
+def _describe_protections(session: Session, targets: list[Target]) -> list[str]:
+    """Return a sentence for each protected job that mounts one of the volumes."""
+    users = {user for target in targets for user in status(fetch(session, target)).get("users", ())}
+    bundles = sorted({user.partition("/")[0] for user in users})
+    jobs = (job for each in bundles for job in fetch_all(session, JOB, {"labelSelector": f"rmctl/bundle={each}"}).items)
+    protected = {job_display_name(name(job)) for job in jobs if status(job).get("protection")}
+    return [f"{job} is protected, but will be stopped." for job in sorted(protected & users)]
+
+
 def _what_is_kept(volume: Document | None) -> str:
     proviso = ", if it turns up again" if status(volume or {}).get("state") == "Lost" else ""
     return "".join(f" The copy on {copy['node']} is kept{proviso}." for copy in volumes.copies_in(volume, "current"))
@@ -173,7 +184,8 @@ def _what_is_kept(volume: Document | None) -> str:
 def reset(context: typer.Context, volume: Name, to: To = None, yes: Yes = False) -> int:
     """Switch a volume's jobs to an empty copy, and retire the current one."""
     session, target = _arguments(context, volume)
-    volumes.confirm(f"This restarts the jobs of {target} without data.{_what_is_kept(fetch(session, target))}", yes=yes)
+    plan = f"This restarts the jobs of {target} without data.{_what_is_kept(fetch(session, target))}"
+    volumes.confirm(" ".join((plan, *_describe_protections(session, [target]))), yes=yes)
     volumes.finish(session, target, volumes.request(session, target, "reset", node=to))
     return 0
 

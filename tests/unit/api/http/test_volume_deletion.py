@@ -12,10 +12,11 @@ import pytest
 
 from rmctl.api.http.services import Caller
 from rmctl.cli.main import main
-from rmctl.resources.records.copies import CopyRef
+from rmctl.resources.records.copies import CopyRef, Snapshot
 from tests.support.builders import a_pool
 from tests.support.cli_runs import CliResult
 from tests.support.copies import FakeCopy
+from tests.support.disruptions import protect
 from tests.support.elastic_fleet import ElasticFleet, a_tier
 from tests.support.http_serving import serving
 from tests.support.waiting import until
@@ -176,3 +177,14 @@ def test_adopting_all_volumes_goes_on_after_one_that_needs_a_choice(fleet, rmctl
     result = adopting.result()
     assert (result.code, "volume/doubtful has 2 copies that were in use" in result.err) == (3, True)
     assert [volume.status.state for volume in fleet.list("volume")] == ["Unclaimed", "Unused"]
+
+
+def test_a_restore_or_reset_names_a_protection_before_it_asks(fleet: ElasticFleet, rmctl: Rmctl, monkeypatch) -> None:
+    monkeypatch.setattr("rmctl.cli.commands.volume._snapshots", lambda *_: [Snapshot("0123abcd", 0, 1, "files", "")])
+    assert rmctl("apply", "-f", "site").code == 0
+    assert "protected" not in rmctl("volume", "reset", PG).err
+    protect(fleet, "bundle/shop")
+    fleet.advance(2)
+    for arguments in (("reset", PG), ("restore", PG), ("restore", "bundle/shop")):
+        asked = rmctl("volume", *arguments)
+        assert (asked.code, "shop/primary/db is protected, but will be stopped." in asked.err) == (2, True), asked
