@@ -48,7 +48,9 @@ def back_up_in_the_end(mix: VolumeMix) -> None:
 @register(ACTIONS, 10)
 def back_up_all(mix: VolumeMix) -> None:
     """Every volume's `stop` backup is due at the same time, as with the default schedule."""
-    refs = [volume.ref for volume in mix.world.data_laws.volumes.values() if volume.status.has_data]
+    volumes = mix.world.data_laws.volumes.values()
+    # Admission, which these writes bypass, refuses a backup policy for an image's VOLUME.
+    refs = [volume.ref for volume in volumes if volume.status.has_data and not volume.image_job]
     for ref in refs:
         mix.request(partial(_begin_backup, ref, {"backup": POLICY | {"stop": True}}))
 
