@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.workloads.disruption import Proceed, Wait, is_serving
+from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_references import LISTS, changed_peers, first_port, job_references, reference_of
 
@@ -13,6 +14,18 @@ from rmctl.resources.kinds.job_references import LISTS, changed_peers, first_por
 def is_listed_as_ready(job: Job) -> bool:
     """Return True if the job belongs in a ready list. `is_serving` already excludes stopping instances."""
     return is_serving(job) and not job.deleting and bool(job.spec.requirements.reachable_ports(job.status.ports))
+
+
+def awaits_placement(job: Job) -> bool:
+    """Return True if the job needs a node, and no attempt to find one has been made yet."""
+    is_held = job.spec.placing_stopped or job.status.verdict is not None or not job.spec.active or job.spec.is_cron
+    return job.status.phase == "pending" and not job.status.plans and not is_held
+
+
+def is_about_to_be_placed(job: Job) -> bool:
+    """Return True if that attempt is not waiting for something else, such as a volume or another job."""
+    ready = conditions.find(job.status.conditions, "Ready")
+    return awaits_placement(job) and (ready is None or ready.reason == "Starting")
 
 
 def restarting_peers(spec: JobSpec, before: Mapping[str, str]) -> list[str]:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from rmctl.controllers.kinds.bundle.view import SCHEDULED_PHASES, Peers
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.expansion import ExpectedJob
-from rmctl.controllers.workloads.peers import is_listed_as_ready
+from rmctl.controllers.workloads.peers import awaits_placement, is_about_to_be_placed, is_listed_as_ready
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_references import (
@@ -154,12 +154,12 @@ def _first_endpoint(
 def _all_endpoints(own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Peers) -> Sequence[Place]:
     """Return the current or last known endpoint of each job in the entry.
 
-    The result is empty while any of the jobs is waiting for its first placement attempt.
+    The result is empty while a job has yet to be tried for placement, so that the list changes only once. A job that
+    may wait indefinitely, as for a lost volume, delays only the first list: a later one would go stale.
     """
     places = [(job, _endpoint_of(own, job, before, neighbours)) for job in _members(own, reference, before, neighbours)]
-    if not any(place for _, place in places) or any(
-        place is None and _awaits_first_placement(job) for job, place in places
-    ):
+    delays_list = is_about_to_be_placed if before else awaits_placement
+    if not any(place for _, place in places) or any(place is None and delays_list(job) for job, place in places):
         return ()
     known = {place.job: place for place in before}
     return list(filter(None, (place or known.get(job_display_name(job.name)) for job, place in places)))
@@ -181,12 +181,6 @@ def _members(own: JobKey, reference: JobReference, before: Sequence[Place], neig
     bundle, role = neighbours.jobs.get(reference.bundle or own.bundle, ()), _role(own, reference, before, neighbours)
     members = (job for job in bundle if (job.spec.role, job.spec.entry) == (role, reference.job) and not job.deleting)
     return sorted(members, key=lambda job: job.spec.member)
-
-
-def _awaits_first_placement(job: Job) -> bool:
-    """Return True if the job is waiting for its first placement attempt."""
-    is_held = job.spec.placing_stopped or job.status.verdict is not None or not job.spec.active or job.spec.is_cron
-    return job.status.phase == "pending" and not job.status.plans and not is_held
 
 
 def _endpoint_of(

@@ -7,6 +7,7 @@ from rmctl.controllers.fleet.traffic import list_claims
 from rmctl.controllers.runtime.watches import Owns, Watches, referring
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, entries_of
 from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.peers import awaits_placement, is_about_to_be_placed
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
@@ -48,13 +49,14 @@ def _awaits_starts(bundle: Bundle) -> bool:
 
 
 def endpoint_changed(before: Job, after: Job) -> bool:
-    """Return True if the job's address changed, or it may have entered or left a ready list."""
+    """Return True if the job's address changed, or it may have entered, left or stopped delaying a list."""
     return _endpoint(before) != _endpoint(after)
 
 
 def _endpoint(job: Job) -> tuple[object, ...]:
     status = job.status
-    return status.phase in ("pending", "backoff"), status.node, status.address, is_serving(job) and status.ports
+    placement = status.phase in ("pending", "backoff"), awaits_placement(job), is_about_to_be_placed(job)
+    return placement, status.node, status.address, is_serving(job) and status.ports
 
 
 def _bundles_using_address(tx: Tx, used: Job | Bundle) -> list[Ref]:
