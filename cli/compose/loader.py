@@ -171,7 +171,7 @@ def _build_project(inputs: _Inputs, sources: Sources, profiles: Sequence[str]) -
     env_files = list(_service_env_files(services, directory, sources))
     all_paths = dict.fromkeys([*inputs.env_files, *(env_file.file for env_file in env_files)])
     used = tuple(env_file for env_file in env_files if env_file.path[1] in active)
-    return Project(name, directory, document, tuple(all_paths), skipped, used, report.interpolated_names)
+    return Project(name, directory, document, tuple(all_paths), skipped, used, report.interpolated_names, sources.home)
 
 
 def _text(variables: Variables, name: str) -> str:

@@ -56,6 +56,8 @@ class Project:
     """The `env_file` entries of the active services, if they exist."""
     interpolated_names: dict[str, Scalar] = field(default_factory=dict, repr=False)
     """The mapping keys and profiles that came from the shell or an env file, such as the name in `- ${NAME}=1`."""
+    home: str = ""
+    """The caller's HOME, which a leading `~` stands for."""
 
 
 @dataclass(frozen=True)

@@ -103,12 +103,16 @@ def _mount_tmpfs(job: JobDraft, mount: Setting) -> None:
 
 def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
     source, shown = _host_path(bundle, mount["source"]), mount["source"].quoted
+    described = "a path"
+    if source.startswith("~"):
+        source = _expand_home(bundle, mount["source"])
+        described = f'the path "{source}"'
     if source in TIME_ZONE_FILES:
         bundle.warn(mount, f"{shown} is ignored: set TZ in environment to choose a time zone")
         return
     target = _claim(job, mount["target"].text, mount)
     if source.startswith("/"):
-        bundle.warn(mount, f"{shown} is a path on the node, so its agent must share it with --share")
+        bundle.warn(mount, f"{shown} is {described} on the node, so its agent must share it with --share")
         if mount["bind"]["create_host_path"].is_false:
             bundle.warn(mount["bind"]["create_host_path"], "ignored: the agent creates a missing path below a share")
         job.put("container.volumes", target, source + _mode(mount), mount)
@@ -152,8 +156,22 @@ def _host_path(bundle: BundleDraft, source: Setting) -> str:
         path = f"./{Path(path).relative_to(bundle.project.directory)}"
     if path.startswith("/"):
         return mount_point(path)
+    if path.startswith("~"):
+        return path  # normalizing would drop the `~` of `~/..`
     normal = posixpath.normpath(path)
-    return normal if path.startswith("~") or normal.split("/")[0] in (".", "..") else f"./{normal}"
+    return normal if normal.split("/")[0] in (".", "..") else f"./{normal}"
+
+
+def _expand_home(bundle: BundleDraft, source: Setting) -> str:
+    """Use the caller's home directory, as compose does even if the engine is on another machine."""
+    prefix, _, rest = source.text.partition("/")
+    if prefix != "~":
+        problem = "only your own home directory is known"
+    elif not bundle.project.home.startswith("/"):
+        problem = "HOME is not set to an absolute path"
+    else:
+        return mount_point(f"{bundle.project.home}/{rest}")
+    raise Rejected(source, f"cannot expand {source.quoted}: {problem}; use an absolute path on the node")
 
 
 def _check_upload(bundle: BundleDraft, directory: LocalPath, source: Setting) -> None:

@@ -40,6 +40,42 @@ def test_volumes_belong_to_the_bundle_the_job_or_the_node(shop: Shop) -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("mount", "shown", "volume"),
+    [
+        ("'~/.notes/:/a'", "~/.notes/", "/home/ana/.notes"),
+        ("'~:/a:ro'", "~", "/home/ana:ro"),
+        ("'~/../media:/a'", "~/../media", "/home/media"),
+        ("{type: bind, source: ~//notes, target: /a}", "~//notes", "/home/ana/notes"),
+        ("'${DATA}:/a'", "${DATA}", "/home/ana/data"),
+    ],
+)
+def test_a_path_in_the_home_directory_is_that_path_on_the_node(shop: Shop, mount: str, shown: str, volume: str) -> None:
+    shop.write(".env", "DATA=~/data\n")
+    conversion = shop.service(f"volumes: [{mount}]", HOME="/home/ana/")
+    assert fields(conversion) == {"container": {"volumes": {"/a": volume}}}
+    assert findings(conversion) == [
+        (
+            f'warning 4 services.web.volumes: "{shown}" is the path "{volume.removesuffix(":ro")}" on the node, '
+            "so its agent must share it with --share"
+        )
+    ]
+
+
+@pytest.mark.parametrize(
+    ("source", "home", "problem"),
+    [
+        ("~/data", "", "HOME is not set to an absolute path"),
+        ("~/data", "ana", "HOME is not set to an absolute path"),
+        ("~bob/data", "/home/ana", "only your own home directory is known"),
+    ],
+)
+def test_an_unknown_home_directory_is_an_error(shop: Shop, source: str, home: str, problem: str) -> None:
+    assert findings(shop.service(f"volumes: ['{source}:/a']", HOME=home)) == [
+        f'error 4 services.web.volumes.source: cannot expand "{source}": {problem}; use an absolute path on the node'
+    ]
+
+
 def test_tmpfs_mounts_keep_their_options(shop: Shop) -> None:
     keys = "tmpfs: ['/a:size=1m', /b]\nvolumes: [{type: tmpfs, target: /c, tmpfs: {size: 1k, mode: 0o1777}}]"
     assert fields(shop.service(keys)) == {
@@ -83,8 +119,7 @@ def test_configs_become_read_only_files(shop: Shop) -> None:
 @pytest.mark.parametrize(
     ("mounts", "expected"),
     [
-        ("'~/data:/a'", '"~/data" is outside the project directory; use an absolute path on the node'),
-        ("'../data:/a'", '"../data" is outside the project directory'),
+        ("'../data:/a'", '"../data" is outside the project directory; use an absolute path on the node'),
         ("'./link:/a'", '"./link" is outside the project directory'),
         ("{type: bind, source: ./a, target: /a, bind: {create_host_path: false}}", '"./a" does not exist'),
         ("'data:/a', './data:/b'", '"./data" and "data" would both become the volume "data"; rename one of them'),
