@@ -45,7 +45,8 @@ def translate_dependencies(bundle: BundleDraft, job: JobDraft) -> None:
             bundle.warn(
                 dependency, f'waits only for the start, because {reason}; add a healthcheck to "{dependency.key}"'
             )
-        if dependency["restart"].flag and dependency.key not in linked:  # a link implies restart
+        shares_network = job.service["network_mode"].text == f"service:{dependency.key}"
+        if dependency["restart"].flag and dependency.key not in linked and not shares_network:  # both imply restart
             bundle.warn(dependency["restart"], "ignored: updating a dependency does not restart this service")
 
 

@@ -21,6 +21,11 @@ SHARE_INSTEAD = (
     "to share a directory with the host, mount its absolute path on the node, and give the agent --share PATH"
 )
 TIME_ZONE_FILES = ("/etc/localtime", "/etc/timezone")
+ENGINE_SOCKETS = ("docker.sock", "podman.sock")
+NO_CONTAINER_NAMES = (
+    "the service will not find containers by container_name or by their compose labels, "
+    "because rmctl sets neither in the engine"
+)
 
 
 def collect_private_files(bundle: BundleDraft) -> list[str]:
@@ -113,6 +118,8 @@ def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
     target = _claim(job, mount["target"].text, mount)
     if source.startswith("/"):
         bundle.warn(mount, f"{shown} is {described} on the node, so its agent must share it with --share")
+        if posixpath.basename(source) in ENGINE_SOCKETS:
+            bundle.warn(mount, NO_CONTAINER_NAMES)
         if mount["bind"]["create_host_path"].is_false:
             bundle.warn(mount["bind"]["create_host_path"], "ignored: the agent creates a missing path below a share")
         job.put("container.volumes", target, source + _mode(mount), mount)

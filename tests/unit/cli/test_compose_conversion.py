@@ -247,3 +247,8 @@ def test_a_placement_constraint_draws_a_warning_that_names_the_equivalent(shop: 
 )
 def test_a_number_of_retries_makes_the_restart_limit_final(shop: Shop, keys: str) -> None:
     assert fields(shop.service(keys)) == {"onRuntimeFailure": "avoidSpare"}
+
+
+def test_sharing_a_services_network_draws_no_warning_about_the_implied_dependency(shop: Shop) -> None:
+    (finding,) = findings(shop.service("network_mode: service:db", DB))
+    assert finding.startswith('error 4 services.web.network_mode: "service:db" is not supported')

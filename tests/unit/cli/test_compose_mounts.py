@@ -76,6 +76,16 @@ def test_an_unknown_home_directory_is_an_error(shop: Shop, source: str, home: st
     ]
 
 
+@pytest.mark.parametrize("socket", ["/var/run/docker.sock", "/run/user/1000/podman/podman.sock"])
+def test_the_engines_socket_draws_a_warning_about_container_names(shop: Shop, socket: str) -> None:
+    assert findings(shop.service(f"volumes: ['{socket}:/engine:ro']"))[1:] == [
+        (
+            "warning 4 services.web.volumes: the service will not find containers by container_name or by their "
+            "compose labels, because rmctl sets neither in the engine"
+        )
+    ]
+
+
 def test_tmpfs_mounts_keep_their_options(shop: Shop) -> None:
     keys = "tmpfs: ['/a:size=1m', /b]\nvolumes: [{type: tmpfs, target: /c, tmpfs: {size: 1k, mode: 0o1777}}]"
     assert fields(shop.service(keys)) == {
