@@ -10,8 +10,8 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING
 
+TYPE_CHECKING = False  # importing typing would slow down the launcher of Slurm scripts
 if TYPE_CHECKING:
     from rmctl.cli.client.session import Session
 

@@ -313,6 +313,8 @@ def test_volumes_backups_routes_and_personal_projects_continue(
         assert (integrity.verify(tx), capacity_audit.audit(tx)) == ((), ())
         keys = {(resource.uid, effect.key) for resource in stored for effect in effects.list_of(tx, resource.uid)}
     upgraded.reconcile_everything()
+    proxy = Ref("job", "rmctl-edge.primary.vault", "default")
+    jobs[proxy] = (*jobs[proxy][:-1], ["start/1/1", "lists/1/1/1/3", "lists/1/1/1/4"])  # a reload adds the request log
     assert (upgraded.jobs(), upgraded.store.write(describe_data_and_traffic)) == (jobs, before)
     with upgraded.store.read() as tx:
         owners = [resource for resource in stored if resource.ref.kind in ADDED_KINDS["schema-0016"]]
