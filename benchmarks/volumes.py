@@ -31,6 +31,7 @@ def measure(megabytes: int = 1000) -> Iterator[Result]:
         site.insert(1000)
         site.add_node("b")
         site.back_up_with()
+        site.ok("volume", "backup", "shop/pg")  # otherwise the first backup could save some of the files early
         source = _fill(site, megabytes)
         processes = [psutil.Process(process.popen.pid) for process in (server, *site.agents.values())]
         repository, restored, moved = (site.backups / name for name in ("bare", "restored", "moved"))
