@@ -61,6 +61,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "run_generation": 7,
     "restored_generation": 7,
     "run_fingerprint": "other",
+    "pending_fingerprint": "other",
     "attempt": 7,
     "issued": 7,
     "pid": 7,

@@ -111,6 +111,14 @@ class Upgraded:
             }
 
 
+def with_proxy_reload(jobs: dict[Ref, tuple[Any, ...]]) -> dict[Ref, tuple[Any, ...]]:
+    """Returns the jobs after the one reload that turns on the request log of 0.3.0's HAProxy."""
+    proxy = Ref("job", "rmctl-edge.primary.vault", "default")
+    if proxy not in jobs:
+        return jobs
+    return jobs | {proxy: (*jobs[proxy][:-1], ["start/1/1", "lists/1/1/1/3", "lists/1/1/1/4"])}
+
+
 def _connect_and_enqueue(tx: Tx) -> None:
     for facts in nodes.all_facts(tx):
         nodes.set_connected(tx, facts.node, True)
@@ -171,7 +179,7 @@ def test_no_job_restarts(upgraded: Upgraded, tmp_path: Path) -> None:
         upgraded.move_to_postgres(tmp_path / "moved")
     before = upgraded.jobs()
     upgraded.reconcile_everything()
-    assert upgraded.jobs() == before
+    assert upgraded.jobs() == with_proxy_reload(before)
     assert [phase for _, _, phase, *_ in before.values()].count("running") == RUNNING_JOBS[upgraded.name]
 
 
@@ -181,7 +189,7 @@ def test_a_change_after_the_upgrade_restarts_only_its_bundle(upgraded: Upgraded)
         web, proxy, once = site.document["jobs"]
         resources.replace(tx, site, document={**site.document, "jobs": [web, {**proxy, "env": {"A": "b"}}, once]})
 
-    before = upgraded.jobs()
+    before = with_proxy_reload(upgraded.jobs())
     upgraded.store.write(change_proxy)
     upgraded.reconcile_everything()
     assert {ref.name.partition(".")[0] for ref, job in upgraded.jobs().items() if job != before[ref]} == {"site"}
@@ -313,9 +321,7 @@ def test_volumes_backups_routes_and_personal_projects_continue(
         assert (integrity.verify(tx), capacity_audit.audit(tx)) == ((), ())
         keys = {(resource.uid, effect.key) for resource in stored for effect in effects.list_of(tx, resource.uid)}
     upgraded.reconcile_everything()
-    proxy = Ref("job", "rmctl-edge.primary.vault", "default")
-    jobs[proxy] = (*jobs[proxy][:-1], ["start/1/1", "lists/1/1/1/3", "lists/1/1/1/4"])  # a reload adds the request log
-    assert (upgraded.jobs(), upgraded.store.write(describe_data_and_traffic)) == (jobs, before)
+    assert (upgraded.jobs(), upgraded.store.write(describe_data_and_traffic)) == (with_proxy_reload(jobs), before)
     with upgraded.store.read() as tx:
         owners = [resource for resource in stored if resource.ref.kind in ADDED_KINDS["schema-0016"]]
         assert {(owner.uid, effect.key) for owner in owners for effect in effects.list_of(tx, owner.uid)} <= keys
