@@ -116,7 +116,8 @@ def with_proxy_reload(jobs: dict[Ref, tuple[Any, ...]]) -> dict[Ref, tuple[Any, 
     proxy = Ref("job", "rmctl-edge.primary.vault", "default")
     if proxy not in jobs:
         return jobs
-    return jobs | {proxy: (*jobs[proxy][:-1], ["start/1/1", "lists/1/1/1/3", "lists/1/1/1/4"])}
+    generation = jobs[proxy][1]
+    return jobs | {proxy: (*jobs[proxy][:-1], ["start/1/1", "lists/1/1/1/3", f"lists/1/1/{generation}/4"])}
 
 
 def _connect_and_enqueue(tx: Tx) -> None:
