@@ -42,9 +42,9 @@ def describe_first_backup(builder: DecisionBuilder) -> str:
         case "unchecked":
             return "its backup repository is being checked"
         case "occupied":
-            found = f"holds {counted(repository.others, 'backup')}" if repository.others else "may hold backups"
+            contents = f"holds {counted(repository.others, 'backup')}" if repository.others else "may hold backups"
             history = quoted("volume history", Name(builder.volume.ref))
-            return f"its repository {found} of other data, so {scheduled}; {history} lists them"
+            return f"its repository {contents} of other data, so {scheduled}; {history} lists them"
         case "empty" if (job := find_unready_user(builder)) is not None and not policy.stop:
             return f"its repository works, and its first backup is waiting for {job.ref} to be ready"
         case "empty" if policy.stop:
