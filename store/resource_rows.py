@@ -32,6 +32,7 @@ T = TypeVar("T")
 CACHED_TEXTS = 4096
 MAX_CACHED_LENGTH = 8192
 """The maximum length of a JSON string whose parsed value is cached."""
+_CACHE_CLEARERS: list[Callable[[], None]] = []
 _family = prepared(
     select(resources).where(
         or_(
@@ -187,7 +188,14 @@ RESOURCES = CachedResources(parse=resource_of, serialize=row_of)
 def cached(parse: Callable[[Any, str], T]) -> Callable[[Any, str], T]:
     """Memoize a parser for short strings. The results are shared, so they must be treated as immutable."""
     fast = lru_cache(CACHED_TEXTS)(parse)
+    _CACHE_CLEARERS.append(fast.cache_clear)
     return lambda model, text: fast(model, text) if len(text) <= MAX_CACHED_LENGTH else parse(model, text)
+
+
+def forget_parsed() -> None:
+    """Empty the parsers' caches, which otherwise fill up with the specs and statuses of superseded revisions."""
+    for clear in _CACHE_CLEARERS:
+        clear()
 
 
 @cached

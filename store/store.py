@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -26,6 +25,7 @@ log = structlog.get_logger("rmctl.store")
 T = TypeVar("T")
 CACHE_KIB = 16 * 1024
 """The writer's page cache size. UIDs are random, so each new row touches a different index page."""
+MAX_IDLE_READERS = 8
 
 
 class Store:
@@ -55,8 +55,7 @@ class Store:
         self._environment = environment
         self._lock = lock
         self._listeners: list[Listener] = []
-        self._idle = threading.local()
-        self._readers: list[PinnedConnection] = []
+        self._idle_readers: list[PinnedConnection] = []
         self._writing, self.writer = self._open_writer()
         self.publishing = self.writer.publishing
         self._task: Task | None = None
@@ -175,24 +174,23 @@ class Store:
         return self.read()
 
     def _take(self) -> PinnedConnection:
-        """Take one of the calling thread's idle connections. A thread needs one per concurrently open snapshot."""
+        """Connections do not belong to threads, because many of the server's threads exit when they are idle."""
         if self.directory is None:
             return self._writing
-        if self._free():
-            return self._free().pop()
-        connection = PinnedConnection(self.engine.connect().execution_options(**READ))
-        self._readers.append(connection)
-        return connection
+        return self._take_idle() or PinnedConnection(self.engine.connect().execution_options(**READ))
+
+    def _take_idle(self) -> PinnedConnection | None:
+        with suppress(IndexError):
+            return self._idle_readers.pop()
+        return None
 
     def _put_back(self, connection: PinnedConnection) -> None:
-        if connection is not self._writing:
-            self._free().append(connection)
-
-    def _free(self) -> list[PinnedConnection]:
-        free: list[PinnedConnection] | None = getattr(self._idle, "readers", None)
-        if free is None:
-            free = self._idle.readers = []
-        return free
+        if connection is self._writing:
+            return
+        if self._closed or len(self._idle_readers) >= MAX_IDLE_READERS:
+            connection.close()
+        else:
+            self._idle_readers.append(connection)
 
     def listening_since(self, started_at: float) -> float:
         """Return the Unix time since which the server has been able to record heartbeats.
@@ -216,7 +214,7 @@ class Store:
             self._lock.release()
 
     def _disconnect(self) -> None:
-        for connection in self._readers:
+        while (connection := self._take_idle()) is not None:
             connection.close()
         if self.directory is not None:
             self._checkpoint()

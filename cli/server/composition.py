@@ -28,7 +28,7 @@ from rmctl.api.http.protocol import PeerProtocol
 from rmctl.api.http.services import Caller, Members, ServerInfo, Services
 from rmctl.api.listeners import Listener, listener
 from rmctl.cli.commit import find_commit
-from rmctl.cli.server import experiments, members
+from rmctl.cli.server import experiments, members, memory
 from rmctl.cli.server.backups import ServerBackups
 from rmctl.cli.server.clouds import catalog_sources, drivers
 from rmctl.cli.server.failpoints import Failpoint
@@ -58,6 +58,7 @@ from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.controllers.runtime.environment import Threads, tune_interpreter
 from rmctl.controllers.runtime.housekeeping import Retention
+from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS, TIMER_SLACK_SECONDS
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.resources.names import Ref
@@ -165,6 +166,7 @@ class Server:
         )
         self._survival = SurvivalSweeper(self._store, self._environment, self._manager.fleet)
         self._improvement = ImprovementSweeper(self._store, self._environment, self._manager.fleet)
+        self._memory = PeriodicTask(self._environment, "memory", memory.release, memory.RELEASE_INTERVAL_SECONDS)
         definition_settings = settings.definitions
         self._definitions = DefinitionHost(
             self._store,
@@ -201,10 +203,8 @@ class Server:
         await asyncio.to_thread(self._audit.prepare)
         await asyncio.to_thread(self._certificates.prune)
         await asyncio.to_thread(self._manager.start)
-        self._audit.start()
-        self._catalogs.start()
-        self._survival.start()
-        self._improvement.start()
+        for task in (self._audit, self._catalogs, self._survival, self._improvement, self._memory):
+            task.start()
         token = _listener_token(self._settings.directory) if http else ""
         if self._backups:
             self._backups.start()
@@ -284,6 +284,7 @@ class Server:
         """Stop reconciling and wait for in-flight reconciles and effects. The API keeps serving but reports unready."""
         if self._plugins is not None:
             await asyncio.to_thread(self._plugins.close)
+        await asyncio.to_thread(self._memory.stop)
         await asyncio.to_thread(self._survival.stop)
         await asyncio.to_thread(self._improvement.stop)
         if self._backups:

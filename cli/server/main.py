@@ -62,11 +62,13 @@ def run(
     """Run a server and return its exit code: 0 after a clean stop, 2 for invalid settings, 5 for a host error."""
     _import_structlog()
     from rmctl.cli.server import logging as server_log
+    from rmctl.cli.server import memory
     from rmctl.cli.server import settings as server_settings
     from rmctl.cli.server.clouds import check_agent_address, connect
     from rmctl.controllers.plugins.host import PluginHost
     from rmctl.resources.validation import Invalid
 
+    memory.limit_arenas()
     server_log.configure()
     data = (data or data_directory()).absolute()
     problem = next(filter(None, map(_address_problem, (*http, *agents))), None) or _path_problem(data)

@@ -107,7 +107,7 @@ class ServerRun:
     def drop(self) -> None:
         """Close all files, as a kill does. The tasks never run again."""
         assert self.store is not None
-        for connection in (*self.store._readers, self.store._writing):
+        for connection in (*self.store._idle_readers, self.store._writing):
             connection.connection.close()
         self.store.engine.dispose()
         self.outside.close()

@@ -1,4 +1,4 @@
-"""Runs one real fleet under random actions and faults: `./dev day [MINUTES [SEED]] [--postgres]`."""
+"""Runs one real fleet under random actions and faults: `./dev day [MINUTES [SEED]] [--postgres] [--steady]`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from tests.day import footprint
 from tests.day.actions import Operator
 from tests.day.rounds import Day
 from tests.day.site import NODES, PROGRAMS, Site, a_site
 from tests.day.workload import Workload
 from tests.support.programs import is_available
+from tests.support.traffic_clients import in_background
 
 
 def main() -> int:
@@ -24,6 +26,7 @@ def main() -> int:
     parser.add_argument("minutes", metavar="MINUTES", nargs="?", type=float, default=10, help="default: 10")
     parser.add_argument("seed", metavar="SEED", nargs="?", type=int, default=time.time_ns() % 1_000_000_007)
     parser.add_argument("--postgres", action="store_true", help="run two servers on a temporary PostgreSQL")
+    parser.add_argument("--steady", action="store_true", help="never stop a server, and judge its footprint")
     options = parser.parse_intermixed_args()
     if not options.minutes > 0:
         parser.error(f"MINUTES must be greater than 0, not {options.minutes:g}")
@@ -35,10 +38,13 @@ def main() -> int:
     directory = Path(tempfile.mkdtemp(prefix="rmctl-day-"))
     print(f"seed {options.seed}; the logs and the ledger are in {directory}, which a clean run removes", flush=True)
     with a_site(directory, postgres=options.postgres) as site, ThreadPoolExecutor(len(NODES) + 2) as threads:
-        day = Day(site, Operator(site, Workload(site.shared, options.seed), threads), options.seed)
+        operator = Operator(site, Workload(site.shared, options.seed), threads, spare_servers=options.steady)
+        day = Day(site, operator, options.seed)
         violations = day.set_up()
         began = time.monotonic()
-        violations = violations or day.run(options.minutes)
+        violations = violations or (
+            run_steady(day, site, options.minutes) if options.steady else day.run(options.minutes)
+        )
         minutes = (time.monotonic() - began) / 60
         print_coverage(day, site)
         for violation in violations:
@@ -53,6 +59,20 @@ def main() -> int:
         f"{day.actions.total()} actions, {len(violations)} violations",
     )
     return 1 if violations else 0
+
+
+def run_steady(day: Day, site: Site, minutes: float) -> list[str]:
+    server = footprint.Footprint(site.daemons["one"].pid)
+    with in_background(server.run):
+        violations = day.run(minutes)
+    ends = (
+        range(footprint.WINDOW_MINUTES, int(server.samples[-1].minute) + 1, footprint.WINDOW_MINUTES)
+        if server.samples
+        else ()
+    )
+    for minute in ends:
+        print("server at", footprint.typical(server.samples, minute))
+    return [*violations, *footprint.violations(server.samples)]
 
 
 def print_coverage(day: Day, site: Site) -> None:

@@ -34,12 +34,13 @@ class Action(NamedTuple):
 class Operator:
     """Commands do not wait for their results, and outages run in the background, so their effects overlap."""
 
-    def __init__(self, site: Site, workload: Workload, threads: ThreadPoolExecutor) -> None:
+    def __init__(self, site: Site, workload: Workload, threads: ThreadPoolExecutor, *, spare_servers: bool) -> None:
         self.protected: list[str] = []
         self._site, self._workload, self._threads = site, workload, threads
         self._versions = count(1)
         self._outages: list[Future[None]] = []
         self._end = 0
+        self._server_weight = 0 if spare_servers else 1
 
     def choose(self, random: Random, *, is_calm: bool) -> Action:
         """The choice depends only on `random`, never on the fleet's state."""
@@ -69,7 +70,7 @@ class Operator:
             Action("switch", 1, partial(self._switch, role)),
             Action("freeze an agent", 3, self._outage(self._freeze, node, SILENCE_SECONDS)),
             Action("restart an agent", 1, self._outage(self._kill, node, 1)),
-            Action("restart a server", 1, self._outage(self._kill, server, 1)),
+            Action("restart a server", self._server_weight, self._outage(self._kill, server, 1)),
         ]
 
     def _drastic(self, random: Random) -> list[Action]:
@@ -84,7 +85,7 @@ class Operator:
             Action("force a drain", 1, run("drain", node, "--force", reason, "--timeout=20s", NO_WAIT)),
             Action("delete", 2, run("delete", f"bundle/{random.choice(BUNDLES)}", NO_WAIT)),
             Action("agent outage", 2, self._outage(stop, node, seconds)),
-            Action("server outage", 2, self._outage(stop, server, min(seconds, SILENCE_SECONDS))),
+            Action("server outage", 2 * self._server_weight, self._outage(stop, server, min(seconds, SILENCE_SECONDS))),
             Action("partition", 3, self._outage(self._partition, node, seconds)),
             Action("power cut", 2, self._outage(self._cut_power, without_engine, seconds)),
         ]

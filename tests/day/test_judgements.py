@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.day import judgements
+from tests.day import footprint, judgements
 from tests.day.judgements import Process
 from tests.day.ledger import Entry, Ledger
 
@@ -135,3 +135,17 @@ def test_the_ledger_leaves_out_a_line_that_is_still_being_written(tmp_path):
     file.record("end", "show", 100, at=5)
     file.path.write_text(file.path.read_text() + '{"at": 6, "ev')
     assert file.read() == [Entry(5, "end", "show", value=100)]
+
+
+@pytest.mark.parametrize(
+    ("mib", "descriptors", "violations"),
+    [
+        (lambda minute: 150 + min(minute, 20), lambda minute: 70 + minute % 5, 0),
+        (lambda minute: 150 + minute / 5, lambda _: 70, 1),
+        (lambda _: 150, lambda minute: 70 + minute // 10, 1),
+        (lambda minute: 300 if minute == 5 else 150, lambda _: 70, 1),
+    ],
+)
+def test_a_server_must_level_off_after_its_warm_up(mib, descriptors, violations):
+    samples = [footprint.Sample(minute, mib(minute), descriptors(minute), 80) for minute in range(91)]
+    assert len(list(footprint.violations(samples))) == violations

@@ -1,0 +1,33 @@
+"""Keeps the server's memory in proportion to its current work, however long it has been running."""
+
+from __future__ import annotations
+
+import ctypes
+
+from rmctl.store import resource_rows
+
+RELEASE_INTERVAL_SECONDS = 300.0
+MAX_ARENAS = 2
+M_ARENA_MAX = -8
+"""The number of the parameter, in glibc's malloc.h."""
+
+
+def limit_arenas() -> None:
+    """Call this before any thread starts.
+
+    glibc gives each thread its own heap, up to eight per CPU, and each heap stays as large as it has ever been. Python
+    threads take turns, so they gain nothing from that.
+    """
+    _call_glibc("mallopt", M_ARENA_MAX, MAX_ARENAS)
+
+
+def release() -> None:
+    """Drop cached values, and return free pages to the kernel."""
+    resource_rows.forget_parsed()
+    _call_glibc("malloc_trim", 0)
+
+
+def _call_glibc(name: str, *arguments: int) -> None:
+    """Call a function that other C libraries may lack."""
+    if (function := getattr(ctypes.CDLL(None), name, None)) is not None:
+        function(*arguments)
