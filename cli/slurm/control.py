@@ -15,16 +15,11 @@ from rmctl.cli.output.terminal import out_lines, print_info, safe
 from rmctl.cli.slurm import values
 from rmctl.cli.slurm.allocation import CLUSTER_NAME, MAX_TASKS, SOCKET_VARIABLE
 from rmctl.cli.slurm.jobs import ACTIVE_STATES, Job, find_jobs, parse_references
-from rmctl.cli.slurm.options import Option, Syntax
+from rmctl.cli.slurm.options import Option
 from rmctl.cli.slurm.reports import COLUMNS, select_jobs
+from rmctl.cli.slurm.table.scancel import SCANCEL
+from rmctl.cli.slurm.table.scontrol import COMMANDS, SCONTROL
 
-SCANCEL = Syntax(
-    "scancel", "[ID]...", {values.signal_name: "s,signal=", values.words: "u,user= n,name=", str: "b,batch M,clusters="}
-)
-SCONTROL_COMMANDS = (
-    "show hostnames [LIST] | show job ID | show config | requeue ID | update JobId=ID TimeLimit=[+|-]TIME"
-)
-SCONTROL = Syntax("scontrol", SCONTROL_COMMANDS, {})
 SHOWN_AS = {"JobID": "JobId", "State": "JobState", "User": "UserId", "Elapsed": "RunTime", "NNodes": "NumNodes"}
 
 
@@ -111,7 +106,7 @@ def scontrol(session: Session, words: Sequence[str]) -> int:
         case ["update", *settings_given]:
             _update(session, {key: text for key, _, text in (word.partition("=") for word in settings_given)})
         case _:
-            raise CliError(f'"{" ".join(arguments)}" is not supported', hint=f"the commands are: {SCONTROL_COMMANDS}")
+            raise CliError(f'"{" ".join(arguments)}" is not supported', hint=f"the commands are: {COMMANDS}")
     return 0
 
 

@@ -6,32 +6,10 @@ import re
 from collections.abc import Iterator, Mapping
 
 from rmctl.cli.errors import BadManifest, CliError, Problem
-from rmctl.cli.slurm import values
-from rmctl.cli.slurm.options import Option, Syntax, ignored, located
+from rmctl.cli.slurm.options import Option, located
+from rmctl.cli.slurm.table.sbatch import SBATCH
 from rmctl.resources.documents.text import ODD_SPACE, name_space
 
-SBATCH = Syntax(
-    "sbatch",
-    "[SCRIPT [ARGUMENT]...]",
-    {
-        str: """J,job-name= comment= D,chdir= export= wrap= o,output= e,error= p,partition= q,qos= parsable exclusive
-            requeue no-requeue""",
-        values.positive: "n,ntasks= ntasks-per-node= ntasks-per-gpu= c,cpus-per-task= cpus-per-gpu=",
-        values.node_count: "N,nodes=",
-        values.hosts: "w,nodelist=",
-        values.features: "C,constraint=",
-        values.mebibytes: "mem= mem-per-cpu= mem-per-gpu=",
-        values.gpus: "G,gpus= gpus-per-node= gpus-per-task=",
-        values.gres: "gres=",
-        values.time_limit: "t,time=",
-        values.warning: "signal=",
-        values.indexes: "a,array=",
-        values.dependencies: "d,dependency=",
-        values.nice: "nice?",
-        values.open_mode: "open-mode=",
-        ignored: "A,account= x,exclude= L,licenses= mail-type= mail-user= wckey=",
-    },
-)
 MAGIC = "#SBATCH"
 OTHER_SCHEDULERS = ("#PBS", "#BSUB", "#SLURM ")
 """Slurm also reads the lines that start like this."""

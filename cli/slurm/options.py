@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import sys
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from rmctl.cli.errors import CliError
 from rmctl.cli.output.terminal import print_info
+from rmctl.cli.slurm.table import released
+from rmctl.cli.slurm.table.rows import Row
 
-Parser = Callable[[str], object]
-"""Raises ValueError with what it expects."""
+VERSION = "slurm-rmctl 22.05.0"
+"""Clients choose their options by this number, so it names the Slurm release that rmctl is compared with."""
 
 
 class ShowHelp(Exception):
@@ -37,52 +40,85 @@ class Options(dict[str, Option]):
         return CliError(self[name].describe(message), hint=hint)
 
 
-def ignored(text: str) -> str:
-    """The parser of an option that only draws a warning."""
-    return text
+class Entry(NamedTuple):
+    """One word of a row. `suffix` is `=` if a value is required, and `?` if it is optional."""
+
+    name: str
+    aliases: Sequence[str]
+    letter: str
+    suffix: str
+    row: Row
+
+
+def entries_of(rows: Iterable[Row]) -> dict[str, Entry]:
+    """Index the rows by name. A later row replaces an earlier one."""
+    entries = {}
+    for row in rows:
+        for word in row.words.split():
+            letter, _, long = word.rpartition(",")
+            names = long.rstrip("=?")
+            name, *aliases = names.split("|")
+            entries[name] = Entry(name, aliases, letter, long[len(names) :], row)
+    return entries
 
 
 class Syntax:
-    """A command's options, by parser. `J,job-name=` takes a value, and `nice?` takes one only after `=`."""
+    """A command's part of the table. `fields` has the rows for the words within an option or a subcommand."""
 
-    def __init__(self, command: str, arguments: str, table: Mapping[Parser, str]) -> None:
+    def __init__(
+        self, command: str, arguments: str, rows: Iterable[Row], fields: Mapping[str, Sequence[Row]] | None = None
+    ) -> None:
         self.command = command
         self.hint = f"`rmctl {command} --help` lists the supported options"
+        self.entries = entries_of(rows)
+        self.fields = {group: entries_of(each) for group, each in (fields or {}).items()}
         self._arguments = arguments
-        self._letters: dict[str, str] = {}
-        self._options: dict[str, tuple[str, Parser]] = {}
-        for parser, words in table.items():
-            for letter, _, long in (word.rpartition(",") for word in words.split()):
-                name = self._letters[letter] = long.rstrip("=?")
-                self._options[name] = long[len(name) :], parser
+        self._letters = {entry.letter: name for name, entry in self.entries.items() if entry.letter}
+        self._names = {each: name for name, entry in self.entries.items() for each in (name, *entry.aliases)}
 
     def option(self, name: str, text: str, source: str = "", line: int = 0) -> Option:
-        """Raises CliError if the value is invalid."""
-        option = Option(name, text, None, source, line)
+        """Raises CliError if the option is refused, or its value is invalid."""
+        option, row = Option(name, text, None, source, line), self.entries[name].row
+        if row.treatment == "refused":
+            raise CliError(option.describe(f"not supported; {row.note}"))
         try:
-            return option._replace(value=self._options[name][1](text))
+            return option._replace(value=row.parse(text))
         except ValueError as error:
             raise CliError(option.describe(str(error))) from None
+
+    def field(self, group: str, word: str) -> Entry:
+        """Look up a field, in any case unless it starts with `%`. Raises ValueError if it is unknown or refused."""
+        entries = self.fields[group].values()
+        fold = str if word.startswith("%") else str.lower
+        entry = next((each for each in entries if fold(word) in map(fold, (each.name, *each.aliases))), None)
+        if entry is None:
+            known = ", ".join(each.name for each in entries if each.row.treatment == "honored")
+            raise ValueError(f'"{word}" is not one of {known}')
+        if entry.row.treatment == "refused":
+            raise ValueError(f"{word} is not supported; {entry.row.note}")
+        return entry
 
     def parse(self, words: Sequence[str], source: str = "", line: int = 0) -> tuple[list[Option], list[str]]:
         """Return the options, and the words from the first argument on. Raises CliError or ShowHelp."""
         options, rest = [], list(words)
         while rest and rest[0].startswith("-") and rest[0] != "-" and (word := rest.pop(0)) != "--":
-            if word == "--help" and not source:
-                raise ShowHelp(self._help())
             try:
                 name, text = self._long(word) if word.startswith("--") else self._letter(word, rest)
-                if text is None and self._options[name][0] == "=":
+                if text is None and self.entries[name].suffix == "=":
                     if not rest:
                         raise ValueError(f"{word} requires a value")  # noqa: TRY301 - located like the others
                     text = rest.pop(0)
             except ValueError as error:
                 raise CliError(located(source, line, str(error)), hint=self.hint) from None
+            if name in ("help", "usage", "version"):
+                if source:
+                    raise CliError(located(source, line, f"--{name} is not supported in a script"))
+                raise ShowHelp(VERSION if name == "version" else self._help())
             options.append(self.option(name, text or "", source, line))
         return options, rest
 
     def read(self, words: Sequence[str]) -> tuple[Options, list[str]]:
-        """Parse options and arguments in any order. The values of a repeated option are joined with commas."""
+        """Parse options and arguments in any order, and warn. A repeated option's values are joined with commas."""
         options, arguments = Options(), list[str]()
         while words:
             given, rest = self.parse(words)
@@ -92,41 +128,60 @@ class Syntax:
             arguments, words = arguments + rest[:1], rest[1:]
         if arguments and not self._arguments:
             raise CliError(f'unexpected argument "{arguments[0]}"')
+        self.warn_of_ignored(options.values())
         return options, arguments
 
     def warn_of_ignored(self, options: Iterable[Option]) -> None:
         for option in options:
-            if self._options[option.name][1] is ignored:
-                self.warn(option.describe("ignored, because rmctl has no equivalent"))
+            row = self.entries[option.name].row
+            if row.treatment == "warned":
+                self.warn(option.describe(f"ignored, because {row.note}"))
+            elif row.treatment == "ignored":
+                self.remark(option.describe(f"ignored, because {row.note}"))
 
     def warn(self, text: str) -> None:
         print_info(f"{self.command}: warning: {text}")
 
+    def remark(self, text: str) -> None:
+        """Warn of something harmless, only on a terminal: scripts read a job's ID from `sbatch 2>&1`."""
+        if sys.stderr.isatty():
+            self.warn(text)
+
     def _long(self, word: str) -> tuple[str, str | None]:
         prefix, equals, text = word[2:].partition("=")
-        names = [prefix] if prefix in self._options else [name for name in self._options if name.startswith(prefix)]
+        names = self._complete(prefix)
         if len(names) != 1:
             problem = f"is ambiguous: --{', --'.join(names)}" if names else "is not supported"
             raise ValueError(f"--{prefix} {problem}")
-        if equals and not self._options[names[0]][0]:
+        if equals and not self.entries[names[0]].suffix:
             raise ValueError(f'--{names[0]} takes no value, got "{text}"')
         return names[0], text if equals else None
+
+    def _complete(self, prefix: str) -> list[str]:
+        if prefix in self._names:
+            return [self._names[prefix]]
+        earlier = [name for name in released.OPTIONS.get(self.command, "").split() if name.startswith(prefix)]
+        if len(earlier) == 1:
+            return [self._names[earlier[0]]]
+        return sorted({name for each, name in self._names.items() if each.startswith(prefix)})
 
     def _letter(self, word: str, rest: list[str]) -> tuple[str, str | None]:
         if (name := self._letters.get(word[1])) is None:
             raise ValueError(f"{word[:2]} is not supported")
-        if word[2:] and not self._options[name][0]:
+        if word[2:] and not self.entries[name].suffix:
             rest.insert(0, f"-{word[2:]}")
             return name, None
         return name, word[2:] or None
 
     def _help(self) -> str:
-        letters = {name: f"-{letter}," for letter, name in self._letters.items() if letter}
         lines = [f"usage: rmctl {self.command} [OPTION]... {self._arguments}".rstrip(), ""]
-        for name, (suffix, parser) in sorted(self._options.items()):
-            note = "  (ignored, with a warning)" if parser is ignored else ""
-            lines.append(f"  {letters.get(name, ''):3} --{name}{'=VALUE' if suffix == '=' else ''}{note}")
-        return "\n".join([*lines, "", 'The options mean what they do in Slurm; see "Coming from Slurm" in the manual.'])
+        for name, entry in sorted(self.entries.items()):
+            if entry.row.treatment == "honored":
+                letter = f"-{entry.letter}," if entry.letter else ""
+                value = {"=": "=VALUE", "?": "[=VALUE]"}.get(entry.suffix, "")
+                lines.append(f"  {letter:3} {f'--{name}{value}':26} {entry.row.note}".rstrip())
+        ending = 'These mean what they do in Slurm. For the other options, see "Slurm options" in the manual.'
+        return "\n".join([*lines, "", ending])
 
 
 def located(source: str, line: int, text: str) -> str:

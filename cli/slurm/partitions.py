@@ -9,9 +9,9 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import NODE, POOL
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import CliError
-from rmctl.cli.slurm.directives import SBATCH
 from rmctl.cli.slurm.options import Option, Options
 from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, Request
+from rmctl.cli.slurm.table.sbatch import SBATCH
 from rmctl.cli.views.wire import Document, metadata, name, spec, status
 
 OWNER_LABEL = "rmctl/driver.owner"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from datetime import datetime
 from typing import NamedTuple
 
 from rmctl.cli.client.session import Session
@@ -13,8 +12,11 @@ from rmctl.cli.errors import CliError
 from rmctl.cli.output.terminal import out_lines, safe
 from rmctl.cli.slurm import values
 from rmctl.cli.slurm.allocation import format_hosts, user_name
-from rmctl.cli.slurm.jobs import ACTIVE_STATES, STATES, Job, find_jobs, list_jobs, parse_references, parse_states
+from rmctl.cli.slurm.jobs import ACTIVE_STATES, STATES, Job, find_jobs, list_jobs
 from rmctl.cli.slurm.options import Options, Syntax
+from rmctl.cli.slurm.table.sacct import SACCT
+from rmctl.cli.slurm.table.sinfo import SINFO
+from rmctl.cli.slurm.table.squeue import SQUEUE
 from rmctl.cli.views.wire import Document, name, spec, status
 
 
@@ -51,40 +53,17 @@ COLUMNS = (
     Column("", 0, "R", "NODELIST(REASON)", lambda job: format_hosts(job.nodes) or f"({job.reason})"),
 )
 SINFO_HEADINGS = {"P": "PARTITION", "a": "AVAIL", "l": "TIMELIMIT", "D": "NODES", "t": "STATE", "N": "NODELIST"}
+SACCT_FIELDS = ("JobID", "JobName", "Partition", "Account", "AllocCPUS", "State", "ExitCode")
 FIELD = re.compile(r"%(\.?)([0-9]{0,4})(.?)")
 
 
-def _parse_columns(text: str) -> list[Column]:
-    by_field, columns = {column.field.lower(): column for column in COLUMNS if column.field}, []
-    for word in filter(None, text.split(",")):
-        match = re.fullmatch(r"([a-z]+)(?:%(-?[1-9][0-9]{0,3}))?", word.lower())
-        if match is None or match[1] not in by_field:
-            raise ValueError(f'"{word}" is not one of {", ".join(column.field for column in by_field.values())}')
-        columns.append(by_field[match[1]]._replace(width=int(match[2] or by_field[match[1]].width)))
-    return columns
-
-
-def _parse_time(text: str) -> float:
-    try:
-        return time.time() if text == "now" else datetime.fromisoformat(text).timestamp()
-    except ValueError:
-        raise ValueError("expected YYYY-MM-DD[THH:MM[:SS]] or now") from None
-
-
-FILTERS = {parse_references: "j,jobs=", values.words: "u,user= n,name= p,partition="}
-SQUEUE = Syntax("squeue", "", {**FILTERS, parse_states: "t,states=", str: "o,format= h,noheader me"})
-SACCT = Syntax(
-    "sacct",
-    "",
-    {
-        lambda text: parse_references(re.sub(r"[^,]*\.[^,]*", "", text)): "j,jobs=",  # steps are not recorded
-        values.words: "u,user= name=",
-        _parse_columns: "o,format=",
-        _parse_time: "S,starttime= E,endtime=",
-        str: "X,allocations a,allusers M,clusters= n,noheader P,parsable2",
-    },
-)
-SINFO = Syntax("sinfo", "", {str: "o,format= h,noheader"})
+def _sacct_column(word: str) -> Column:
+    field, percent, width = word.partition("%")
+    if percent and not re.fullmatch("-?[1-9][0-9]{0,3}", width):
+        raise ValueError(f'"{word}": expected a width, such as {field}%20')
+    field = SACCT.field("--format", field).name
+    column = next(column for column in COLUMNS if column.field == field)
+    return column._replace(width=int(width or column.width))
 
 
 def duration(seconds: float | None, *, short: bool = False, unlimited: str = "UNLIMITED") -> str:
@@ -124,15 +103,16 @@ def squeue(session: Session, words: Sequence[str]) -> int:
     columns = [column for column in COLUMNS if column.letter]
     rows = ({column.letter: column.read(job) for column in columns} for job in jobs)
     headings = {column.letter: column.heading for column in columns}
-    _print(options, "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R", headings, rows)
+    _print(SQUEUE, options, "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R", headings, rows)
     return 0
 
 
-def _print(options: Options, default: str, headings: Mapping[str, str], rows: Iterable[Mapping[str, object]]) -> None:
+def _print(
+    syntax: Syntax, options: Options, default: str, headings: Mapping[str, str], rows: Iterable[Mapping[str, object]]
+) -> None:
     layout = options.value("format", default)
     for match in FIELD.finditer(layout):
-        if match[3] not in headings:
-            raise options.error("format", f"{match[0]} is not one of %{' %'.join(headings)}")
+        syntax.field("--format", f"%{match[3]}")
 
     def line(row: Mapping[str, object]) -> str:
         def cell(match: re.Match[str]) -> str:
@@ -146,8 +126,8 @@ def _print(options: Options, default: str, headings: Mapping[str, str], rows: It
 
 def sacct(session: Session, words: Sequence[str]) -> int:
     options, _ = SACCT.read(words)
-    columns = options.value("format") or _parse_columns("JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode")
-    since = options.value("starttime", 0 if "jobs" in options else _parse_time(time.strftime("%Y-%m-%d")))
+    columns = [_sacct_column(word) for word in [*filter(None, options.value("format", ()))] or SACCT_FIELDS]
+    since = options.value("starttime", 0 if "jobs" in options else values.instant(time.strftime("%Y-%m-%d")))
     jobs = [
         job._replace(state=job.state.replace("COMPLETING", "RUNNING"))
         for job in select_jobs(session, options, STATES)
@@ -192,7 +172,7 @@ def sinfo(session: Session, words: Sequence[str]) -> int:
         for state, names in (groups or {"n/a": []}).items():
             rows.append(shared | {"D": str(len(names)), "t": state, "N": format_hosts(names)})
     width = max([9, *(len(row["P"]) for row in rows)])
-    _print(options, f"%{width}P %.5a %.10l %.6D %.6t %N", SINFO_HEADINGS, rows)
+    _print(SINFO, options, f"%{width}P %.5a %.10l %.6D %.6t %N", SINFO_HEADINGS, rows)
     return 0
 
 

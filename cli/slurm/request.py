@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from rmctl.cli.errors import CliError
 from rmctl.cli.slurm.allocation import ceil_div, spread
-from rmctl.cli.slurm.directives import SBATCH
 from rmctl.cli.slurm.options import Option, Options
+from rmctl.cli.slurm.table.sbatch import SBATCH
 from rmctl.cli.slurm.values import Gpus
 
 MEMORY = ("mem", "mem-per-cpu", "mem-per-gpu")

@@ -17,10 +17,10 @@ from rmctl.cli.errors import ApiStatusError, CliError
 from rmctl.cli.manifests.one_off import BATCH_KEEP_SECONDS, JOB_NAME, Array, Document, OneOff, Resolved, bundle_of
 from rmctl.cli.output.terminal import out
 from rmctl.cli.slurm import allocation, directives
-from rmctl.cli.slurm.directives import SBATCH
 from rmctl.cli.slurm.options import Options
 from rmctl.cli.slurm.partitions import choose_partition, fetch_partitions, fit
 from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, Request, merge, read_request
+from rmctl.cli.slurm.table.sbatch import SBATCH
 from rmctl.resources.records.workload import NOTE_PREFIX, TITLE_ANNOTATION
 
 if TYPE_CHECKING:
@@ -45,11 +45,17 @@ def sbatch(session: Session, words: Sequence[str]) -> int:
     options = merge(in_script, list(directives.read_variables(os.environ)), flags)
     SBATCH.warn_of_ignored(options.values())
     title = options.value("job-name") or Path(file).name
+    number = submit(session, options, script, arguments[1:], title)
+    out(number if "parsable" in options else f"Submitted batch job {number}")
+    return 0
 
+
+def submit(session: Session, options: Options, script: str, arguments: list[str], title: str) -> str:
+    """Return the new job's ID. Raises CliError."""
     request = read_request(options)
     partition = choose_partition(options, fetch_partitions(session))
     request = fit(request, options, partition, session.project)
-    plan = _plan(options, request, arguments[1:], {"JOB_NAME": title, "JOB_PARTITION": partition.name})
+    plan = _plan(options, request, arguments, {"JOB_NAME": title, "JOB_PARTITION": partition.name})
     secret, port = f"sbatch-{os.urandom(8).hex()}", PORTS[int.from_bytes(os.urandom(2)) % len(PORTS)]
     resolved = Resolved("", partition.name, port, "", *_dependencies(session, options))
     document = bundle_of(_one_off(options, request, secret), resolved)
@@ -62,9 +68,8 @@ def sbatch(session: Session, words: Sequence[str]) -> int:
     entry["requirements"]["requiredCapabilities"] = options.value("constraint", [])
     secrets = [{"document": 0, "name": secret, "values": {"environment": _pack_environment(session, options)}}]
     body = {"documents": [document], "project": session.project, "secrets": secrets}
-    number = session.client.send("POST", paths.BATCH, body)["items"][0]["name"].removeprefix(allocation.NAME_PREFIX)
-    out(number if "parsable" in options else f"Submitted batch job {number}")
-    return 0
+    created = session.client.send("POST", paths.BATCH, body)["items"][0]
+    return str(created["name"]).removeprefix(allocation.NAME_PREFIX)
 
 
 def _read(names: Sequence[str]) -> bytes:

@@ -16,23 +16,10 @@ from rmctl.cli.errors import CliError
 from rmctl.cli.slurm import allocation, values
 from rmctl.cli.slurm.allocation import ceil_div
 from rmctl.cli.slurm.channel import CHUNK_BYTES, Channel, Message, in_background, write_all
-from rmctl.cli.slurm.options import Options, Syntax
+from rmctl.cli.slurm.options import Options
 from rmctl.cli.slurm.request import merge, read_request
+from rmctl.cli.slurm.table.srun import SRUN
 
-SRUN = Syntax(
-    "srun",
-    "COMMAND [ARGUMENT]...",
-    {
-        values.positive: "n,ntasks= ntasks-per-node= c,cpus-per-task= cpus-per-gpu=",
-        values.node_count: "N,nodes=",
-        values.hosts: "w,nodelist=",
-        values.gpus: "G,gpus=",
-        values.gres: "gres=",
-        values.mebibytes: "mem=",
-        values.time_limit: "t,time=",
-        str: "o,output= e,error= u,unbuffered cpu-bind= p,partition= pty",
-    },
-)
 STEP_OPTIONS = ("output", "error", "cpu-bind")
 ONE_OFF_OPTIONS = ("gres", "mem", "time", "partition", "pty")
 
@@ -44,6 +31,7 @@ def srun(session: Session, words: Sequence[str]) -> int:
         raise CliError("a command is required")
     for name in options.keys() & (ONE_OFF_OPTIONS if is_step else STEP_OPTIONS):
         raise options.error(name, f"is supported only {'outside' if is_step else 'within'} a job")
+    SRUN.warn_of_ignored(options.values())
     if is_step:
         return _run_step(options, command)
     if "SLURM_STEP_ID" in os.environ:

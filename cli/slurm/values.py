@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import time
+from datetime import datetime
 from typing import NamedTuple
 
 from rmctl.cli.slurm.allocation import MAX_TASKS, SIGNALS, format_ranges, parse_ranges
@@ -85,6 +87,13 @@ def time_limit(text: str) -> int:
     if seconds > MAX_TIME_SECONDS:
         raise ValueError("must be at most 365 days")
     return -(-seconds // 60) * 60
+
+
+def instant(text: str) -> float:
+    try:
+        return time.time() if text == "now" else datetime.fromisoformat(text).timestamp()
+    except ValueError:
+        raise ValueError("expected YYYY-MM-DD[THH:MM[:SS]] or now") from None
 
 
 def signal_name(text: str) -> str:

@@ -353,18 +353,16 @@ def fill_gpus(member: Member, options: str) -> list[str]:
 
 @pytest.mark.night
 def test_an_unsupported_directive_is_rejected_with_its_line_and_a_harmless_one_only_warns(ana):
-    ana.write("job.sh", "#!/bin/sh\n#SBATCH --time=5\n#SBATCH --switches=1\necho ran\n")
+    ana.write("job.sh", "#!/bin/sh\n#SBATCH --time=5\n#SBATCH --bb=1\necho ran\n")
     inventory = "rmctl get bundles -o name && rmctl secret list | awk '{ print $1 }'"
     stored = ana.ok(inventory)
     result = ana.run("sbatch job.sh")
-    assert (result.code, result.out, "job.sh:3" in result.err, "--switches" in result.err) == (1, "", True, True), (
-        result
-    )
+    assert (result.code, result.out, "job.sh:3" in result.err, "--bb" in result.err) == (1, "", True, True), result
     assert ana.ok(inventory) == stored
 
-    ana.write("job.sh", "#!/bin/sh\n#SBATCH --output=out\n#SBATCH --mail-type=END\necho ran\n")
+    ana.write("job.sh", "#!/bin/sh\n#SBATCH --output=out\n#SBATCH --licenses=matlab\necho ran\n")
     result = ana.run("sbatch --parsable job.sh")
-    assert (result.code, "job.sh:3" in result.err, "--mail-type" in result.err) == (0, True, True), result
+    assert (result.code, "job.sh:3" in result.err, "--licenses" in result.err) == (0, True, True), result
     assert (ana.finish(result.out.strip()), ana.read("out")) == ("COMPLETED", "ran\n")
 
 

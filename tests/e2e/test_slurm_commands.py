@@ -188,7 +188,7 @@ def test_a_job_whose_output_cannot_be_opened_says_why(fleet):
 @pytest.mark.parametrize(
     ("directive", "message"),
     [
-        ("--switches=1", "--switches is not supported"),
+        ("--bb=1", "--bb=1: not supported; copy the data in the script"),
         ("-p gpu", '--partition=gpu: there is no partition "gpu"; the partitions are: default'),
         ("--gres=gpu:3", '--gres=gpu:3: partition "default" has no nodes with 3 GPUs'),
         ("-N3", '--nodes=3: partition "default" has 2 nodes that can run this project\'s jobs'),

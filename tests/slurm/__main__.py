@@ -18,10 +18,10 @@ SYSTEMS = {"slurm": reference.record, "rmctl": subject.record}
 def main() -> int:
     parser = argparse.ArgumentParser("./dev slurm", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="CASE", help="default: all")
-    parser.add_argument("--cases", type=Path, default=transcripts.CASES, metavar="FILE", help="other cases to run")
+    parser.add_argument("--cases", type=Path, action="append", metavar="FILE", help="only the cases in this file")
     parser.add_argument("--show", choices=SYSTEMS, help="print one system's output instead of comparing")
     arguments = parser.parse_args()
-    cases = transcripts.read_cases(arguments.cases)
+    cases = transcripts.read_cases(arguments.cases or transcripts.CASE_FILES)
     if unknown := set(arguments.names) - set(cases):
         parser.error(f"unknown case {min(unknown)!r}; choose from {', '.join(cases)}")
     if os.geteuid() != 0:

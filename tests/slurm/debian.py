@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.slurm.transcripts import FIRST_JOB_ID
 from tests.support.waiting import until
 
-CACHE = Path(__file__).resolve().parents[2] / ".slurm_cache"
+CACHE = Path(__file__).resolve().parents[2].joinpath(".slurm_cache").resolve()
 PACKAGES = ("slurmctld", "slurmd", "slurm-client", "slurmdbd", "munge", "mariadb-server-core")
 NODES = ("n1", "n2")
 CPUS_PER_NODE = 2

@@ -1,27 +1,30 @@
-"""Reads the cases in `cases.sh`, and records what they print."""
+"""Reads the cases in `cases*.sh`, and records what they print."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 CASES = Path(__file__).with_name("cases.sh")
+CASE_FILES = sorted(CASES.parent.glob("cases*.sh"))
 CONCURRENT_CASES = 3
 TIMEOUT_SECONDS = 240
 FIRST_JOB_ID = 7001
 """Both systems start here, so that an ID is recognizable in any output."""
 
 
-def read_cases(path: Path) -> dict[str, str]:
-    """Return each case's Bash script, which starts with the functions at the top of `cases.sh`."""
-    functions = CASES.read_text().partition("\n### ")[0]
-    parts = re.split(r"^### (\S+)\n", path.read_text(), flags=re.MULTILINE)[1:]
-    return {
-        name: f"{functions}\nmkdir {name} && cd {name} || exit\n{body}"
-        for name, body in zip(parts[::2], parts[1::2], strict=True)
-    }
+def read_cases(paths: Iterable[Path]) -> dict[str, str]:
+    """Return each case's Bash script, which starts with the functions at the top of `cases.sh` and of its own file."""
+    shared, cases = CASES.read_text().partition("\n### ")[0], {}
+    for path in paths:
+        own, *parts = re.split(r"^### (\S+)\n", path.read_text(), flags=re.MULTILINE)
+        functions = shared if path == CASES else f"{shared}\n{own}"
+        for name, body in zip(parts[::2], parts[1::2], strict=True):
+            assert name not in cases, f"{path.name}: there is already a case named {name}"
+            cases[name] = f"{functions}\nmkdir {name} && cd {name} || exit\n{body}"
+    return cases
 
 
 def record(run: Callable[[list[str]], str], cases: Mapping[str, str]) -> dict[str, str]:

@@ -10,11 +10,13 @@ from rmctl.cli.errors import CliError
 from rmctl.cli.main import main
 from rmctl.cli.slurm import values
 from rmctl.cli.slurm.allocation import expand_pattern, format_hosts
-from rmctl.cli.slurm.directives import SBATCH, decode_script, read_directives, read_variables
+from rmctl.cli.slurm.directives import decode_script, read_directives, read_variables
 from rmctl.cli.slurm.partitions import Partition, fit
 from rmctl.cli.slurm.request import merge, read_request
 from rmctl.cli.slurm.sbatch import select_variables
-from rmctl.cli.slurm.srun import SRUN, lay_out, one_off_flags
+from rmctl.cli.slurm.srun import lay_out, one_off_flags
+from rmctl.cli.slurm.table.sbatch import SBATCH
+from rmctl.cli.slurm.table.srun import SRUN
 from tests.support.fake_api import Response, status
 
 

@@ -1,0 +1,79 @@
+"""The rows that `sbatch`, `srun` and `salloc` share. A command's own row for the same option replaces one of these."""
+
+from __future__ import annotations
+
+from rmctl.cli.slurm import values
+from rmctl.cli.slurm.table.rows import honored, ignored, refused, warned
+
+RESOURCES = (
+    honored("p,partition=", str, "names one pool"),
+    honored("N,nodes=", values.node_count, "`2-4` means 2"),
+    honored(
+        "n,ntasks= ntasks-per-node|tasks-per-node= ntasks-per-gpu=",
+        values.positive,
+        "tasks share one node unless `--nodes` or `--ntasks-per-node` spreads them",
+    ),
+    honored("c,cpus-per-task= cpus-per-gpu=", values.positive, "the job is pinned, and its tasks share its CPUs"),
+    honored("mem=", values.mebibytes, "0 requests the memory of the smallest suitable node"),
+    honored("mem-per-cpu= mem-per-gpu=", values.mebibytes),
+    honored("gres=", values.gres, "only `gpu`; a type is a `gpuModel`, in any case"),
+    honored("G,gpus= gpus-per-node= gpus-per-task=", values.gpus, "every node gets the same number"),
+    honored("C,constraint=", values.features, "node capabilities, joined by `&`"),
+    honored("w,nodelist=", values.hosts, "one node"),
+    honored("exclusive", str, "reserves whole nodes, but only the GPUs that you request are visible"),
+    honored("t,time=", values.time_limit),
+)
+"""What `read_request` and `fit` read."""
+
+SUBMISSION = (
+    honored("J,job-name= comment= D,chdir|workdir="),
+    honored("signal=", values.warning, "a signal that would come before the start is sent halfway through"),
+    honored(
+        "d,dependency=",
+        values.dependencies,
+        "`afterok` and `afterany`, on whole jobs of your project; if one cannot be met, the job is cancelled",
+    ),
+    honored("nice?", values.nice, "lowers the priority, to -1000 at most"),
+    honored("q,qos=", str, "`preemptible` makes the job preemptible; any other is ignored, with a warning"),
+    warned("x,exclude=", "rmctl has no equivalent"),
+    warned("L,licenses=", "rmctl does not count licenses"),
+)
+"""What `submit` reads besides."""
+
+WITHOUT_EFFECT = (
+    ignored("A,account= wckey= acctg-freq= profile= mcs-label= extra=", "usage is recorded by project only"),
+    ignored("mail-type= mail-user=", "rmctl sends no mail"),
+    ignored("M,clusters|cluster=", "there is only one cluster"),
+    ignored(
+        """hint= threads-per-core= cores-per-socket= sockets-per-node= B,extra-node-info= ntasks-per-core=
+        ntasks-per-socket= mem-bind= gres-flags=""",
+        "the agent picks whole cores near the job's GPUs where it can",
+    ),
+    ignored("cpu-freq= gpu-freq= power=", "rmctl leaves clock speeds and power limits alone"),
+    ignored(
+        "contiguous switches= network= segment= spread-segments consolidate-segments spread-job prefer=",
+        "it only ranks nodes that are all suitable",
+    ),
+    ignored("use-min-nodes", "a job always gets the minimum of `--nodes`"),
+    ignored("s,oversubscribe", "a job never has to share its CPUs"),
+    ignored("delay-boot=", "nodes are never rebooted for a job"),
+    ignored("stepmgr", "a job always manages its own steps"),
+    ignored("v,verbose", "there is no further detail to print"),
+)
+
+UNSUPPORTED = (
+    refused("bb= bbf=", "copy the data in the script"),
+    refused("container= container-id= container-type=", "run Apptainer in the script"),
+    refused("cluster-constraint= resources=", "use `--partition` or `--constraint`"),
+    refused("S,core-spec= thread-spec=", "use `--exclusive`, and start fewer threads"),
+    refused("O,overcommit", "request fewer tasks, and start the processes in the script"),
+    refused("gpus-per-socket=", "use `--gpus-per-node`"),
+    refused("tres-per-task= tres-bind=", "use `--cpus-per-task` and `--gpus-per-task`"),
+    refused("k,no-kill?", "a job ends when one of its nodes fails; use `--requeue` to run it again"),
+    refused("oom-kill-step?", "check the exit code of `srun`"),
+    refused("priority=", "use `--nice`, or ask an operator to raise the bundle's priority"),
+    refused("reservation=", "a reservation belongs to the bundle that holds it; use `--partition` or `--nodelist`"),
+    refused("resv-ports?", "derive a port from `SLURM_JOB_ID`"),
+    refused("reboot", "ask an operator to drain and reboot the node"),
+    refused("uid= gid=", "submit from that account"),
+)
