@@ -34,7 +34,6 @@ from tests.e2e.test_losses import DATABASE, POOL, XLARGE, nodes_of, run
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import (
-    BOOT_SECONDS,
     DRIVERS,
     FIXED,
     SMALL,
@@ -46,11 +45,24 @@ from tests.support.elastic_fleet import (
     elastic_fleet,
     ref_of,
 )
+from tests.support.improving import (
+    NEW_IMAGE,
+    OVERLAP,
+    PATIENT,
+    boot,
+    cordoned,
+    findings,
+    history,
+    improve,
+    instances,
+    play,
+    rent,
+    set_tier,
+    state,
+    sweep,
+)
 
-OVERLAP = {"migrationStrategy": "overlap"}
-NEW_IMAGE = {"image": "ami-03cf127a", "containers": True}
 INSTALL = {"url": "https://example.com/rmctl_fleet-1-py3-none-any.whl", "sha256": "0" * 64}
-PATIENT = {"silentSeconds": 1e6, "lostSeconds": 2e6}
 
 
 @pytest.fixture(scope="module")
@@ -64,61 +76,6 @@ def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
     with elastic_fleet(tmp_path, clouds) as instance:
         instance.apply(POOL, {"tiers": [FIXED], "disconnect": PATIENT})
         yield instance
-
-
-def set_tier(fleet: ElasticFleet, *types: Any, **tier: Any) -> None:
-    fleet.apply(POOL, {"tiers": [FIXED, a_tier("cloud", candidateInstanceTypes=types or [XLARGE], **tier)]})
-
-
-def improve(fleet: ElasticFleet, *reasons: str, **disruption: Any) -> None:
-    fleet.apply(POOL, {"disruption": {"improve": list(reasons), "quietSeconds": 0, **disruption}})
-
-
-def rent(fleet: ElasticFleet, **jobs: float) -> str:
-    """Run movable jobs, wait for their instance, and return the first job's node."""
-    for name, vcpu in jobs.items():
-        run(fleet, name, vcpu, **OVERLAP)
-    return boot(fleet, next(iter(jobs)))
-
-
-def boot(fleet: ElasticFleet, bundle: str) -> str:
-    fleet.advance(BOOT_SECONDS + 2, step=BOOT_SECONDS + 1)
-    return fleet.get(f"job/{bundle}/primary/web").status.node
-
-
-def sweep(fleet: ElasticFleet) -> None:
-    """Store a proposal, which the pool takes in the same transaction. No effect is applied yet."""
-    ImprovementSweeper(fleet.store, fleet.clock, fleet.manager.fleet).step()
-
-
-def play(fleet: ElasticFleet, rounds: int = 1, pause: float = 0.0) -> None:
-    for _ in range(rounds):
-        sweep(fleet)
-        for _ in range(30):
-            fleet.advance(2, step=2)
-            if not state(fleet) or not state(fleet).current:
-                break
-        fleet.advance(pause, step=pause)
-
-
-def state(fleet: ElasticFleet) -> Any:
-    return fleet.get(POOL).status.improvement
-
-
-def history(fleet: ElasticFleet) -> list[tuple[str, str]]:
-    return [(action.reason, action.phase) for action in state(fleet).history]
-
-
-def findings(fleet: ElasticFleet) -> list[str]:
-    return [finding.describe() for finding in state(fleet).findings]
-
-
-def instances(fleet: ElasticFleet) -> list[str]:
-    return sorted(instance.request.instance_type for instance in fleet.cloud.live_instances)
-
-
-def cordoned(fleet: ElasticFleet) -> list[str]:
-    return [node.name for node in fleet.manager.fleet.view.pool("local") if node.no_schedule]
 
 
 def plan(fleet: ElasticFleet) -> list[str]:

@@ -94,16 +94,19 @@ def _outdated(survey: Survey, only: str) -> Iterator[Source]:
 
 
 def _replace(survey: Survey, node: str, jobs: Sequence[Job], why: str) -> Iterator[Action | str]:
-    """If no replacement can be launched, the jobs may still fit on up-to-date nodes."""
-    relocation = Relocation(survey, "outdated", node, jobs, f" ({why})")
+    """Capacity that is paid for comes first. Launching for all jobs is the fallback if a rehearsal rejects that."""
+    source, relocate = survey.nodes[node], partial(Relocation, survey, "outdated", node, jobs, f" ({why})")
+    may_shrink = "consolidate" in survey.pool.spec.disruption.improve and _is_on_demand(source)
+    max_price = MAX_REPLACEMENT_PRICE * price_of(source) if may_shrink else 0.0  # or the jobs would soon move again
+    relocation = relocate()
+    if isinstance(without_launch := relocation.onto_nodes(), Action):
+        yield without_launch
+    if relocation.is_partly_placed and isinstance(for_leftovers := relocation.onto_replacement(max_price), Action):
+        yield for_leftovers
     if jobs:
-        source = survey.nodes[node]
-        may_shrink = "consolidate" in survey.pool.spec.disruption.improve and _is_on_demand(source)
-        max_price = MAX_REPLACEMENT_PRICE * price_of(source)
-        if may_shrink and isinstance(cheaper := relocation.onto_new_instance(max_price), Action):
-            yield cheaper  # otherwise, the jobs would move again an hour later
-        yield relocation.onto_new_instance()
-    yield relocation.onto_nodes()
+        yield relocate().onto_replacement(max_price)
+    if isinstance(without_launch, str):
+        yield without_launch
 
 
 def _make_room(survey: Survey, _only: str) -> Iterator[Source]:
@@ -172,7 +175,7 @@ def _empty(reason: Reason, survey: Survey, node: Node, jobs: Sequence[Job]) -> I
     relocation = Relocation(survey, reason, node.name, jobs)
     yield (deletion := relocation.onto_nodes(refuse))
     if reason == "consolidate" and _is_on_demand(node) and isinstance(deletion, str):
-        yield relocation.onto_new_instance(MAX_REPLACEMENT_PRICE * price_of(node))
+        yield relocation.onto_cheaper_instance(MAX_REPLACEMENT_PRICE * price_of(node))
 
 
 def _is_on_demand(node: Node) -> bool:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import takewhile
 
 from rmctl.controllers.fleet.improvement import plan_launch
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.explanation import request_of
 from rmctl.controllers.planning.improvement.survey import Survey, needs_gpus, price_of
+from rmctl.controllers.planning.improvement.zone_spread import find_forbidden_zone
 from rmctl.controllers.scheduling.placement_requests import amounts_of, asks_of, owner_of
 from rmctl.controllers.scheduling.provisioner import node_name
 from rmctl.controllers.scheduling.schedule import Ask, Granted, Trial
@@ -23,6 +25,7 @@ from rmctl.resources.records.messages import abridged
 
 MAX_NAMED_TARGETS = 3
 LEAVING = "the job is leaving it"
+NO_TYPE = "no instance type suits its jobs"
 Filter = Callable[[NodeView], str]
 """Returns why a node is not a target, or an empty string."""
 
@@ -35,50 +38,125 @@ class Relocation:
         self._jobs = sorted(jobs, key=size_of, reverse=True)
         self._bundles = {job.belongs_to for job in jobs}
         self._max_broken_rules = survey.count_broken_rules(self._bundles) - (reason == "separate")
-        self._needs_durable = survey.is_durable(self._source)
         closed = {tier.name: "moves never launch instances" for tier in survey.pool.spec.tiers}
         self._provisioner = replace(survey.provisioner, closed=closed)
         self._unplaced = self._jobs
 
+    @property
+    def is_partly_placed(self) -> bool:
+        """Whether `onto_nodes` found a node for some of the jobs, but not for all."""
+        return len(self._unplaced) < len(self._jobs)
+
     def onto_nodes(self, refuse: Filter = lambda _node: "") -> Action | str:
         return self._try(refuse, None, ())
 
-    def onto_new_instance(self, max_price: float | None = None) -> Action | str:
+    def onto_new_instance(self) -> Action | str:
         """Launch an instance for the jobs that `onto_nodes` left over, or for all of them if it was not called."""
-        survey, jobs, problem = self._survey, self._unplaced, ""
-        needed, gpus = total_of([amounts_of(job.spec) for job in jobs]), any(map(needs_gpus, jobs))
-        for tier, shape in self._shapes(max_price):
-            if not shape.capacity.covers(needed) or (shape.gpu_only and not gpus):
-                continue
-            size = sum(node.tier == tier.name for node in survey.view.pool(survey.pool.name))
-            limit = "it has reached maxNodes" if tier.max_nodes is not None and size >= tier.max_nodes else ""
-            if closed := tier.closed or limit or shape.closed:
-                problem = problem or f"tier {tier.name} cannot launch an instance: {closed}"
-                continue
-            zones = tier.zones if shape.zones is None else shape.zones
-            name = node_name(tier.name, f"{survey.pool.uid} {survey.state.started}")
-            for zone in sorted(zones, key=lambda zone: zone != self._source.status.zone) or [""]:
-                launch = PlannedLaunch(node=name, tier=tier.name, instance_type=shape.instance_type, zone=zone)
-                if isinstance(action := self._try(refuse_empty, launch, jobs), Action):
-                    return action
-        return problem or f"no {'instance' if max_price is None else 'much cheaper'} type suits its jobs"
+        problem = ""
+        for tier in self._elastic_tiers():
+            if isinstance(result := self._launch(tier, tier.shapes), Action):
+                return result
+            problem = problem or result
+        return problem or NO_TYPE
 
-    def _shapes(self, max_price: float | None) -> list[tuple[TierPolicy, Shape]]:
-        """With a price, return the cheaper types of the source's tier. Otherwise its own type comes first."""
-        spec, pool = self._source.spec, self._survey.pool.spec
-        allowed = {tier.name for tier in pool.tiers if tier.durable or not self._needs_durable}
+    def onto_cheaper_instance(self, max_price: float) -> Action | str:
+        """Like `onto_new_instance`, with the cheapest type of the source's tier that costs less than `max_price`."""
+        own = (tier for tier in self._elastic_tiers() if tier.name == self._source.spec.tier)
+        result = next((self._launch(tier, _cheaper_shapes(tier, max_price)) for tier in own), "")
+        return result or "no much cheaper type suits its jobs"
+
+    def onto_replacement(self, max_price: float = 0.0) -> Action | str:
+        """Like `onto_new_instance`, in the earliest tier that can take the jobs.
+
+        In the source's tier, the types below `max_price` come first, and then its own type. If that tier only lacks
+        headroom or stock, the replacement waits, because a later tier would raise the bill until the next replacement.
+        """
+        spec, problem = self._source.spec, ""
+        for tier in self._elastic_tiers():
+            if tier.name == spec.tier:
+                own_first = sorted(tier.shapes, key=lambda shape: shape.instance_type != spec.instance_type)
+                if in_own_tier := self._launch(tier, [*_cheaper_shapes(tier, max_price), *own_first]):
+                    return in_own_tier
+                continue
+            if isinstance(result := self._launch(tier, self._shapes_elsewhere(tier)), Action):
+                return result
+            problem = problem or result
+        for job in self._unplaced:
+            if zone := find_forbidden_zone(self._survey, job, {}):
+                return problem or f"{job.ref} is its entry's last member outside zone {zone}, and {NO_TYPE} elsewhere"
+        return problem or NO_TYPE
+
+    def _elastic_tiers(self) -> list[TierPolicy]:
+        """Return the tiers to launch in, in the scheduler's order."""
+        allowed = {self._source.spec.tier, *(tier.name for tier in self._survey.pool.spec.tiers if tier.durable)}
         tiers = (tier for tier in self._survey.provisioner.policy.tiers if tier.elastic)
-        shapes = [
-            (tier, shape) for tier in tiers if tier.name in allowed or tier.name == spec.tier for shape in tier.shapes
-        ]
-        if max_price is not None:
-            own = (pair for pair in shapes if pair[0].name == spec.tier and pair[1].price is not None)
-            return sorted(
-                (pair for pair in own if (pair[1].price or 0) < max_price), key=lambda pair: pair[1].price or 0
-            )
-        if self._reason != "outdated":
-            return shapes
-        return sorted(shapes, key=lambda pair: (pair[0].name != spec.tier, pair[1].instance_type != spec.instance_type))
+        return [tier for tier in tiers if tier.name in allowed or self._may_be_interrupted_in(tier.name)]
+
+    def _may_be_interrupted_in(self, tier: str | None) -> bool:
+        """A replacement may return to an interruptible tier, unless the scheduler tries the source's tier first."""
+        source = self._source
+        if not self._survey.is_durable(source):
+            return True
+        names = (each.name for each in self._survey.pool.spec.tiers)
+        allowed = (*takewhile(lambda name: name != source.spec.tier, names), source.spec.tier)
+        return self._reason == "outdated" and tier in allowed
+
+    def _shapes_elsewhere(self, tier: TierPolicy) -> Sequence[Shape]:
+        """Return the types that another tier offers. While its first choice is unavailable, none may cost more."""
+        survey, source = self._survey, self._source
+        if any(tier.name in survey.provisioner.for_job(job, job.status, survey.now).closed for job in self._unplaced):
+            return ()
+        if survey.pool.spec.tier(source.spec.tier or "") is None:
+            return tier.shapes
+        tried = (past.launch for past in survey.state.history if past.node == source.name and past.phase != "done")
+        if any(launch and launch.tier == tier.name for launch in tried):
+            return ()  # its backoff ends before the next attempt, so a lasting shortage would block the source forever
+        shapes = list(filter(self._suits, tier.shapes))
+        if shapes and shapes[0].closed:
+            return [shape for shape in shapes if (shape.price or 0.0) <= price_of(source)]
+        return shapes
+
+    def _suits(self, shape: Shape) -> bool:
+        needed = total_of([amounts_of(job.spec) for job in self._unplaced])
+        return shape.capacity.covers(needed) and (not shape.gpu_only or any(map(needs_gpus, self._unplaced)))
+
+    def _launch(self, tier: TierPolicy, shapes: Sequence[Shape]) -> Action | str:
+        """Try the types in order. Returns why the tier cannot launch one now, or an empty string if none suits."""
+        survey, problem = self._survey, ""
+        if tier.closed:
+            return f"tier {tier.name} cannot launch an instance: {tier.closed}"
+        name = node_name(tier.name, f"{survey.pool.uid} {survey.state.started}")
+        for shape in filter(self._suits, shapes):
+            if obstacle := self._find_launch_obstacle(tier, shape):
+                problem = problem or f"tier {tier.name} cannot launch an instance: {obstacle}"
+                continue
+            for zone in self._zones(tier, shape):
+                launch = PlannedLaunch(node=name, tier=tier.name, instance_type=shape.instance_type, zone=zone)
+                if isinstance(action := self._try(self._refuse_idle_instance, launch, self._unplaced), Action):
+                    return action
+        return problem
+
+    def _find_launch_obstacle(self, tier: TierPolicy, shape: Shape) -> str:
+        size = sum(node.tier == tier.name for node in self._survey.view.pool(self._survey.pool.name))
+        if tier.max_nodes is not None and size >= tier.max_nodes:
+            return f"it has reached maxNodes, and needs headroom (raise maxNodes to {size + 1})"
+        if shape.budget is not None:
+            return f"{shape.closed}, and needs headroom (raise spendPerHour to {shape.budget:g})"
+        return shape.closed
+
+    def _zones(self, tier: TierPolicy, shape: Shape) -> Sequence[str]:
+        """Return the zones to try, the source's first. An empty one lets the provider choose."""
+        survey, own = self._survey, self._source.status.zone or ""
+        if zones := tier.zones if shape.zones is None else shape.zones:
+            return sorted(zones, key=lambda zone: zone != own)
+        spec = survey.pool.spec.tier(tier.name)
+        is_same_region = spec is not None and spec.region == self._source.spec.region
+        is_spread = any(find_forbidden_zone(survey, job, {}) for job in self._jobs)
+        return [own if is_same_region and is_spread else ""]
+
+    def _refuse_idle_instance(self, node: NodeView) -> str:
+        """It may be terminated while the new instance boots."""
+        return "" if self._survey.nodes[node.name].spec.provider == "agent" else refuse_empty(node)
 
     def _try(self, refuse: Filter, launch: PlannedLaunch | None, for_launch: Sequence[Job]) -> Action | str:
         survey, view = self._survey, self._survey.view
@@ -92,14 +170,14 @@ class Relocation:
                 trial.launch(machine)
             for job in sorted(self._jobs, key=lambda job: job.ref not in pinned):
                 request = request_of(job, survey.jobs_of(job.belongs_to), view, survey.now)
-                avoided = {**request.excluded, **excluded}
+                avoided = {**request.excluded, **dict(self._nodes_in_forbidden_zone(job, targets)), **excluded}
                 request = replace(request, pin=pinned.get(job.ref), excluded=avoided, second_chance=frozenset())
                 result = trial.schedule([Ask(request, f"moved/{job.uid}")], self._provisioner)
                 if isinstance(result, Granted):
                     targets[job.ref] = result.placed.node
                     continue
                 problem = problem or f"{job.ref} cannot move: {_describe_refusals(result.plan)}"
-                if launch or self._reason != "consolidate":  # which launches an instance for all the leftover jobs
+                if launch or self._reason not in ("consolidate", "outdated"):  # which launch for the leftover jobs
                     break
             broken_rules = survey.count_broken_rules(self._bundles)
         if problem:
@@ -108,6 +186,14 @@ class Relocation:
         if broken_rules > self._max_broken_rules:
             return "no other node is better" if self._reason == "separate" else "a bundle would lose resilience"
         return self._action(targets, launch, machine)
+
+    def _nodes_in_forbidden_zone(self, job: Job, targets: Mapping[Ref, str]) -> Iterator[tuple[str, str]]:
+        if self._reason == "separate" and job.spec.forbid.same_az == "forbid":
+            return  # a backup that leaves its primary's zone makes the bundle survive the loss of either zone
+        if zone := find_forbidden_zone(self._survey, job, targets):
+            for node in self._survey.view.pool(self._survey.pool.name):
+                if node.zone == zone:
+                    yield node.name, f"the job is its entry's last member outside zone {zone}"
 
     def _unsuitable_nodes(self, refuse: Filter) -> Iterator[tuple[str, str]]:
         """Moves bypass the queue, so they must keep off the nodes that it holds for waiting jobs."""
@@ -124,7 +210,7 @@ class Relocation:
                 yield name, "it is a spare" if node.is_spare else "it is held for a waiting job"
             elif is_replacing and name in survey.outdated:
                 yield name, "it is outdated"
-            elif self._needs_durable and not survey.is_durable(node):
+            elif not survey.is_durable(node) and not self._may_be_interrupted_in(node.spec.tier):
                 yield name, "it is interruptible"
             elif refusal := refuse(view):
                 yield name, refusal
@@ -148,6 +234,11 @@ class Relocation:
             summary = f"move {what} from {source.name} to {where}"
         gain = f", {'saves' if saving > 0 else 'adds'} {format_price(abs(saving))}" if saving else ""
         return action.model_copy(update={"summary": summary + gain + self._note, "saving_per_hour": saving})
+
+
+def _cheaper_shapes(tier: TierPolicy, max_price: float) -> list[Shape]:
+    shapes = (shape for shape in tier.shapes if shape.price is not None and shape.price < max_price)
+    return sorted(shapes, key=lambda shape: shape.price or 0.0)
 
 
 def _describe_refusals(plan: Plan) -> str:
