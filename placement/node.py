@@ -10,6 +10,7 @@ from rmctl.placement.amounts import NOTHING, Amounts, total_of
 from rmctl.placement.devices.topology import WHOLE, NodeDevices
 from rmctl.placement.request import SYSTEM_PREFIX, Request
 from rmctl.resources.intervals import Hold, effective_end, overlap, peak
+from rmctl.resources.labels import NODE_NAME
 from rmctl.resources.ports import find_conflict
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.selectors import Expression
@@ -225,7 +226,7 @@ class NodeView:
         return entry[0]
 
     def satisfies(self, expression: Expression) -> bool:
-        return expression.holds(self.label(expression.key))
+        return expression.holds(self.name if expression.key == NODE_NAME else self.label(expression.key))
 
     def without_awaited(self) -> NodeView:
         """Return the node as seen by a node service, with no capacity set aside for pending services."""

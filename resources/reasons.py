@@ -101,7 +101,7 @@ JobReason = (
     | Annotated[Literal["WaitingForJob"], Meaning("waiting", holds_back=True, cannot_start=True, slurm="Dependency")]
     | Annotated[Literal["WaitingForReservation"], Meaning("waiting", holds_back=True)]
     | Annotated[Literal["WaitingForGang"], Meaning("waiting", holds_back=True, is_collateral=True)]
-    | Annotated[Literal["Scheduled"], WAITING]
+    | Annotated[Literal["Scheduled"], Meaning("waiting", slurm="BeginTime")]
     | Annotated[Literal["Protected"], Meaning("waiting", is_quiet=True, for_owner="RollingOut")]
     | Annotated[Literal["RunningToCompletion"], Meaning("waiting", for_owner="RollingOut")]
     | Annotated[Literal["CrashLooping"], BLOCKED]

@@ -109,7 +109,11 @@ def _split(text: str) -> Iterator[str]:
         if quote:
             raise ValueError(f"the quote {quote} is not closed")
         if word:
-            yield re.sub(QUOTED, lambda part: re.sub(r"\\(.)", r"\1", _unquoted(part[0])), word)
+            yield unquote(word)
+
+
+def unquote(word: str) -> str:
+    return re.sub(QUOTED, lambda part: re.sub(r"\\(.)", r"\1", _unquoted(part[0])), word)
 
 
 def _unquoted(part: str) -> str:
@@ -117,9 +121,15 @@ def _unquoted(part: str) -> str:
 
 
 def read_variables(environment: Mapping[str, str]) -> Iterator[Option]:
+    """Only `VARIABLES` take effect. The others were ignored by a release, and may still be set in users' profiles."""
     for variable, value in environment.items():
-        if variable.startswith("SBATCH_"):
-            if name := VARIABLES.get(variable.removeprefix("SBATCH_")):
-                yield SBATCH.option(name, value, variable)
-            else:
-                SBATCH.warn(f"{variable}: ignored, because this variable is not supported")
+        if not variable.startswith("SBATCH_"):
+            continue
+        suffix = variable.removeprefix("SBATCH_")
+        entry = SBATCH.entries.get(suffix.lower().replace("_", "-"))
+        if suffix in VARIABLES:
+            yield SBATCH.option(VARIABLES[suffix], value, variable)
+        elif entry and entry.row.treatment == "ignored" and entry.row.parse is str:
+            SBATCH.remark(f"{variable}: ignored, because {entry.row.note}")
+        else:
+            SBATCH.warn(f"{variable}: ignored, because this variable is not supported")

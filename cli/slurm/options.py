@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from rmctl.cli.errors import CliError
@@ -101,6 +101,16 @@ class Syntax:
     def parse(self, words: Sequence[str], source: str = "", line: int = 0) -> tuple[list[Option], list[str]]:
         """Return the options, and the words from the first argument on. Raises CliError or ShowHelp."""
         options, rest = [], list(words)
+        for name, text in self.split(rest, source, line):
+            if name in ("help", "usage", "version"):
+                if source:
+                    raise CliError(located(source, line, f"--{name} is not supported in a script"))
+                raise ShowHelp(VERSION if name == "version" else self._help())
+            options.append(self.option(name, text, source, line))
+        return options, rest
+
+    def split(self, rest: list[str], source: str = "", line: int = 0) -> Iterator[tuple[str, str]]:
+        """Remove each leading option from `rest`, and yield its name and text. Raises CliError."""
         while rest and rest[0].startswith("-") and rest[0] != "-" and (word := rest.pop(0)) != "--":
             try:
                 name, text = self._long(word) if word.startswith("--") else self._letter(word, rest)
@@ -110,12 +120,7 @@ class Syntax:
                     text = rest.pop(0)
             except ValueError as error:
                 raise CliError(located(source, line, str(error)), hint=self.hint) from None
-            if name in ("help", "usage", "version"):
-                if source:
-                    raise CliError(located(source, line, f"--{name} is not supported in a script"))
-                raise ShowHelp(VERSION if name == "version" else self._help())
-            options.append(self.option(name, text or "", source, line))
-        return options, rest
+            yield name, text or ""
 
     def read(self, words: Sequence[str]) -> tuple[Options, list[str]]:
         """Parse options and arguments in any order, and warn. A repeated option's values are joined with commas."""
@@ -131,12 +136,13 @@ class Syntax:
         self.warn_of_ignored(options.values())
         return options, arguments
 
-    def warn_of_ignored(self, options: Iterable[Option]) -> None:
+    def warn_of_ignored(self, options: Collection[Option]) -> None:
+        is_quiet = any(option.name == "quiet" for option in options)
         for option in options:
             row = self.entries[option.name].row
             if row.treatment == "warned":
                 self.warn(option.describe(f"ignored, because {row.note}"))
-            elif row.treatment == "ignored":
+            elif row.treatment == "ignored" and not is_quiet:
                 self.remark(option.describe(f"ignored, because {row.note}"))
 
     def warn(self, text: str) -> None:

@@ -10,7 +10,7 @@ from rmctl.cli.client.kinds import NODE, POOL
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import CliError
 from rmctl.cli.slurm.options import Option, Options
-from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, Request
+from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, NODE_LISTS, Request
 from rmctl.cli.slurm.table.sbatch import SBATCH
 from rmctl.cli.views.wire import Document, metadata, name, spec, status
 
@@ -56,7 +56,10 @@ def choose_partition(options: Options, partitions: Sequence[Partition]) -> Parti
 
 
 def fit(request: Request, options: Options, partition: Partition, project: str) -> Request:
-    """Spell the GPU model as the nodes do, and resolve `--mem=0`. Raises CliError if too few nodes are large enough."""
+    """Spell the GPU model as the nodes do, resolve `--mem=0`, and skip excluded names that match no node.
+
+    Raises CliError if too few nodes are suitable.
+    """
     nodes, features = partition.nodes, options.value("constraint", [])
     is_personal = project.startswith(PERSONAL_PREFIX)
     is_elastic = any(tier.get("scaleOut") == "elastic" for tier in partition.spec.get("tiers", ()))
@@ -67,17 +70,24 @@ def fit(request: Request, options: Options, partition: Partition, project: str) 
     models = sorted({model for node in nodes for model in _gpus(node) if model})
     model = next((each for each in models if each.lower() == request.gpu_model.lower()), request.gpu_model)
     gpus = f"{model} GPUs (its models: {', '.join(models) or 'none'})" if model else "GPUs"
-    _, cpus, memory, count, _, named = request
+    cpus, memory, count = request.cpus, request.memory_mib, request.gpus
+    request = _with_known_nodes(request, options, partition, is_elastic=is_elastic)
+    named, excluded = request.named, request.excluded
     checks: list[tuple[Sequence[str], str, Callable[[Document], bool]]] = [
         (["nodes"], "that can run this project's jobs", lambda node: _runs_owners(node) == is_personal),
-        (["nodelist"], f"named {named}", lambda node: named in ("", name(node))),
+        (NODE_LISTS, f"named {', '.join(named)}", lambda node: not named or name(node) in named),
+        (["exclude"], "besides these", lambda node: name(node) not in excluded),
         (
             ["constraint"],
             "with these capabilities",
             lambda node: {*features} <= {*status(node).get("capabilities", ())},
         ),
         (GPUS, f"with {count} {gpus}", lambda node: sum(model in ("", each) for each in _gpus(node)) >= count),
-        ((*CPUS, "ntasks-per-node", "ntasks"), f"with {cpus} CPUs", lambda node: amount(node, "vcpu") >= cpus),
+        (
+            ("mincpus", *CPUS, "ntasks-per-node", "ntasks"),
+            f"with {cpus} CPUs",
+            lambda node: amount(node, "vcpu") >= cpus,
+        ),
         (MEMORY, f"with {memory} MiB of memory", lambda node: amount(node, "memory") >= memory),
     ]
     for names, description, is_met in checks:
@@ -95,6 +105,30 @@ def fit(request: Request, options: Options, partition: Partition, project: str) 
     if options.value("mem") == 0:
         memory = min((int(amount(node, "memory")) for node in nodes), default=0)
     return request._replace(gpu_model=model, memory_mib=memory)
+
+
+def _with_known_nodes(request: Request, options: Options, partition: Partition, *, is_elastic: bool) -> Request:
+    known = {name(node) for node in partition.nodes}
+    unknown = [each for each in request.named if each not in known]
+    if unknown and not (is_elastic and request.node):  # a pinned job may wait for its instance
+        option = next(each for each in NODE_LISTS if each in options)
+        raise options.error(option, f'partition "{partition.name}" has no nodes named {unknown[0]}')
+    if both := [each for each in request.named if each in request.excluded]:
+        raise options.error("exclude", f"{both[0]} is also a requested node")
+    return request._replace(excluded=sorted(known.intersection(request.excluded)))
+
+
+def longest_time(options: Options, partition: Partition, project: str) -> int:
+    """Return the time limit in seconds, or 0. With `--time-min`, a member's is lowered to what the pool allows."""
+    limit, least = int(options.value("time", 0)), int(options.value("time-min", 0))
+    if 0 < limit < least:
+        raise options.error("time-min", "exceeds --time")
+    maximum = (partition.spec.get("queue") or {}).get("maxTimeSeconds")
+    if not (least and maximum and project.startswith(PERSONAL_PREFIX)):
+        return limit
+    if least > maximum:
+        raise options.error("time-min", f'exceeds the maximum of partition "{partition.name}", {maximum:g} seconds')
+    return int(min(limit or maximum, maximum))
 
 
 def _check_limits(request: Request, options: Options, partition: Partition, project: str) -> None:

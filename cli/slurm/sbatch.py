@@ -6,6 +6,7 @@ import json
 import os
 import re
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,13 +14,14 @@ from typing import TYPE_CHECKING
 from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.session import Session
+from rmctl.cli.client.version_skew import UNKNOWN_FIELD
 from rmctl.cli.errors import ApiStatusError, CliError
-from rmctl.cli.manifests.one_off import BATCH_KEEP_SECONDS, JOB_NAME, Array, Document, OneOff, Resolved, bundle_of
-from rmctl.cli.output.terminal import out
-from rmctl.cli.slurm import allocation, directives
+from rmctl.cli.manifests.one_off import BATCH_KEEP_SECONDS, Array, Document, OneOff, Resolved, bundle_of
+from rmctl.cli.output.terminal import out, print_info
+from rmctl.cli.slurm import allocation, dependencies, directives
 from rmctl.cli.slurm.options import Options
-from rmctl.cli.slurm.partitions import choose_partition, fetch_partitions, fit
-from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, Request, merge, read_request
+from rmctl.cli.slurm.partitions import choose_partition, fetch_partitions, fit, longest_time
+from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, NODE_LISTS, Request, merge, read_request
 from rmctl.cli.slurm.table.sbatch import SBATCH
 from rmctl.resources.records.workload import NOTE_PREFIX, TITLE_ANNOTATION
 
@@ -45,20 +47,83 @@ def sbatch(session: Session, words: Sequence[str]) -> int:
     options = merge(in_script, list(directives.read_variables(os.environ)), flags)
     SBATCH.warn_of_ignored(options.values())
     title = options.value("job-name") or Path(file).name
+    if "srun" in script:
+        from rmctl.cli.slurm.step_check import find_refusals
+
+        for refusal in find_refusals(script, file):
+            SBATCH.warn(f"{refusal}. This srun will fail when the job runs")
+    if "test-only" in options:
+        print_info(f"sbatch: {_preview(session, _batch(session, options, script, arguments[1:], title))}")
+        return 0
     number = submit(session, options, script, arguments[1:], title)
-    out(number if "parsable" in options else f"Submitted batch job {number}")
+    if "quiet" not in options:
+        out(number if "parsable" in options else f"Submitted batch job {number}")
+    if "wait" in options:
+        sys.stdout.flush()
+        return _await_exit_code(session, number)
     return 0
 
 
 def submit(session: Session, options: Options, script: str, arguments: list[str], title: str) -> str:
     """Return the new job's ID. Raises CliError."""
+    body = _batch(session, options, script, arguments, title)
+    try:
+        response = session.client.send("POST", paths.BATCH, body)
+    except ApiStatusError as error:
+        is_old_server = any(
+            cause.field.endswith(".nodeSelector") and cause.reason == UNKNOWN_FIELD for cause in error.causes
+        )
+        if not is_old_server or options.keys() & NODE_LISTS:
+            raise
+        SBATCH.warn(options["exclude"].describe("ignored, because the server is older than 0.4.0"))
+        del body["documents"][0]["spec"]["jobs"][0]["nodeSelector"]
+        response = session.client.send("POST", paths.BATCH, body)
+    return str(response["items"][0]["name"]).removeprefix(allocation.NAME_PREFIX)
+
+
+def _preview(session: Session, body: Document) -> str:
+    """Describe what would happen to the job, in Slurm's words if it could start now."""
+    plan = session.client.send("POST", paths.PLAN, body)["items"][0]
+    spec, placements = body["documents"][0]["spec"], plan["placements"]
+    job = f"Job {plan['name'].removeprefix(allocation.NAME_PREFIX)}"
+    if obstacle := next(filter(None, map(_obstacle, placements)), "" if placements else "it is held"):
+        return f"{job} would wait in partition {spec['pool']}: {obstacle}"
+    cpus = spec["jobs"][0]["requirements"]["requiredCapacity"] * len(placements)
+    nodes = allocation.format_hosts(sorted(each["node"] for each in placements))
+    start = time.strftime("%Y-%m-%dT%H:%M:%S")
+    return f"{job} to start at {start} using {cpus} processors on nodes {nodes} in partition {spec['pool']}"
+
+
+def _obstacle(placement: Document) -> str:
+    if "waitsFor" in placement:
+        return f"it waits for {placement['waitsFor']}"
+    return "" if placement["answer"] == "placed" else str(placement["sentence"])
+
+
+def _await_exit_code(session: Session, number: str) -> int:
+    """Return the highest exit code among the job's tasks. Any other failure counts as 1."""
+    from rmctl.cli.client import one_offs, outages
+    from rmctl.cli.client.targets import Target
+    from rmctl.cli.slurm.jobs import Reference, find_jobs
+    from rmctl.resources.endings import has_ended_for_good
+
+    forever = outages.Deadline(None)
+    one_offs.await_jobs(session, Target(BUNDLE, f"{allocation.NAME_PREFIX}{number}"), forever, has_ended_for_good)
+    (jobs,) = outages.retry(session, lambda: find_jobs(session, [Reference(number)]), forever)
+    codes = (0 if job.state == "COMPLETED" else int(job.exit_code.partition(":")[0]) or 1 for job in jobs)
+    return max(codes, default=1)
+
+
+def _batch(session: Session, options: Options, script: str, arguments: list[str], title: str) -> Document:
+    """Return the request that creates the job's bundle and secret."""
     request = read_request(options)
     partition = choose_partition(options, fetch_partitions(session))
     request = fit(request, options, partition, session.project)
     plan = _plan(options, request, arguments, {"JOB_NAME": title, "JOB_PARTITION": partition.name})
     secret, port = f"sbatch-{os.urandom(8).hex()}", PORTS[int.from_bytes(os.urandom(2)) % len(PORTS)]
-    resolved = Resolved("", partition.name, port, "", *_dependencies(session, options))
-    document = bundle_of(_one_off(options, request, secret), resolved)
+    resolved = Resolved("", partition.name, port, "", *dependencies.resolve(session, options, title))
+    limit = longest_time(options, partition, session.project)
+    document = bundle_of(_one_off(options, request, secret, limit), resolved)
     notes = {TITLE_ANNOTATION: title, NOTE_PREFIX + allocation.INDEXES_NOTE: plan["array"]}
     annotations = {key: text for key, text in (notes | {"comment": options.value("comment")}).items() if text}
     document["metadata"] = {"generateName": allocation.NAME_PREFIX, "annotations": annotations}
@@ -66,10 +131,14 @@ def submit(session: Session, options: Options, script: str, arguments: list[str]
     entry["files"] = {allocation.SCRIPT_FILE: script, allocation.PLAN_FILE: json.dumps(plan)}
     entry["exclusive"] = "exclusive" in options
     entry["requirements"]["requiredCapabilities"] = options.value("constraint", [])
+    if request.node_selector:
+        entry["nodeSelector"] = request.node_selector
+    if "hold" in options:
+        entry["startMode"] = "manual"
+    if options.value("begin", 0) > time.time():
+        entry["startDateTime"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(options.value("begin")))
     secrets = [{"document": 0, "name": secret, "values": {"environment": _pack_environment(session, options)}}]
-    body = {"documents": [document], "project": session.project, "secrets": secrets}
-    created = session.client.send("POST", paths.BATCH, body)["items"][0]
-    return str(created["name"]).removeprefix(allocation.NAME_PREFIX)
+    return {"documents": [document], "project": session.project, "secrets": secrets}
 
 
 def _read(names: Sequence[str]) -> bytes:
@@ -109,8 +178,8 @@ def _plan(options: Options, request: Request, arguments: list[str], variables: d
     }
 
 
-def _one_off(options: Options, request: Request, secret: str) -> OneOff:
-    limit, array, warning = options.value("time"), options.value("array"), options.value("signal")
+def _one_off(options: Options, request: Request, secret: str, limit: int) -> OneOff:
+    array, warning = options.value("array"), options.value("signal")
     is_preemptible = options.value("qos") == "preemptible"
     if "qos" in options and not is_preemptible:
         SBATCH.warn(options["qos"].describe("ignored, because the only QOS is preemptible"))
@@ -141,23 +210,6 @@ def _one_off(options: Options, request: Request, secret: str) -> OneOff:
         requeue="requeue" in options,
         preemptible=is_preemptible,
     )
-
-
-def _dependencies(session: Session, options: Options) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the fields `after` and `afterUids`."""
-    after, uids = dict[str, str](), dict[str, str]()
-    for number, goal in options.value("dependency", {}).items():
-        bundle = f"{allocation.NAME_PREFIX}{number}"
-        after[f"{bundle}/{JOB_NAME}"] = goal
-        try:
-            uids[bundle] = session.client.get(f"{paths.collection(BUNDLE, session.project)}/{bundle}")["metadata"][
-                "uid"
-            ]
-        except ApiStatusError as error:
-            if error.code != 404:
-                raise
-            raise options.error("dependency", f"project {session.project} has no job or array {number}") from None
-    return after, uids
 
 
 def _pack_environment(session: Session, options: Options) -> str:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Mapping
 from datetime import datetime
+from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.cli.slurm.allocation import MAX_TASKS, SIGNALS, format_ranges, parse_ranges
@@ -13,6 +15,12 @@ MAX_TIME_SECONDS = 365 * 86400
 MAX_CONCURRENCY = 10_000
 MAX_HOSTS = 100_000
 GOALS = {"afterany": "ended", "afterok": "completed"}
+OTHER_DEPENDENCIES = {
+    "afternotok": "use afterany, and end the script early if `sacct -nXP -o State -j ID` prints COMPLETED",
+    "aftercorr": "use afterok, which waits for the whole array, or run both stages in each task",
+    "after": "use afterany, which waits for the job's end, or --begin",
+    "afterburstbuffer": "use afterany",
+}
 
 
 class Gpus(NamedTuple):
@@ -27,6 +35,13 @@ class Indexes(NamedTuple):
     ids: list[int]
     step: int
     concurrency: int | None
+
+
+class Dependencies(NamedTuple):
+    """`goals` are by job number."""
+
+    goals: Mapping[int, str] = {}
+    is_singleton: bool = False
 
 
 def _match(pattern: str, text: str, expected: str) -> re.Match[str]:
@@ -115,7 +130,7 @@ def warning(text: str) -> tuple[str, int]:
 
 
 def indexes(text: str) -> Indexes:
-    text, percent, limit = text.partition("%")
+    text, percent, limit = re.sub(r"\A\[([^][]*)\]", r"\1", text).partition("%")
     ranges = parse_ranges(text)
     if sum(map(len, ranges)) > MAX_TASKS:
         raise ValueError(f"an array can have {MAX_TASKS} tasks at most")
@@ -127,22 +142,89 @@ def indexes(text: str) -> Indexes:
     )
 
 
-def dependencies(text: str) -> dict[int, str]:
-    """Return the goal for each job's number."""
-    expected = "afterok:ID or afterany:ID; other types, ? and single tasks are not supported"
-    parts = [_match("after(ok|any)(:[0-9]{1,18})+", part, expected)[0].lower() for part in text.split(",") if text]
-    return {int(number): GOALS[part.partition(":")[0]] for part in sorted(parts) for number in part.split(":")[1:]}
+def dependencies(text: str) -> Dependencies:
+    """A bare ID means `afterany`, and `afterok` outranks that for the same job."""
+    expected = "afterok:ID, afterany:ID or singleton; ? and single tasks are not supported"
+    parts = sorted(f"afterany:{part}" if part.isdecimal() else part for part in text.lower().split(",") if part)
+    goals: dict[int, str] = {}
+    for part in parts:
+        kind, *numbers = part.split(":")
+        if kind in OTHER_DEPENDENCIES:
+            raise ValueError(f"{kind} is not supported; {OTHER_DEPENDENCIES[kind]}")
+        _match("singleton|after(ok|any)(:[0-9]{1,18})+", part, expected)
+        goals |= {int(number): GOALS[kind] for number in numbers}
+    return Dependencies(goals, "singleton" in parts)
+
+
+def begin(text: str) -> float:
+    from rmctl.cli.slurm.times import start_time
+
+    return start_time(text, time.time())
+
+
+def yes(text: str) -> str:
+    return _match("yes", text, "yes, because a job whose dependency has failed is always cancelled")[0]
+
+
+def no_limits(text: str) -> str:
+    return _match("none", text, "NONE, because a job has its agent's resource limits; use ulimit in the script")[0]
+
+
+def distribution(text: str) -> str:
+    """Return how tasks are assigned to nodes. The later parts concern the CPUs within a node."""
+    expected = "block or cyclic; to place tasks yourself, use one srun --nodelist for each node"
+    match = _match(r"(\*|block|cyclic)(:(\*|block|f?cyclic)){0,2}(,(no)?pack)?", text, expected)
+    return match[1].lower().replace("*", "block")
+
+
+def gpu_binding(text: str) -> tuple[str, int] | None:
+    """Return the option that gives tasks their GPUs in the same way, with its value, or None if they share them."""
+    expected = "none, closest, single:N or per_task:N; use --gpus-per-task to give each task its own GPUs"
+    match = _match(r"verbose|(?:verbose,)?(?:none|closest|(single|per_task):([1-9][0-9]{0,3}))", text, expected)
+    if not match[1]:
+        return None
+    return "ntasks-per-gpu" if match[1].lower() == "single" else "gpus-per-task", int(match[2])
 
 
 def hosts(text: str) -> list[str]:
-    """Expand `n[01-03,07],head`."""
-    names = []
+    """Expand `n[01-03,07],rack[1-2]-gpu[1-4],head`."""
+    names: list[str] = []
     for group in re.findall(r"(?:[^,\s\[]|\[[^\]]*\]?)+", text):
-        match = _match(r"([^\[\]]*)(?:\[([-0-9,]+)\])?", group, "node names such as n[1-3],head")
-        names += [] if match[2] else [group]
-        for part in match[2].split(",") if match[2] else ():
-            (numbers,) = parse_ranges(part)
-            if len(names) + len(numbers) > MAX_HOSTS:
+        _match(r"(?:[^\[\]]|\[[-0-9,]+\])+", group, "node names such as n[1-3],head")
+        expanded = [""]
+        for literal, brackets in re.findall(r"([^\[]+)|\[([^\]]+)\]", group):
+            endings = [literal] if literal else _numbers(brackets)
+            if len(names) + len(expanded) * len(endings) > MAX_HOSTS:
                 raise ValueError(f"expected at most {MAX_HOSTS} names")
-            names += [f"{match[1]}{number:0{len(part.partition('-')[0])}}" for number in numbers]
+            expanded = [start + ending for start in expanded for ending in endings]
+        names += expanded
     return names
+
+
+def _numbers(text: str) -> list[str]:
+    """Expand `01-03,7`. Each range has the width of its first number."""
+    ranges = parse_ranges(text)
+    if sum(map(len, ranges)) > MAX_HOSTS:
+        raise ValueError(f"expected at most {MAX_HOSTS} names")
+    widths = (len(part.partition("-")[0]) for part in text.split(","))
+    return [f"{number:0{width}}" for numbers, width in zip(ranges, widths, strict=True) for number in numbers]
+
+
+def host_file(path: str) -> list[str]:
+    try:
+        return hosts(re.sub("#.*", "", Path(path).read_text(encoding="utf-8", errors="replace")))
+    except OSError as error:
+        raise ValueError(f"cannot read the file: {error.strerror}") from None
+
+
+def node_list(text: str) -> list[str]:
+    """As in Slurm, a slash makes the text a file's path."""
+    return host_file(text) if "/" in text else hosts(text)
+
+
+def exclusions(text: str) -> list[str] | ValueError:
+    """Return the error instead of raising it, because a release has accepted any text."""
+    try:
+        return node_list(text)
+    except ValueError as error:
+        return error

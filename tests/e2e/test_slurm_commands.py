@@ -176,6 +176,18 @@ def test_a_job_for_a_cordoned_node_is_accepted_with_a_warning(fleet):
     ok(fleet, "uncordon", "n2")
 
 
+def test_a_held_job_avoids_an_excluded_node_and_wait_returns_its_exit_code(fleet):
+    first = submit(fleet, "--hold -J chain -d singleton -x n1,gone -o first", "echo $SLURMD_NODENAME")
+    preview = fleet.rmctl("sbatch", "--test-only", "-J", "chain", "-d", "singleton", "--wrap", "srun --nonsense a")
+    assert "wrap:2: --nonsense is not supported" in preview.err
+    assert f"would wait in partition default: it waits for job-{first}/run" in preview.err
+    until(lambda: ok(fleet, "squeue", "-h", "-n", "chain", "-o", "%i %R"), f"{first} (JobHeldUser)\n".__eq__)
+
+    ok(fleet, "start", f"job-{first}/run")
+    second = fleet.rmctl("sbatch", "-WQ", "-Aa", "-Jchain", "-dsingleton", "-osecond", "--wrap", "cat first; exit 3")
+    assert (second.code, second.out, second.err, read(fleet, "second")) == (3, "", "", "n2\n")
+
+
 def test_a_job_whose_output_cannot_be_opened_says_why(fleet):
     result = fleet.rmctl("sbatch", "--parsable", "-J", "", "-o", "logs/out", "--wrap", "touch ran")
     job = result.out.strip()

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from rmctl.api.http.presenters.report import Section
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.labels import NODE_NAME
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.selectors import parse
@@ -52,7 +53,7 @@ def label_flags(job: Job) -> Iterator[str]:
 
 
 def _selects(job: Job, node: Node) -> bool:
-    return parse(job.spec.node_selector).matches(node.labels)
+    return parse(job.spec.node_selector).matches({**node.labels, NODE_NAME: node.name})
 
 
 def _describe_mismatch(node: str, selector: str, jobs: str) -> str:

@@ -19,7 +19,20 @@ RESOURCES = (
     honored("gres=", values.gres, "only `gpu`; a type is a `gpuModel`, in any case"),
     honored("G,gpus= gpus-per-node= gpus-per-task=", values.gpus, "every node gets the same number"),
     honored("C,constraint=", values.features, "node capabilities, joined by `&`"),
-    honored("w,nodelist=", values.hosts, "one node"),
+    honored("w,nodelist=", values.node_list, "the job runs only on these nodes: on all, or on `--nodes` of them"),
+    honored("F,nodefile=", values.host_file),
+    honored("x,exclude=", values.exclusions, "names that match no node are skipped"),
+    honored("mincpus=", values.positive),
+    ignored(
+        "m,distribution=",
+        "tasks are numbered node by node; an order that would differ is refused",
+        values.distribution,
+    ),
+    ignored(
+        "gpu-bind=",
+        "`--gpus-per-task` and `--ntasks-per-gpu` assign the GPUs; a binding that would differ is refused",
+        values.gpu_binding,
+    ),
     honored("exclusive", str, "reserves whole nodes, but only the GPUs that you request are visible"),
     honored("t,time=", values.time_limit),
 )
@@ -31,11 +44,14 @@ SUBMISSION = (
     honored(
         "d,dependency=",
         values.dependencies,
-        "`afterok` and `afterany`, on whole jobs of your project; if one cannot be met, the job is cancelled",
+        "`afterok`, `afterany` and `singleton`, on up to 64 whole jobs of your project; if one cannot be met, the job "
+        "is cancelled. `singleton` waits for the jobs that exist at submission",
     ),
     honored("nice?", values.nice, "lowers the priority, to -1000 at most"),
     honored("q,qos=", str, "`preemptible` makes the job preemptible; any other is ignored, with a warning"),
-    warned("x,exclude=", "rmctl has no equivalent"),
+    honored("b,begin=", values.begin),
+    honored("H,hold", str, "`scontrol release` or `rmctl start job-ID/run` releases the job"),
+    honored("time-min=", values.time_limit, "lets the limit drop to the pool's maximum, but not to start earlier"),
     warned("L,licenses=", "rmctl does not count licenses"),
 )
 """What `submit` reads besides."""
@@ -54,6 +70,9 @@ WITHOUT_EFFECT = (
         "contiguous switches= network= segment= spread-segments consolidate-segments spread-job prefer=",
         "it only ranks nodes that are all suitable",
     ),
+    ignored("tmp=", "jobs share the node's temporary space, which is never reserved"),
+    ignored("get-user-env?", "a job has your `HOME`, `USER` and exported variables; for more, use `#!/bin/bash -l`"),
+    ignored("wait-all-nodes=", "a job always starts on all of its nodes together"),
     ignored("use-min-nodes", "a job always gets the minimum of `--nodes`"),
     ignored("s,oversubscribe", "a job never has to share its CPUs"),
     ignored("delay-boot=", "nodes are never rebooted for a job"),
@@ -74,6 +93,7 @@ UNSUPPORTED = (
     refused("priority=", "use `--nice`, or ask an operator to raise the bundle's priority"),
     refused("reservation=", "a reservation belongs to the bundle that holds it; use `--partition` or `--nodelist`"),
     refused("resv-ports?", "derive a port from `SLURM_JOB_ID`"),
+    refused("deadline=", "use `--time`, and `scancel` the job if it starts too late"),
     refused("reboot", "ask an operator to drain and reboot the node"),
     refused("uid= gid=", "submit from that account"),
 )

@@ -80,12 +80,12 @@ def test_an_unusable_script_is_refused_with_its_line(script, message):
 
 def test_a_flag_overrides_a_variable_which_overrides_the_script(capsys):
     script = SBATCH.parse(["-Jscript", "-t1", "-pa", "--mem=1G"])[0]
-    variables = list(read_variables({"SBATCH_JOB_NAME": "variable", "SBATCH_TIMELIMIT": "2", "SBATCH_SWITCHES": "1"}))
+    variables = list(read_variables({"SBATCH_JOB_NAME": "variable", "SBATCH_TIMELIMIT": "2", "SBATCH_BATCH": "1"}))
     merged = merge(script, variables, SBATCH.parse(["-t3", "--mem-per-cpu=5"])[0])
 
     expected = {"job-name": "variable", "time": "3", "partition": "a", "mem-per-cpu": "5"}
     assert {name: option.text for name, option in merged.items()} == expected
-    assert "SBATCH_SWITCHES: ignored" in capsys.readouterr().err
+    assert "SBATCH_BATCH: ignored" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_options_become_each_nodes_request(text, expected):
 
 @pytest.mark.parametrize(
     "text",
-    """-c0 -n٣ -N65 --mem=1.5G --gres=mps:1 --gres=gpu:1,mps:1 -G:1 --mem-per-gpu=1 -wn[1-2] -wn[1 -Ca|b
+    """-c0 -n٣ -N65 --mem=1.5G --gres=mps:1 --gres=gpu:1,mps:1 -G:1 --mem-per-gpu=1 -wn[1 -Ca|b
     -a5-1 -a1-9:0 -a1%x -a0-999999999 -dafterok:1_2 -dafterok:1?afterok:2 --signal=KILL -t1h --open-mode=x""".split(),
 )
 def test_an_invalid_value_is_refused_with_its_option(text):
@@ -178,7 +178,7 @@ def test_someone_elses_job_is_refused_with_its_owner(api, rmctl, command):
 
 
 def test_afterok_outranks_afterany_for_the_same_job():
-    assert values.dependencies("afterok:1:2,afterany:2:3") == {1: "completed", 2: "completed", 3: "ended"}
+    assert values.dependencies("afterok:1:2,afterany:2:3").goals == {1: "completed", 2: "completed", 3: "ended"}
 
 
 def test_time_limits_are_rounded_up_to_minutes():

@@ -58,6 +58,12 @@ def test_each_form_of_selector_is_planned_and_placed_alike(fleet):
     assert planned == nodes(fleet) == list(selected.values())
 
 
+def test_a_selector_can_name_nodes(fleet):
+    selected = {"rmctl/name notin (n1, n2)": "n3", "rmctl/name in (n2, n3), disk": "n2", "rmctl/name=n1": "n1"}
+    fleet.apply(SHOP, a_bundle(*(a_job_entry(f"j{index}", nodeSelector=text) for index, text in enumerate(selected))))
+    assert (nodes(fleet), "no longer matches" in str(fleet.why(SHOP))) == (list(selected.values()), False)
+
+
 def test_a_waiting_job_says_why_holds_up_no_other_and_starts_once_a_node_is_labeled(fleet):
     fleet.apply(SHOP, a_bundle(a_job_entry(nodeSelector="disk=nvme")))
     assert '3 nodes are excluded by nodeSelector "disk=nvme"' in fleet.condition(WEB)[1]
