@@ -13,7 +13,7 @@ from rmctl.controllers.planning import drain_preview
 from rmctl.controllers.planning.improvement import preview as improvement
 from rmctl.controllers.planning.improvement.planner import Planner
 from rmctl.controllers.planning.loss_forecast import find_new_failures
-from rmctl.controllers.planning.sandbox import Sandbox
+from rmctl.controllers.planning.sandbox import ALL_KINDS, Sandbox
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.node import Node
@@ -24,6 +24,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
 
 SURVIVAL_SECONDS = 1.0
+REPLACEMENT_CPU_SECONDS = 30.0
 BRIEF_SECONDS = 2.0
 """The time limit for a preview that accompanies an action or a report. It runs on a reader thread."""
 
@@ -39,6 +40,12 @@ def copy_fleet(tx: Tx, services: Services) -> Fleet | None:
 
 def open_sandbox(tx: Tx, fleet: Fleet) -> Sandbox:
     return Sandbox(tx, fleet, _time_limit(tx))
+
+
+def open_full_sandbox(tx: Tx, fleet: Fleet, share: float) -> Sandbox:
+    """Open a sandbox that the planner can run in, with this share of the time for previewing replacements."""
+    deadline, has_time = time.thread_time() + share * REPLACEMENT_CPU_SECONDS, _time_limit(tx)
+    return Sandbox(tx, fleet, lambda: time.thread_time() < deadline and has_time(), preload=ALL_KINDS)
 
 
 def _time_limit(tx: Tx) -> Callable[[], bool]:

@@ -67,7 +67,7 @@ from rmctl.cli.output.terminal import colorize, out, out_lines, print_info, safe
 from rmctl.cli.reporting import restore_keys
 from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_lines, restart_lines, volume_name
 from rmctl.cli.views.editable import as_yaml, editable
-from rmctl.cli.views.improvements import improvement_lines
+from rmctl.cli.views.improvements import improvement_lines, replacement_lines
 from rmctl.cli.views.losses import loss_lines
 from rmctl.cli.views.previews import launch_lines, preview_lines, refuse_incomplete
 from rmctl.cli.views.wire import Document, ready, spec, title
@@ -562,7 +562,8 @@ def _plan(
         raise CliError("this server cannot predict losses; upgrade it to use --lose")
     loss: Document = response.get("loss", {})
     items, admission, pruned = response.get("items", []), _admission(response), pruned_items(response)
-    provisioning: Document = {name: response[name] for name in ("catalogs", "machines", "spend") if name in response}
+    cloud_fields = ("catalogs", "machines", "spend", "replacements")
+    provisioning: Document = {name: response[name] for name in cloud_fields if name in response}
     if only:
         items, admission = _filter_jobs(items, only), {}
     if output_format:
@@ -574,6 +575,7 @@ def _plan(
         print_plan(items)
         out_lines(pruned_lines(response, "would be pruned"))
         out_lines(launch_lines(provisioning))
+        out_lines(line for pool in provisioning.get("replacements", ()) for line in replacement_lines(pool))
         out_lines([*[""] * bool(files), *loss_lines(loss)] if loss else ())
     refuse_incomplete(loss, response.get("admission", {}))
     changed = bool(pruned) or any(

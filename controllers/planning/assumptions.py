@@ -76,8 +76,11 @@ class Assumptions:
     def next_at(self) -> float | None:
         return self._agenda[0][0] if self._agenda else None
 
-    def begin(self, tx: Tx) -> None:
+    def keep_alive(self, tx: Tx) -> None:
         nodes.assume_heartbeats(tx, tx.now + NEVER_SECONDS, except_on=self.dead)
+
+    def begin(self, tx: Tx) -> None:
+        self.keep_alive(tx)
         for node in self._fleet.nodes.by_name.values():
             if (machine := node.status.machine) and node.status.phase == "booting" and not machine.problem:
                 self._boot_after(tx, node, machine.ordered_at)

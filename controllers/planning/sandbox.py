@@ -50,6 +50,7 @@ NEVER_RUN = frozenset({"alert", "schedule", "webhook"})
 """Custom kinds and workflows do not run either, because their lanes have no workers here."""
 SCANNED_KINDS = ("node-service", "template", "volume", "edge", "route", "address")
 """The kinds that controllers list rather than look up, so they are copied in advance."""
+ALL_KINDS = tuple(controller.kind for controller in CONTROLLERS)
 OUT_OF_TIME = "the preview reached its time limit"
 
 
@@ -139,6 +140,11 @@ class Sandbox:
                 resources.replace_status(tx, job, updated(without_instance(job.status), phase="completed", wait=None))
 
         self.write(write)
+
+    def skip_to(self, time: float) -> None:
+        """Move the clock of a settled sandbox forward. However far it moves, no node falls silent."""
+        self.clock.time = time
+        self.write(self.assumptions.keep_alive)
 
     def may_continue(self) -> bool:
         if not self.problem and not self._has_time():

@@ -429,11 +429,12 @@ def test_a_change_warns_of_the_instances_that_it_will_replace(fleet: ElasticFlee
             return list(hooks_of("pool").warnings(tx, before, fleet.get(POOL)))
 
     replaced = f"will replace 1 outdated instance, one at a time ({node}: its tier's machine.image has changed)"
+    hint = "to see the final cost and what will be left behind, run `rmctl plan -f FILE`"
     assert warnings(lambda: set_tier(fleet, machine=NEW_IMAGE)) == []
-    assert warnings(lambda: improve(fleet, "outdated")) == [replaced]
+    assert warnings(lambda: improve(fleet, "outdated")) == [replaced, hint]
     assert warnings(lambda: set_tier(fleet, maxNodes=9)) == []
-    assert warnings(lambda: set_tier(fleet, machine=NEW_IMAGE)) == [replaced]
-    assert len(warnings(lambda: set_tier(fleet, machine={"stockImage": "ubuntu-24.04", "install": INSTALL}))) == 1
+    assert warnings(lambda: set_tier(fleet, machine=NEW_IMAGE)) == [replaced, hint]
+    assert len(warnings(lambda: set_tier(fleet, machine={"stockImage": "ubuntu-24.04", "install": INSTALL}))) == 2
 
 
 def test_a_cancelled_action_does_not_advise_clearing_a_protection(fleet: ElasticFleet, node: str) -> None:

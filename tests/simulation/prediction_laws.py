@@ -17,9 +17,8 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.loss_forecast import job_name
 from rmctl.controllers.planning.loss_preview import Loss, preview_loss
-from rmctl.controllers.planning.sandbox import Sandbox
+from rmctl.controllers.planning.sandbox import ALL_KINDS, Sandbox
 from rmctl.controllers.planning.survival import NEW_INSTANCE, SurvivalCheck
-from rmctl.controllers.registry import CONTROLLERS
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.job import Job
@@ -39,7 +38,6 @@ from tests.support.previews import run_previews, sandbox_of
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-ALL_KINDS = tuple(controller.kind for controller in CONTROLLERS)
 DRAIN = {"timeoutMs": 60_000, "whenEmpty": "keep"}
 QUIET_SECONDS = 12.0
 LATENCY_SECONDS = 4.0

@@ -8,8 +8,9 @@ from contextlib import contextmanager
 from typing import Any
 
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.planning.improvement.replacement_preview import ReplacementPreview
 from rmctl.controllers.planning.preview import JobPreviews, Preview
-from rmctl.controllers.planning.sandbox import Sandbox
+from rmctl.controllers.planning.sandbox import ALL_KINDS, Sandbox
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
@@ -50,6 +51,11 @@ def put(tx: Tx, ref: Ref, document: Document) -> None:
 def run_previews(sandbox: Sandbox, *refs: Ref, traced: bool = False) -> list[Preview]:
     owners = sandbox.write(lambda tx: [resources.get(tx, ref) for ref in refs])
     return [job for jobs in JobPreviews(sandbox, owners, traced=traced).run().values() for job in jobs]
+
+
+def preview_replacement(store: Store, fleet: Fleet, pool: Ref, document: Document, **options: Any) -> Document:
+    with sandbox_of(store, fleet, {pool: document}, preload=ALL_KINDS, **options) as sandbox:
+        return ReplacementPreview(sandbox, pool.name).run()
 
 
 def plan(

@@ -1,22 +1,39 @@
-"""Warns when a change to a pool makes it replace its running instances."""
+"""Warns when a change to a pool makes it replace its running instances, and tells a plan which pools to preview."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from rmctl.controllers.cloud.outdated import find_difference
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.messages import counted
+from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.store import catalogs, resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.draft import Draft
+
+PLAN_HINT = f"to see the final cost and what will be left behind, run {quoted('plan -f FILE')}"
 
 
 def warn_of_replacements(tx: Tx, live: Pool, written: Pool) -> Iterator[str]:
+    if written.generation != live.generation and (outdated := _list_outdated(tx, live, written)):
+        yield f"will replace {counted(len(outdated), 'outdated instance')}, one at a time ({outdated[0]})"
+        yield PLAN_HINT
+
+
+def list_replacing_pools(tx: Tx, pools: Sequence[Pool]) -> list[str]:
+    """Return the written pools that have instances to replace, also if an earlier apply outdated them."""
+    snapshot = tx.snapshot if isinstance(tx, Draft) else tx
+    versions = ((resources.by_name(snapshot, Pool, pool.name), pool) for pool in pools)
+    return [written.name for live, written in versions if live and _list_outdated(tx, live, written)]
+
+
+def _list_outdated(tx: Tx, live: Pool, written: Pool) -> list[str]:
     """The catalogs are from before the change, so a newly resolved stock image is inferred from the spec."""
-    if "outdated" not in written.spec.disruption.improve or written.generation == live.generation:
-        return
+    if "outdated" not in written.spec.disruption.improve:
+        return []
     supply = Supply({entry.tier: entry.catalog for entry in catalogs.list_current(tx, written.name)})
     unpinned = {
         tier.name: "its tier's machine has changed"
@@ -25,11 +42,9 @@ def warn_of_replacements(tx: Tx, live: Pool, written: Pool) -> Iterator[str]:
         if old.machine and old.machine.stock_image != tier.machine.stock_image
     }
     nodes = (node for node in resources.list_all(tx, "node") if isinstance(node, Node))
-    outdated = [
+    return [
         f"{node.name}: {why}"
         for node in nodes
         if node.spec.pool == written.name and node.status.terminate is None
         if (why := find_difference(node, written.spec, supply, tx.now) or unpinned.get(node.spec.tier or ""))
     ]
-    if outdated:
-        yield f"will replace {counted(len(outdated), 'outdated instance')}, one at a time ({outdated[0]})"

@@ -10,10 +10,11 @@ from typing import NamedTuple
 
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources import writes
-from rmctl.api.http.sandboxes import open_sandbox, survival_warnings
+from rmctl.api.http.sandboxes import open_full_sandbox, open_sandbox, survival_warnings
 from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.planning.improvement.replacement_preview import ReplacementPreview
 from rmctl.controllers.planning.loss_preview import Loss, NothingToLose, preview_loss
 from rmctl.controllers.planning.preview import JobPreviews, Preview
 from rmctl.controllers.planning.reservation_preview import ReservationPreviews
@@ -105,6 +106,18 @@ def preview_losses(
             return preview_loss(sandbox, losses)
         except NothingToLose as error:
             raise Problem(404, "NotFound", f"lose: {error}") from None
+
+
+def preview_replacements(
+    tx: Tx, fleets: Mapping[str, Fleet], results: Sequence[writes.WriteResult], catalogs: Mapping[str, Catalogs]
+) -> list[Document]:
+    """Run each pool's planner to its end. `fleets` has a separate copy of the fleet for each pool."""
+    previews = []
+    for pool, fleet in fleets.items():
+        with open_full_sandbox(tx, fleet, share=1 / len(fleets)) as sandbox:
+            sandbox.write(partial(_prepare, results, catalogs, fleet))
+            previews.append(ReplacementPreview(sandbox, pool).run())
+    return previews
 
 
 def _prepare(

@@ -18,7 +18,13 @@ from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources import batch, pruning, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
-from rmctl.api.http.resources.placement_preview import AdmissionPreview, preview_admission, preview_losses
+from rmctl.api.http.resources.outdated_instances import PLAN_HINT, list_replacing_pools
+from rmctl.api.http.resources.placement_preview import (
+    AdmissionPreview,
+    preview_admission,
+    preview_losses,
+    preview_replacements,
+)
 from rmctl.api.http.sandboxes import copy_fleet, preview_improvement
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
@@ -102,15 +108,19 @@ class PlanRoutes(RouteGroup):
 
         def apply_and_preview(tx: Tx) -> Response:
             fleet = copy_fleet(tx, self._services)
-            results = batch.apply(tx, submissions, options, self._services.criteria)
+            results = list(map(_without_plan_hint, batch.apply(tx, submissions, options, self._services.criteria)))
             pruned = pruning.run(tx, prune, options)
             warnings = list(pause_warnings(tx))
             warnings += [
                 batch.prefix_warning(result.resource.ref, text) for result in results for text in result.warnings
             ]
             loss = {"loss": preview_losses(tx, fleet.copy(), results, catalogs, losses)} if fleet and losses else {}
+            written = [each.resource for each in results if isinstance(each.resource, Pool) and not caller.is_limited]
+            replacing = {pool: fleet.copy() for pool in list_replacing_pools(tx, written)} if fleet else {}
             admission = preview_admission(tx, fleet, results, caller, traced=traced, catalogs=catalogs)
             plan = plan_document(results, admission) | loss
+            if replacing:  # last, so that it cannot use up the time of a preview that decides the exit code
+                plan["replacements"] = preview_replacements(tx, replacing, results, catalogs)
             placements = (placement for item in plan["items"] for placement in item.get("placements", ()))
             given = {text for result in results for text in result.warnings}
             texts = (f"{job['job']} {text}" for job in placements for text in job.get("warnings", ()))
@@ -155,6 +165,10 @@ class PlanRoutes(RouteGroup):
         return messages.json_response(
             {"kind": "Survival", "apiVersion": "rmctl/v1", "warnings": warnings}, warnings=warnings
         )
+
+
+def _without_plan_hint(result: writes.WriteResult) -> writes.WriteResult:
+    return replace(result, warnings=tuple(text for text in result.warnings if text != PLAN_HINT))
 
 
 def _read_losses(texts: Sequence[str], caller: Caller) -> list[Loss]:
