@@ -64,6 +64,8 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("simulation", 3.5, ("tests.simulation", "150", str(seed), "--processes", "2")),
         Suite("defects", 4.5, ("tests.defects", *(defect.name for defect in some_defects))),
         Suite("crash", 7, ("tests.crash", "1", "--agent-stride", "40")),
+        # Each profile's share of `simulation` is too few seeds for the planner to take every kind of action.
+        Suite("planner", 8, ("tests.simulation", "--seeds", "60", "0", str(seed), "planner"), in_background=True),
         Suite("soak-agent", 4, ("tests.soak", "agent", "--jobs", "2000")),
         Suite("slurm", 5, ("tests.slurm",)),
         # This soak keeps one core busy. The suites below it tolerate that, and the next four need only the other core.

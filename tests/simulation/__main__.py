@@ -18,6 +18,7 @@ from tests.simulation.profiles import PROFILES, ROTATION
 from tests.simulation.runs import Plan, Tally, play
 
 ACTION_ENDS = ("done", "failed", "cancelled")
+MIN_PLANNER_SEEDS = 60
 
 
 def main(plan: Plan) -> int:
@@ -39,7 +40,16 @@ def main(plan: Plan) -> int:
         print(f"{reason} actions per 100 seeds: {', '.join(rates)}")
     if any(PROFILES[name].combines_groups for name in plan.profiles):
         print(groups.describe_pairs(tally.pairs))
-    return 1 if tally.violations else 0
+    if untaken := list_untaken_actions(plan, tally):
+        print(f"the planner never completed an action for: {', '.join(untaken)}")
+    return 1 if tally.violations or untaken else 0
+
+
+def list_untaken_actions(plan: Plan, tally: Tally) -> list[str]:
+    """With enough seeds of `planner`, a reason without actions means that the laws no longer check it."""
+    if "planner" not in plan.profiles or tally.seeds < MIN_PLANNER_SEEDS * len(plan.profiles):
+        return []
+    return [reason for reason in get_args(Reason) if not tally.counts[f"{reason} actions done"]]
 
 
 def read_plan() -> Plan:

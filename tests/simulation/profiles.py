@@ -126,6 +126,8 @@ class Profile:
     """Whether a `mixed` workload is replaced by that of advice_mix.py."""
     improvement: bool = False
     """Whether a `mixed` workload is that of improvement_mix.py, and the server runs the planner."""
+    planner_work: bool = False
+    """Whether that workload is narrowed to planner_mix.py, in which the planner has work to do."""
     combines_groups: bool = False
     """Whether each seed draws a few of the groups in groups.py, which then adjust the other fields."""
     excluded: tuple[str, ...] = ()
@@ -375,6 +377,16 @@ PROFILES = {
             emphasis={"good_update": 6, "bad_update": 3, "crash": 4, "lost_node": 3},
             excluded=(*PROVIDER_FAILURES, "final_drain", "cron", "any_zone"),
             **{**MIXED, "nodes": 2, "changes": 3, "span_seconds": 45.0, "pauses": (1.0, 3.0, 6.0, 10.0)},
+        ),
+        Profile(
+            "planner",
+            Rates(kills=1.2, agent_kills=0.2, torn=0.05),
+            cloud=a_fast_cloud,
+            capacity_milli=2000,
+            settle_seconds=1200.0,
+            improvement=True,
+            planner_work=True,
+            **{**MIXED, "nodes": 2, "changes": 1, "span_seconds": 30.0, "pauses": (1.0, 3.0, 6.0)},
         ),
         Profile(
             "advice",

@@ -43,6 +43,7 @@ from tests.simulation.lab_mix import LAB_LAWS, LabMix
 from tests.simulation.machine import Process
 from tests.simulation.machines import Machines
 from tests.simulation.mix import Mix
+from tests.simulation.planner_mix import PlannerMix
 from tests.simulation.prediction_laws import PredictionLaws
 from tests.simulation.profiles import PROFILES, Profile
 from tests.simulation.readiness_laws import ReadinessLaws
@@ -118,6 +119,7 @@ class World:
         mix = VolumeMix if self.profile.volumes else TrafficMix if self.profile.traffic else mix
         mix = LabMix if self.profile.lab else mix
         mix = ImprovementMix if self.profile.improvement else mix
+        mix = PlannerMix if self.profile.planner_work else mix
         mix = mix_of(self.groups) if self.groups else mix
         self.mix = mix(self) if self.profile.mixed else None
         feature_laws = LAWS if self.profile.batch else COMPOSE_LAWS if self.profile.compose else ()

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import re
+from collections import Counter
 
 import pytest
 
 from tests import defects, mutants, night
 from tests.night import Suite
+from tests.simulation import __main__ as simulation
+from tests.simulation.runs import Tally
 from tests.support.definition_host import has_exited
 from tests.support.waiting import until
 
@@ -45,6 +48,15 @@ def test_consecutive_nights_cover_every_test_file():
 def test_consecutive_nights_run_the_day_on_both_databases():
     runs = {tuple(suite.arguments) for day in (0, 1) for suite in night.suites(day, 7) if suite.name == "day"}
     assert runs == {("tests.day", "10", "7"), ("tests.day", "10", "7", "--postgres")}
+
+
+def test_the_planner_suite_fails_if_a_kind_of_action_is_never_taken(monkeypatch):
+    (suite,) = (suite for suite in night.suites(day=0, seed=7) if suite.name == "planner")
+    monkeypatch.setattr("sys.argv", list(suite.arguments))
+    plan = simulation.read_plan()
+    taken = Counter(f"{reason} actions done" for reason in ("separate", "outdated", "makeRoom", "return"))
+    tally = Tally(seeds=plan.seeds, counts=taken + Counter(["consolidate actions cancelled"]))
+    assert simulation.list_untaken_actions(plan, tally) == ["consolidate"]
 
 
 def test_a_failed_suite_fails_the_run_but_does_not_stop_it(tmp_path, capsys):
