@@ -41,6 +41,7 @@ from rmctl.agent.notices import MetadataService, NoticeWatcher, parse_address
 from rmctl.agent.published_ports import PublishedPorts
 from rmctl.agent.ranks import Ranks
 from rmctl.agent.server import identity
+from rmctl.agent.server.addresses import ServerAddresses
 from rmctl.agent.server.commands import CommandExecutor
 from rmctl.agent.server.connection import ServerConnection
 from rmctl.agent.server.epoch import EpochFile
@@ -210,7 +211,8 @@ class Agent:
             self._journal, self._outbox, self._supervisor, self._tails, self._commands, self._images, self._epoch
         )
         trust = TrustStore(settings.data / "ca.pem", self._token.ca_sha256 if self._token is not None else "")
-        self._connection = ServerConnection(settings.server, parts, trust, self._hello, self._receive_welcome)
+        addresses = ServerAddresses(settings.server, settings.data / "servers.json")
+        self._connection = ServerConnection(addresses, parts, trust, self._hello, self._receive_welcome)
         self._report_devices()
         self._gpu_monitor = GpuMonitor(self._update_gpus, self._supervisor.usage.use_gpu_meter)
         self._announced = False

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+import math
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import anyio
@@ -47,22 +49,43 @@ class AgentCall:
         self.is_writing = False
         """Stays true if a write has failed, or was abandoned while the peer was not reading."""
         self.is_broken = False
+        self._abandoned_because = ""
+        self._pending: set[anyio.CancelScope] = set()
+
+    def abandon(self, reason: str) -> None:
+        """Fail the pending and all further reads and writes."""
+        self._abandoned_because, self.is_broken = reason, True
+        for scope in self._pending:
+            scope.cancel()
+
+    @contextmanager
+    def _unless_abandoned(self, timeout_seconds: float = math.inf) -> Iterator[None]:
+        if self._abandoned_because:
+            raise Disconnected(self._abandoned_because)
+        with anyio.move_on_after(timeout_seconds) as scope:
+            self._pending.add(scope)
+            try:
+                yield
+            finally:
+                self._pending.remove(scope)
+        if scope.cancelled_caught:
+            raise Disconnected(self._abandoned_because or f"nothing was received for {timeout_seconds:g} s")
 
     async def read(self) -> bytes:
-        with anyio.move_on_after(streams.SILENCE_SECONDS):
+        with self._unless_abandoned(streams.SILENCE_SECONDS):
             message = await _translated(self._call.read())
-            if not isinstance(message, bytes):
-                self.is_broken = True
-                raise Disconnected
-            return message
-        raise Disconnected(f"nothing was received for {streams.SILENCE_SECONDS:g} s")
+        if not isinstance(message, bytes):
+            self.is_broken = True
+            raise Disconnected
+        return message
 
     async def write(self, message: bytes) -> None:
         async with self._write_lock:
             if self.is_writing:
                 raise Disconnected
             self.is_writing = True
-            await _translated(self._call.write(message))
+            with self._unless_abandoned():
+                await _translated(self._call.write(message))
             self.is_writing = False
 
     async def ping(self, seconds: float) -> None:
@@ -72,8 +95,8 @@ class AgentCall:
             await self.write(streams.Frame(streams.Channel.PING).encode())
 
 
-def attach(channel: aio.Channel, ticket: str, credential: str, *, forwarded: bool = False) -> AgentCall:
-    metadata = (("ticket", ticket), ("credential-bin", credential.encode()), ("forwarded", "1" * forwarded))
+def attach(channel: aio.Channel, ticket: str, credential: str, *, forwarded_by: str = "") -> AgentCall:
+    metadata = (("ticket", ticket), ("credential-bin", credential.encode()), ("forwarded", forwarded_by))
     method: Any = channel.stream_stream(f"/{SERVICE}/Attach", None, None)
     return AgentCall(method(metadata=metadata))
 
@@ -82,6 +105,8 @@ async def _translated(operation: Awaitable[object]) -> object:
     try:
         return await operation
     except aio.AioRpcError as error:
+        if error.code() == grpc.StatusCode.INTERNAL:  # gRPC's status for a write to a connection that has broken
+            raise Disconnected("the connection to the server broke") from None
         raise Disconnected(f"{error.code().name}: {error.details()}") from None
     except (asyncio.InvalidStateError, aio.BaseError, grpc.RpcError):
         raise Disconnected from None

@@ -28,6 +28,7 @@ MAX_CLOCK_SKEW_SECONDS = 2.0
 MAX_PINNED_FRAMES = 2000
 MAX_NAMED_AGENTS = 10
 MAX_NAMED_VOLUMES = 20
+LEARNS_ADDRESSES_SINCE = "0.4.0"
 MIN_PYTHON = (3, 11)
 MISMATCHES = {
     "StaleDatabase": "this database was superseded by a restore, and these agents have switched to the restored one",
@@ -68,14 +69,44 @@ def database(facts: dict[str, Any]) -> Iterator[Finding]:
 def _postgres(facts: dict[str, Any]) -> Iterator[Finding]:
     size = format_bytes(int(facts["databaseBytes"]))
     yield Finding("ok", "store", f"{facts['store']}, {size}, PostgreSQL {facts['postgresql']}")
-    lost = [server["name"] for server in facts["servers"] if server["state"] == "lost"]
-    running = f"{len(facts['servers']) - len(lost)} running"
-    yield Finding("warn" if lost else "ok", "servers", f"{running}; lost: {', '.join(lost)}" if lost else running)
+    yield _servers(facts["servers"])
+    yield from _redundancy(facts)
     if not facts["fsync"]:
         yield Finding("FAIL", "durability", "fsync is off in PostgreSQL, so a power loss can destroy the database")
     yield from _corrupt_rows(facts)
     yield _backup(facts)
     yield from _pending_work(facts)
+
+
+def _servers(members: list[dict[str, Any]]) -> Finding:
+    lost, stopped = (
+        [member["name"] for member in members if member["state"] == state] for state in ("lost", "stopped")
+    )
+    parts = [f"{len(members) - len(lost) - len(stopped)} running"]
+    if stopped:
+        parts.append(f"stopped: {', '.join(stopped)}")
+    if lost:
+        parts.append(f"lost: {', '.join(lost)}; see `rmctl why server {quote(lost[0])}`")
+    return Finding("warn" if lost else "ok", "servers", "; ".join(parts))
+
+
+def _redundancy(facts: dict[str, Any]) -> Iterator[Finding]:
+    """The server reports these facts only if several servers are running."""
+    if "dependentAgents" not in facts:
+        return
+    for link in facts["unreachableServers"]:
+        problem = f"{link['from']} cannot reach {link['to']} at {link['address']}: {link['why']}"
+        yield Finding("warn", "peers", f"{problem}; `exec` and `logs` need that, so set peerAddress on {link['to']}")
+    for setting, groups in facts["differingSettings"].items():
+        sides = (", ".join(group["servers"]) + ("" if group["isSet"] else " (not set)") for group in groups)
+        yield Finding("warn", "settings", f"{setting} differs between {' and '.join(sides)}")
+    remedy = "unless they use a load balancer, pass each server's address in their --server"
+    if dependent := facts["dependentAgents"]:
+        names = abridged(dependent, MAX_NAMED_AGENTS)
+        yield Finding("warn", "failover", f"agents that can reach only one server: {names}; {remedy}")
+    if old := [node for node, version in facts["agents"].items() if is_older(version, LEARNS_ADDRESSES_SINCE)]:
+        names = abridged(old, MAX_NAMED_AGENTS)
+        yield Finding("warn", "failover", f"agents that are too old to learn the servers' addresses: {names}; {remedy}")
 
 
 def _corrupt_rows(facts: dict[str, Any]) -> Iterator[Finding]:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
-import re
-from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from typing import NamedTuple
-from urllib.parse import quote
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from weakref import WeakKeyDictionary
 
 import grpc
 import structlog
@@ -16,9 +14,11 @@ from anyio.abc import TaskGroup
 from grpc import aio
 
 from rmctl.agent.errors import DownloadFailed, InvalidSettings, JoinRejected, NewEpoch, StreamLost
+from rmctl.agent.server.addresses import ServerAddresses, Target
 from rmctl.agent.server.identity import SERVER_NAME, TrustStore, fetch_certificate_chain
 from rmctl.agent.server.session import AgentComponents, Session
-from rmctl.api.listeners import is_loopback
+from rmctl.agent.tasks import supervised
+from rmctl.api.identify import identify
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub, BlobsStub
 from rmctl.resources.streams import WINDOW_OPTIONS
@@ -31,7 +31,7 @@ RETRY_INTERVAL_SECONDS = 9.0
 IDLE_WAIT_SECONDS = 5.0
 """How long to wait for running commands before a Hello. If a start takes longer, it is reported as starting."""
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
-SOCKET_PATH_BYTES = 107
+FIRST_PROBE_RETRY_SECONDS, MAX_PROBE_INTERVAL_SECONDS = 5.0, 600.0
 DOWNLOAD_OPTIONS = (
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
@@ -46,7 +46,7 @@ FAILOVER_OPTIONS = (
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.min_reconnect_backoff_ms", 2000),  # acts as the connect timeout
 )
-"""With several servers configured, the agent abandons an unresponsive one within five seconds."""
+"""With several addresses, the agent abandons an unresponsive one within five seconds."""
 REJECTION_CODES = frozenset({grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED})
 
 log = structlog.get_logger()
@@ -55,54 +55,22 @@ HelloFactory = Callable[[], wire.Hello]
 WelcomeCallback = Callable[[wire.Welcome], None]
 
 
-class Target(NamedTuple):
-    """A server address. `name` is the gRPC target; `host` and `port` are set if the connection uses TLS."""
-
-    name: str
-    host: str = ""
-    port: int = 0
-
-
-def target(address: str) -> Target:
-    """Parse `unix:/path`, `HOST:PORT` or `tls://HOST:PORT`. Remote hosts always use TLS. Raises InvalidSettings."""
-    if address.startswith("unix:"):
-        path = address.removeprefix("unix:").removeprefix("//")
-        if len(path.encode()) > SOCKET_PATH_BYTES:
-            raise InvalidSettings(
-                f"--server: socket path is {len(path.encode())} bytes; the limit is {SOCKET_PATH_BYTES}"
-            )
-        return Target(f"unix:{quote(path)}")  # gRPC parses this as a URI, where # starts a fragment
-    rest = address.removeprefix("tls://")
-    host, _, port = rest.rpartition(":")
-    if not host or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
-        raise InvalidSettings(f'--server: expected unix:/path or HOST:PORT, got "{address}"')
-    bare = host.strip("[]")
-    if rest == address and is_loopback(bare):
-        return Target(rest)
-    return Target(rest, bare, int(port))
-
-
-def targets(addresses: str) -> list[Target]:
-    """Parse comma-separated addresses. A socket path may itself contain commas. Raises InvalidSettings."""
-    separator = r",\s*(?=unix:|tls://|[^/,]+:\d+(?:,|$))" if addresses.startswith("unix:") else r"\s*,\s*"
-    return [target(address) for address in re.split(separator, addresses)]
-
-
 class ServerConnection:
     """Keeps the agent connected to a server.
 
     `welcome` is called after each Welcome. If the server rejects the node before the first Welcome, the agent exits;
-    later rejections are retried. `address` may be a comma-separated list of servers that share a database. The agent
-    tries them in random order and stays with the first one that responds.
+    later rejections are retried. The agent stays with the first of `addresses` that responds.
     """
 
     def __init__(
-        self, address: str, parts: AgentComponents, trust: TrustStore, hello: HelloFactory, welcome: WelcomeCallback
+        self,
+        addresses: ServerAddresses,
+        parts: AgentComponents,
+        trust: TrustStore,
+        hello: HelloFactory,
+        welcome: WelcomeCallback,
     ) -> None:
-        self._targets = deque(targets(address))
-        random.shuffle(self._targets)
-        self._options = (*OPTIONS, *FAILOVER_OPTIONS) if len(self._targets) > 1 else OPTIONS
-        self._untried = len(self._targets)
+        self._addresses = addresses
         self._trust = trust
         self._parts = parts
         self._hello = hello
@@ -110,61 +78,107 @@ class ServerConnection:
         self.session: Session | None = None
         self._was_welcomed = False
         self._session_scope: CancelScope | None = None
+        self._is_leaving_voluntarily = False
+        self._reconnect_reason = ""
+        self._can_fail_over = False
+        """Whether the session's channel has FAILOVER_OPTIONS."""
         self._delays = reconnect_delays(random.uniform)
+        self._announced: Mapping[str, str] = {}
+        self._announcement = asyncio.Event()
+        self._stream_channels: WeakKeyDictionary[aio.Channel, Target] = WeakKeyDictionary()
 
     @property
     def _target(self) -> Target:
-        return self._targets[0]
+        return self._addresses.current
 
     async def run(self) -> None:
         """Connect and reconnect until cancelled. Raises JoinRejected if the server rejects this node."""
         async with create_task_group() as work:
+            work.start_soon(supervised, self._follow_servers)
             while True:
                 log.warning("not connected; retrying", reason=await self._connect(work))
                 await sleep(self._next_server())
 
     def _next_server(self) -> float:
         """Switch to the next server and return the delay in seconds, which stays short until all have been tried."""
-        self._targets.rotate()
-        self._untried -= 1
-        if self._untried:
-            return next(reconnect_delays(random.uniform))
-        self._untried = len(self._targets)
-        return next(self._delays)
+        if self._is_leaving_voluntarily or self._addresses.advance():
+            return next(self._delays)
+        return next(reconnect_delays(random.uniform))
 
-    def reconnect(self) -> None:
-        """Reconnect in order to send a new Hello after an inventory change."""
+    def reconnect(self, reason: str = "the inventory changed; reconnecting to report it") -> None:
+        """Reconnect to the same server, which gets a new Hello."""
+        self._reconnect_reason = reason
         if self._session_scope is not None:
             self._session_scope.cancel()
+
+    def _on_servers(self, announced: Mapping[str, str]) -> None:
+        self._announced = announced
+        self._announcement.set()
+
+    async def _follow_servers(self) -> None:
+        """Probe the servers whenever they are announced, and then at growing intervals."""
+        await self._announcement.wait()
+        pause = FIRST_PROBE_RETRY_SECONDS
+        while True:
+            self._announcement.clear()
+            await self._close_dead_streams()
+            running = sum(map(bool, self._announced.values()))
+            reachable = await self._addresses.learn(self._announced, self._identify)
+            if running > 1 and not self._can_fail_over and len(self._addresses.all) > 1:
+                self.reconnect("learned the address of another server; reconnecting to enable failover")
+            elif running > 1 and self.session is not None:
+                self.session.report_reachable_servers(max(reachable, 1))
+            with move_on_after(pause if reachable < running else MAX_PROBE_INTERVAL_SECONDS):
+                await self._announcement.wait()
+            is_new = self._announcement.is_set()
+            pause = FIRST_PROBE_RETRY_SECONDS if is_new else min(2 * pause, MAX_PROBE_INTERVAL_SECONDS)
+
+    async def _close_dead_streams(self) -> None:
+        """End the streams through a server that the agent has left, unless it still responds."""
+        for previous in set(self._stream_channels.values()) - {self._target}:
+            if await self._identify(previous) is None:
+                for channel in [channel for channel, used in self._stream_channels.items() if used == previous]:
+                    self._stream_channels.pop(channel, None)
+                    await channel.close(None)
+
+    async def _identify(self, server: Target) -> str | None:
+        try:
+            return await identify(await self._channel(OPTIONS, server))
+        except (OSError, JoinRejected, InvalidSettings):
+            return None
 
     async def _connect(self, work: TaskGroup) -> str:
         """Run one session and return the reason why it ended."""
         with move_on_after(IDLE_WAIT_SECONDS):
             await self._parts.commands.wait_until_idle()
         errors: list[BaseException] = []
+        self._is_leaving_voluntarily = False
+        self._can_fail_over = len(self._addresses.all) > 1
         try:
-            new_channel = await self._channel(self._options)
+            new_channel = await self._channel((*OPTIONS, *FAILOVER_OPTIONS) if self._can_fail_over else OPTIONS)
         except OSError as unreachable:
             return f"{self._target.name}: {unreachable}"
+        except (JoinRejected, InvalidSettings) as untrusted:
+            if self._target in self._addresses.configured:
+                raise
+            return f"{self._target.name}: {untrusted}"
         async with new_channel as channel:
             with CancelScope() as self._session_scope:
                 try:
-                    self.session = Session(self._parts, work, self._hello(), self._on_welcome)
+                    self.session = Session(self._parts, work, self._hello(), self._on_welcome, self._on_servers)
                     await self.session.run(AgentsStub(channel))
                 except* (StreamLost, grpc.RpcError) as group:
                     errors.extend(_leaves(group))
             if self._session_scope.cancelled_caught:
-                return "the inventory changed; reconnecting to report it"
+                self._is_leaving_voluntarily = True
+                return self._reconnect_reason
+        is_first_contact = not self._was_welcomed and self._target in self._addresses.configured
         for error in errors:
             if isinstance(error, NewEpoch):
                 self._delays = reconnect_delays(random.uniform)
-            if isinstance(error, aio.AioRpcError) and error.code() in REJECTION_CODES and not self._was_welcomed:
+            if isinstance(error, aio.AioRpcError) and error.code() in REJECTION_CODES and is_first_contact:
                 raise JoinRejected(f"{error.code().name}: {error.details()}")
-        if (
-            not self._was_welcomed
-            and not self._target.host
-            and await to_thread.run_sync(_expects_tls, self._target.name)
-        ):
+        if is_first_contact and not self._target.host and await to_thread.run_sync(_expects_tls, self._target.name):
             raise InvalidSettings(f"--server: {self._target.name} requires TLS: use --server tls://{self._target.name}")
         return "; ".join(_describe(error) for error in errors)
 
@@ -181,11 +195,14 @@ class ServerConnection:
 
     async def dial_for_stream(self) -> aio.Channel:
         """Raises OSError and JoinRejected."""
-        return await self._channel((*DOWNLOAD_OPTIONS, *WINDOW_OPTIONS))
+        server = self._target
+        channel = await self._channel((*DOWNLOAD_OPTIONS, *WINDOW_OPTIONS), server)
+        self._stream_channels[channel] = server
+        return channel
 
-    async def _channel(self, options: Sequence[tuple[str, int]]) -> aio.Channel:
+    async def _channel(self, options: Sequence[tuple[str, int]], server: Target | None = None) -> aio.Channel:
         """Open a channel. Raises OSError if the server is unreachable, and JoinRejected if its CA does not match."""
-        name, host, port = self._target
+        name, host, port = server or self._target
         if not host:
             return aio.insecure_channel(name, options=options)
         credentials = await to_thread.run_sync(self._trust.credentials, host, port)
@@ -193,7 +210,7 @@ class ServerConnection:
 
     def _on_welcome(self, welcome: wire.Welcome) -> None:
         self._was_welcomed = True
-        self._untried = len(self._targets)
+        self._addresses.settle()
         self._delays = reconnect_delays(random.uniform, retry_interval_seconds(welcome.fence_seconds))
         self._welcome(welcome)
 

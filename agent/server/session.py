@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from asyncio import CancelledError, InvalidStateError, current_task
-from collections.abc import Awaitable, Callable, Container, Iterable
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
@@ -64,8 +64,15 @@ class Session:
     """One connection. Commands run in the task group `work`, so that they survive a broken connection."""
 
     def __init__(
-        self, parts: AgentComponents, work: TaskGroup, hello: wire.Hello, joined: Callable[[wire.Welcome], None]
+        self,
+        parts: AgentComponents,
+        work: TaskGroup,
+        hello: wire.Hello,
+        joined: Callable[[wire.Welcome], None],
+        announced: Callable[[Mapping[str, str]], None],
     ) -> None:
+        self._on_servers = announced
+        self._reachable_servers = 0
         self._parts = parts
         self._work = work
         self._hello = hello
@@ -119,6 +126,10 @@ class Session:
             self._parts.outbox.notify()
             await self._leaving.wait()
 
+    def report_reachable_servers(self, count: int) -> None:
+        """Send the count with the next heartbeat."""
+        self._reachable_servers = count
+
     @property
     def has_promise(self) -> bool:
         return bool(self._promised_pace) and not self._closed
@@ -158,7 +169,9 @@ class Session:
                     ranks=ranks,
                     hosts_without_backend=hosts,
                     pace_seconds=self._pace,
+                    reachable_servers=self._reachable_servers,
                 )
+                self._reachable_servers = 0
                 if (usage := self._parts.supervisor.usage.take()) is not None:
                     heartbeat.usage.CopyFrom(usage)
                 heartbeat.kept.extend(self._directories_to_check())
@@ -295,6 +308,8 @@ class Session:
             self._adopt_pace(ack.pace_seconds)
             if self._notice is not None and ack.heartbeat >= self._notice[0]:
                 self._parts.outbox.acknowledge_notice(self._notice[1])
+        if ack.servers:
+            self._on_servers(dict(ack.servers))
         if ack.seq:
             self._acknowledge_reports(ack.seq)
         if ack.unneeded_images:

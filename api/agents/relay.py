@@ -20,19 +20,22 @@ from pydantic import BaseModel, ConfigDict
 
 from rmctl.api.agents.service import MAX_MESSAGE_BYTES
 from rmctl.api.certificate_authority import SERVER_NAME
+from rmctl.api.identify import identify
 from rmctl.api.listeners import listener
 from rmctl.controllers.providers.agent_commands import CloseStream, Command, ExecJob, OpenStream, PullImage, ReadOutput
 from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.resources.canonical_json import without
 from rmctl.resources.records.effect import Applied, ApplyResult, Unknown
 from rmctl.resources.streams import WINDOW_OPTIONS
-from rmctl.store.cluster import servers, streams
-from rmctl.store.errors import Failed
+from rmctl.store.cluster import roster, servers, streams
+from rmctl.store.cluster.roster import Member
+from rmctl.store.errors import Failed, StoreError
 from rmctl.store.store import Store
 
 SERVICE = "rmctl.server.v1.Servers"
 TIMEOUT_MARGIN_SECONDS = 2.0
 MAX_CONCURRENT_CALLS = 64
+PEER_POLL_SECONDS = 1.0
 OPTIONS = (
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.use_local_subchannel_pool", 1),
@@ -80,6 +83,7 @@ class Relay:
         self._token = token
         self._ca = ca
         self._limiter = anyio.CapacityLimiter(MAX_CONCURRENT_CALLS)
+        self._read_limiter = anyio.CapacityLimiter(1)
 
     def handler(self) -> grpc.GenericRpcHandler[bytes, bytes]:
         """Return the gRPC handler to register on the agent listeners."""
@@ -111,6 +115,33 @@ class Relay:
     def dial_for_stream(self, address: str) -> aio.Channel:
         channel: aio.Channel = self._dial(address, aio, (*OPTIONS, *WINDOW_OPTIONS))
         return channel
+
+    async def find_problem(self, peer: Member) -> str:
+        """Return why the peer cannot be reached at its address, or an empty string."""
+        responder = await identify(self._dial(peer.address, aio))
+        if responder is None:
+            return "no response"
+        return "" if responder == peer.id else "another server responds there"
+
+    async def await_loss(self, peer_id: str, node: str | None) -> str:
+        """Wait until a stream through the peer is beyond hope, and return why.
+
+        That is when the peer's lease has ended, or `node` has left the peer for another server and the peer does not
+        respond. Nodes also leave healthy servers, whose streams continue.
+        """
+        while True:
+            await anyio.sleep(PEER_POLL_SECONDS)
+            with suppress(StoreError):  # a stream outlasts an outage of the database
+                peer, owner = await to_thread.run_sync(self._look_up, peer_id, node, limiter=self._read_limiter)
+                if peer is None:
+                    return "the other server is no longer running"
+                if owner not in (None, peer_id) and await self.find_problem(peer):
+                    return f"{node} has left server {peer.name}, which is not responding"
+
+    def _look_up(self, peer_id: str, node: str | None) -> tuple[Member | None, str | None]:
+        with self._store.read() as tx:
+            peer = next((member for member in roster.list_running(tx) if member.id == peer_id), None)
+            return peer, None if node is None else streams.find_server(tx, node)
 
     def _dial(self, address: str, api: Any = grpc, options: Sequence[tuple[str, object]] = OPTIONS) -> Any:
         if address.startswith("unix:"):

@@ -34,7 +34,7 @@ from rmctl.resources.records.requests import without_requests
 from rmctl.resources.records.task_report import SlotProgress, TaskOutput
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, job_usage, nodes, pauses, queue, resources
-from rmctl.store.cluster import streams
+from rmctl.store.cluster import roster, streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten, StateChanged
@@ -149,6 +149,9 @@ class AgentFacts:
 
     def hosts_without_backend(self, node: str, hosts: tuple[str, ...]) -> None:
         self._store.write(lambda tx: _update_facts(tx, node, hosts_without_backend=hosts))
+
+    def reachable_servers(self, node: str, count: int) -> None:
+        self._store.write(lambda tx: roster.set_dependent(tx, node, is_dependent=count == 1))
 
     def add_samples(self, node: str, samples: bytes) -> None:
         """Queue a node's usage samples, without blocking. They are stored with the next heartbeats."""

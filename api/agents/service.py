@@ -7,7 +7,7 @@ import math
 import os
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -104,12 +104,15 @@ def build(
     *,
     heartbeat_seconds: float = HEARTBEAT_SECONDS,
     machine_token: Callable[[str], str] | None = None,
+    announced_addresses: Callable[[], Mapping[str, str]] = dict,
 ) -> AgentService:
     """Build the service on top of a store, wired up as in the server."""
     facts = AgentFacts(
         store, lambda node, directory: connections.notify(node, forget_command(directory)), machine_token
     )
-    service = AgentService(facts, connections, heartbeat_seconds=heartbeat_seconds)
+    service = AgentService(
+        facts, connections, heartbeat_seconds=heartbeat_seconds, announced_addresses=announced_addresses
+    )
     if store.server:
         store.subscribe(partial(follow_servers, store.server, connections, service.resync))
     return service
@@ -147,7 +150,9 @@ class AgentService:
         *,
         heartbeat_seconds: float = HEARTBEAT_SECONDS,
         now: Callable[[], float] = time.time,
+        announced_addresses: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
+        self._announced_addresses = announced_addresses
         self._facts = facts
         self._connections = connections
         self._heartbeat_seconds = heartbeat_seconds
@@ -374,6 +379,11 @@ class AgentService:
             await self._write(self._facts.ranks, node, parse_ranks(heartbeat.ranks))
         if heartbeat.HasField("hosts_without_backend"):
             await self._write(self._facts.hosts_without_backend, node, parse_hosts(heartbeat.hosts_without_backend))
+        if heartbeat.reachable_servers:
+            await self._write(self._facts.reachable_servers, node, heartbeat.reachable_servers)
+        if (servers := self._announced_addresses()) != stream.servers:
+            ack.servers.update(servers)
+            stream.servers = servers
         await self._heartbeats.store(node)
         if (pace := heartbeat.pace_seconds) != stream.pace_seconds and 0 <= pace < math.inf:
             await self._write(self._facts.pace, node, pace)
@@ -481,6 +491,8 @@ class _Stream:
         self._write_lock = asyncio.Lock()
         self.waiting_since: float | None = None
         self.pace_seconds = 0.0
+        self.servers: Mapping[str, str] = {}
+        """The servers that were last announced to the agent."""
         self.failed = False
         self._stored = 0
         """The sequence number of the last stored report."""

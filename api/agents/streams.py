@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 import anyio
 import grpc
+import structlog
 from anyio import to_thread
 from grpc import aio
 
@@ -30,6 +31,7 @@ from rmctl.store.cluster import servers
 from rmctl.store.errors import StoreError
 from rmctl.store.store import Store
 
+log = structlog.get_logger("rmctl.agents")
 TICKET_SECONDS = 10.0
 CLOSE_ATTEMPTS = 10
 CLOSE_RETRY_SECONDS = 3.0
@@ -37,6 +39,14 @@ MAX_CONCURRENT_CALLS = 32
 INVALID_TICKET = "the ticket has expired, has already been used, or was issued to another node"
 Send = Callable[[str, OpenStream | CloseStream, float], ApplyResult]
 Context = aio.ServicerContext[bytes, bytes]
+
+
+class Peers(Protocol):
+    """The other servers; see `Relay`."""
+
+    def dial_for_stream(self, address: str) -> aio.Channel: ...
+
+    async def await_loss(self, peer_id: str, node: str | None) -> str: ...
 
 
 @dataclass
@@ -47,14 +57,12 @@ class _Ticket:
 
 
 class Switchboard:
-    """The `Streams` service. `dial` opens a channel to another server's address."""
+    """The `Streams` service. `peers` is None if the store is not shared."""
 
-    def __init__(
-        self, store: Store, send: Send, dial: Callable[[str], aio.Channel] | None, heartbeat_seconds: float
-    ) -> None:
+    def __init__(self, store: Store, send: Send, peers: Peers | None, heartbeat_seconds: float) -> None:
         self._store = store
         self._send = send
-        self._dial = dial
+        self._peers = peers
         self.ping_seconds = min(heartbeat_seconds, PING_SECONDS)
         self.limit = RateLimit(0)
         """The rate that moves share with the streams of clients."""
@@ -109,15 +117,36 @@ class Switchboard:
         if key in self._tickets and self._tickets[key].node == node:
             ticket = self._tickets.pop(key)
             ticket.call.set_result(call)
-            await ticket.released.wait()
-        elif address and self._dial is not None and not metadata.get("forwarded"):
-            async with self._dial(address) as channel:
-                await _splice(call, attach(channel, key, credential, forwarded=True))
+            with self._following(call, metadata.get("forwarded", ""), node):
+                await ticket.released.wait()
+        elif address and self._peers is not None and not metadata.get("forwarded"):
+            async with self._peers.dial_for_stream(address) as channel:
+                onward = attach(channel, key, credential, forwarded_by=self._store.server)
+                with self._following(onward, key.rpartition("/")[0]):
+                    await _splice(call, onward)
         else:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, INVALID_TICKET)
         if call.is_writing or call.is_broken:
             await self._close(node, key)
         return None
+
+    @contextmanager
+    def _following(self, call: AgentCall, peer_id: str, node: str | None = None) -> Iterator[None]:
+        """End a call to or from another server when that server fails. A hung server closes no connection."""
+        if self._peers is None or not peer_id:
+            yield
+            return
+
+        async def follow(peers: Peers) -> None:
+            reason = await peers.await_loss(peer_id, node)
+            log.warning("ending a forwarded stream", reason=reason)
+            call.abandon(reason)
+
+        task = asyncio.create_task(follow(self._peers))
+        try:
+            yield
+        finally:
+            task.cancel()
 
     async def _pull(self, target: AgentCall, node: str, effect: str) -> None:
         """Connect a move's target to its source. The target repeats its call if this one ends without a status."""

@@ -32,6 +32,7 @@ from rmctl.api.http.operations.hold import HoldRoutes
 from rmctl.api.http.operations.interruptions import InterruptionRoutes
 from rmctl.api.http.operations.job_control import JobControlRoutes
 from rmctl.api.http.operations.join_tokens import JoinTokenRoutes
+from rmctl.api.http.operations.members import MemberRoutes
 from rmctl.api.http.operations.promotion import PromotionRoutes
 from rmctl.api.http.operations.pulls import PullRoutes
 from rmctl.api.http.operations.reconcile import ReconcileRoutes
@@ -99,6 +100,7 @@ def build(services: Services) -> Starlette:
 
     routes = [
         *ServerRoutes(services, threads, hub).routes(),
+        *MemberRoutes(services, threads).routes(),
         *JoinTokenRoutes(services, threads).routes(),
         *UserRoutes(services, threads).routes(),
         *access_reviews.routes(),

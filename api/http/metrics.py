@@ -22,7 +22,7 @@ from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import to_display_name
 from rmctl.store import changes, effects, pauses, queue, resources
-from rmctl.store.cluster import servers
+from rmctl.store.cluster import roster, servers
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import backups
 from rmctl.store.notifications import EffectFinished, EventRecorded, Reserved, ResourceWritten
@@ -201,6 +201,9 @@ def store_metrics(tx: Tx, lines: StatusSnapshot) -> Iterator[Metric]:
     yield GaugeMetricFamily("rm_held", "1 if effects are paused.", value=float(pauses.find_hold(tx) is not None))
     running = len(servers.list_live(tx)) if tx.server else 1
     yield GaugeMetricFamily("rm_servers", "Running servers that share this store.", value=running)
+    yield GaugeMetricFamily(
+        "rm_servers_lost", "Lost servers that have not been removed.", value=len(roster.list_lost(tx))
+    )
     backup = backups.last(tx)
     at = 0.0 if backup is None else float(backup["at"])
     yield GaugeMetricFamily("rm_last_backup_seconds", "Unix time of the latest verified backup.", value=at)

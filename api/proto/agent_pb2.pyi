@@ -763,11 +763,14 @@ class Heartbeat(_message.Message):
     PACE_SECONDS_FIELD_NUMBER: _builtins.int
     RANKS_FIELD_NUMBER: _builtins.int
     HOSTS_WITHOUT_BACKEND_FIELD_NUMBER: _builtins.int
+    REACHABLE_SERVERS_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     pace_seconds: _builtins.float
     """The interval from `Ack.pace_seconds`, once the agent keeps to it. An agent that is about to exit sends 0, unless
     its machine is shutting down.
     """
+    reachable_servers: _builtins.int
+    """How many of several running servers the agent can reach, if it has a new result. Otherwise 0."""
     @_builtins.property
     def images(self) -> Global___Images:
         """Set if the node's images have changed since they were last reported in a Hello or heartbeat."""
@@ -808,10 +811,11 @@ class Heartbeat(_message.Message):
         pace_seconds: _builtins.float = ...,
         ranks: Global___Ranks | None = ...,
         hosts_without_backend: Global___Hosts | None = ...,
+        reachable_servers: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "images", b"images", "ranks", b"ranks", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "images", b"images", "kept", b"kept", "pace_seconds", b"pace_seconds", "ranks", b"ranks", "removable_images", b"removable_images", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "images", b"images", "kept", b"kept", "pace_seconds", b"pace_seconds", "ranks", b"ranks", "reachable_servers", b"reachable_servers", "removable_images", b"removable_images", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2547,12 +2551,33 @@ Global___Forget: _TypeAlias = Forget  # noqa: Y015
 class Ack(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ServersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SEQ_FIELD_NUMBER: _builtins.int
     HEARTBEAT_FIELD_NUMBER: _builtins.int
     LOG_TAIL_FIELD_NUMBER: _builtins.int
     UNNEEDED_IMAGES_FIELD_NUMBER: _builtins.int
     GONE_FIELD_NUMBER: _builtins.int
     PACE_SECONDS_FIELD_NUMBER: _builtins.int
+    SERVERS_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     """Every report up to this sequence number has been stored."""
     heartbeat: _builtins.int
@@ -2569,6 +2594,12 @@ class Ack(_message.Message):
     def gone(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobFolder]:
         """The entries of `Heartbeat.kept` whose jobs were deleted. The agent removes their data."""
 
+    @_builtins.property
+    def servers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """With `heartbeat`: the servers that share the database, if they have changed since the last Ack of this stream. Maps
+        each address to the ID with which its server responds to `Identify`, or to "" if that server is not running.
+        """
+
     def __init__(
         self,
         *,
@@ -2578,10 +2609,11 @@ class Ack(_message.Message):
         unneeded_images: _abc.Iterable[_builtins.str] | None = ...,
         gone: _abc.Iterable[Global___JobFolder] | None = ...,
         pace_seconds: _builtins.float = ...,
+        servers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["gone", b"gone", "heartbeat", b"heartbeat", "log_tail", b"log_tail", "pace_seconds", b"pace_seconds", "seq", b"seq", "unneeded_images", b"unneeded_images"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gone", b"gone", "heartbeat", b"heartbeat", "log_tail", b"log_tail", "pace_seconds", b"pace_seconds", "seq", b"seq", "servers", b"servers", "unneeded_images", b"unneeded_images"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -54,6 +54,12 @@ def parse_address(text: str) -> Address:
     return Address(scheme, host, int(match[2]))
 
 
+def parse_addresses(text: str) -> list[Address]:
+    """Parse the comma-separated addresses of servers that share a database. A socket path may contain commas."""
+    separator = r",\s*(?=unix:|https?://)" if text.startswith(("unix:", "/")) else r"\s*,\s*"
+    return list(dict.fromkeys(map(parse_address, re.split(separator, text))))
+
+
 def data_directory() -> Path:
     """Return the default data directory: `RM_DATA` if set, otherwise `rmctl` under the user's state directory."""
     override = os.environ.get("RM_DATA")

@@ -184,7 +184,7 @@ def _jobs_of(session: Session, bundle: str, *, manual: bool) -> list[Target]:
 
 def table_client(session: Session) -> TableClient:
     """Return a TableClient for the session's server, with a separate connection."""
-    client = TableClient(session.client.address, session.client.credentials)
+    client = TableClient(session.client.addresses, session.client.credentials)
     client.printed_warnings = session.client.printed_warnings
     client.server = session.client.server
     return client

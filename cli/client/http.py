@@ -12,7 +12,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Generator, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from email.message import Message
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection, RemoteDisconnected
 from io import BufferedReader, BytesIO
@@ -105,18 +105,21 @@ class ServerFacts:
 
 
 class Client:
-    """A client for one server. Requests share a connection; each stream opens its own."""
+    """A client for one server, or for several that share a database.
+
+    Requests share a connection; each stream opens its own. A new connection goes to the first server that is ready.
+    """
 
     def __init__(
         self,
-        address: Address,
+        address: Address | list[Address],
         access: ClientCredentials = ClientCredentials(),
         keepalive_seconds: float = KEEPALIVE_SECONDS,
         now: Callable[[], float] = time.time,
     ) -> None:
         """Over TCP, request a keepalive after `keepalive_seconds` of idle time, to avoid load balancer timeouts."""
         self._keepalive_seconds = keepalive_seconds
-        self.address = address
+        self.addresses = address if isinstance(address, list) else [address]
         self.credentials = access
         self._connection: HTTPConnection | None = None
         self._now = now  # a monotonic clock would miss the time that a laptop spends suspended
@@ -128,6 +131,10 @@ class Client:
         self.printed_warnings: set[str] = set()
         """Shared by the clients of one command, so that each warning is printed once."""
         self.extra_headers: dict[str, str] = {}
+
+    @property
+    def address(self) -> Address:
+        return self.addresses[0]
 
     def get(self, path: str, query: Mapping[str, str] | None = None) -> Document:
         return self.send("GET", path, query=query)
@@ -293,6 +300,15 @@ class Client:
                 self.close()
                 if method not in ("GET", "HEAD"):
                     raise self._connection_lost(error) from None
+        if method in ("GET", "HEAD") and len(self.addresses) > 1:
+            with suppress(_ServerLost):
+                return self._request_on_new_shared(method, target, body, content_type, timeout_seconds)
+        return self._request_on_new_shared(method, target, body, content_type, timeout_seconds)
+
+    def _request_on_new_shared(
+        self, method: str, target: str, body: object, content_type: str, timeout_seconds: float
+    ) -> HTTPResponse:
+        self.close()
         self._connection = self._connect()
         if self._connection.sock is not None:
             self._connection.sock.settimeout(timeout_seconds)
@@ -345,10 +361,35 @@ class Client:
             return False
 
     def _connection_lost(self, error: Exception) -> Unreachable:
-        return Unreachable(messages.LOST.format(address=self.address, why=describe_connection_error(error)))
+        return _ServerLost(messages.LOST.format(address=self.address, why=describe_connection_error(error)))
 
     def _connect(self) -> HTTPConnection:
-        scheme, host, port = self.address
+        """Connect to the first server that is ready, or else to one that responds, which will say what is wrong."""
+        if len(self.addresses) == 1:
+            return self._connect_to(self.address)
+        unready, errors = [], []
+        for address in tuple(self.addresses):
+            try:
+                connection = self._connect_to(address)
+                is_ready = _check_readiness(connection, address)
+            except Unreachable as error:
+                errors.append(error)
+                continue
+            if is_ready:
+                self._prefer(address)
+                return connection
+            connection.close()
+            unready.append(address)
+        if not unready:
+            raise Unreachable("; ".join(error.message for error in errors), hint=errors[0].hint)
+        self._prefer(unready[0])
+        return self._connect_to(unready[0])
+
+    def _prefer(self, address: Address) -> None:
+        self.addresses[:] = sorted(self.addresses, key=lambda other: other != address)
+
+    def _connect_to(self, address: Address) -> HTTPConnection:
+        scheme, host, port = address
         connection: HTTPConnection
         if scheme == "unix":
             connection = UnixConnection(host)
@@ -360,20 +401,20 @@ class Client:
         try:
             connection.connect()
         except ssl.SSLCertVerificationError as error:
-            text = messages.NOT_TRUSTED.format(address=self.address, why=error.verify_message)
+            text = messages.NOT_TRUSTED.format(address=address, why=error.verify_message)
             name_mismatch = error.verify_code in NAME_MISMATCH
             hint = NAME_HINT.format(host=host.strip("[]")) if name_mismatch else messages.AUTHORITY_HINT
             raise Unreachable(text, hint=hint) from None
         except ssl.SSLError as error:
             text = (
-                messages.NOT_TLS.format(address=self.address)
+                messages.NOT_TLS.format(address=address)
                 if "WRONG_VERSION" in str(error)
                 else describe_connection_error(error)
             )
             raise Unreachable(text) from None
         except OSError as error:
-            reason = messages.UNREACHABLE.format(address=self.address, why=describe_connection_error(error))
-            failure = Unreachable(reason, hint=_connection_hint(self.address, error))
+            reason = messages.UNREACHABLE.format(address=address, why=describe_connection_error(error))
+            failure = Unreachable(reason, hint=_connection_hint(address, error))
             failure.errno = error.errno
             raise failure from None
         if connection.sock is not None:
@@ -465,8 +506,27 @@ class Client:
         return document
 
 
+class _ServerLost(Unreachable):
+    """The connection broke, and the server may have received the request."""
+
+
 class _ConnectionClosed(Unreachable):
     """The server closed the connection without responding. This is normal for a reused connection."""
+
+
+def _check_readiness(connection: HTTPConnection, address: Address) -> bool:
+    """Ask before sending a request that cannot be repeated: a hung server accepts connections. Raises Unreachable."""
+    try:
+        connection.sock.settimeout(CONNECT_TIMEOUT_SECONDS)
+        connection.request("GET", "/readyz")
+        with connection.getresponse() as response:
+            response.read()
+    except (OSError, HTTPException) as error:
+        connection.close()
+        raise Unreachable(messages.UNREACHABLE.format(address=address, why=describe_connection_error(error))) from None
+    if connection.sock is not None:
+        connection.sock.settimeout(RESPONSE_TIMEOUT_SECONDS)
+    return response.status == 200
 
 
 def _target(path: str, query: Mapping[str, str] | None) -> str:

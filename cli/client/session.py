@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Self
 
 from rmctl.cli import messages
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import Address, default_address, parse_address
+from rmctl.cli.client.address import Address, default_address, parse_addresses
 from rmctl.cli.client.contexts import CREDENTIAL_ENV_VARS, Context, find_context
 from rmctl.cli.client.kinds import JOB, KindName, resolve_kind
 from rmctl.cli.errors import ApiStatusError, Stalled, TimedOut, UsageError
@@ -47,9 +47,14 @@ class Session:
     def context(self) -> Context:
         return find_context(self.flags.context)
 
-    @cached_property
+    @property
     def address(self) -> Address:
-        """The server's address.
+        """The address of the server in use."""
+        return self.addresses[0]
+
+    @cached_property
+    def addresses(self) -> list[Address]:
+        """The servers' addresses. The session's clients share the list, and move the one in use to its front.
 
         In order of precedence: --server, RMCTL_SERVER, the context, and the default socket. RMCTL_SERVER is ignored if
         --context is given.
@@ -58,7 +63,7 @@ class Session:
         if server is None and self.flags.context is None:
             server = os.environ.get("RMCTL_SERVER")
         server = server or self.context.server
-        return parse_address(server) if server else default_address()
+        return parse_addresses(server) if server else [default_address()]
 
     @cached_property
     def project(self) -> str:
@@ -114,12 +119,12 @@ class Session:
 
         context = self.context if self._may_use_context_credentials() else Context()
         credentials = {key: os.environ.get(name) or getattr(context, key) for key, name in CREDENTIAL_ENV_VARS.items()}
-        return Client(self.address, ClientCredentials(**credentials))
+        return Client(self.addresses, ClientCredentials(**credentials))
 
     def for_thread(self) -> Session:
         """Return a session with its own connection, which shares this one's warnings and knowledge of the server."""
         session = Session(self.flags)
-        session.context, session.address = self.context, self.address
+        session.context, session.addresses = self.context, self.addresses
         session.client.printed_warnings = self.client.printed_warnings
         session.client.server = self.client.server
         return session
@@ -127,10 +132,12 @@ class Session:
     def _may_use_context_credentials(self) -> bool:
         """Return True if the context's credentials may be sent to the server.
 
-        They are sent only if --context was given, or if the server is the one configured in the context.
+        They are sent only if --context was given, or if the context lists every server in use.
         """
         server = self.context.server
-        return self.flags.context is not None or (bool(server) and parse_address(str(server)) == self.address)
+        return self.flags.context is not None or (
+            bool(server) and set(self.addresses) <= set(parse_addresses(str(server)))
+        )
 
     def kind(self, word: str) -> KindName:
         """Resolve a kind's name. `KIND/JOB`, with a job's wire name, resolves to `job` if that job exists."""

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import Address, parse_address
+from rmctl.cli.client.address import Address, parse_addresses
 from rmctl.cli.client.contexts import contexts_file, read_token, write_private
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import ApiStatusError, BadEnvironment, UsageError
@@ -185,7 +185,7 @@ def add(
     """Add a context: a named server address and its credentials."""
     session: Session = context.obj
     session.output()
-    parse_address(address)
+    parse_addresses(address)
     entry: dict[str, str] = {"server": address}
     if default_project:
         entry["project"] = default_project

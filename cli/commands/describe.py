@@ -11,10 +11,12 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch_summaries
 from rmctl.cli.client.kinds import find_kind
+from rmctl.cli.client.members import named_servers
 from rmctl.cli.client.name_lookup import find_targets, resolve_targets
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.commands.events import event_lines, fetch_events
+from rmctl.cli.commands.members import explain_servers
 from rmctl.cli.commands.records import effect_cells, run_cells
 from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.output.formats import emit
@@ -81,6 +83,8 @@ def why(
     """Explain the current state of a resource. Every suggestion has been checked by the scheduler."""
     session: Session = context.obj
     output_format = session.output("json", "yaml")
+    if servers := named_servers(session, what):
+        return explain_servers(session, servers, output_format)
     for index, target in enumerate(resolve_targets(session, what, "why")):
         report = _get_report(session, target)
         if output_format:

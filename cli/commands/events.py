@@ -10,11 +10,14 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.kinds import NODE
+from rmctl.cli.client.members import named_servers
 from rmctl.cli.client.name_lookup import find_target
 from rmctl.cli.client.outages import Outage
 from rmctl.cli.client.projects import all_projects_with_name_error, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target
+from rmctl.cli.errors import UsageError
 from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import on_terminal, out_lines, print_info
@@ -26,6 +29,8 @@ from rmctl.resources.records.messages import shortened
 
 MIN_COLUMN_WIDTHS = (4, 7, 20)
 """Minimum column widths for lines that are printed one at a time."""
+SERVER = Target(NODE._replace(name="server", plural="servers"), "server")
+"""The subject of the events that are not about a resource."""
 Event = dict[str, Any]
 
 
@@ -43,7 +48,7 @@ def events(
     session: Session = context.obj
     output_format = session.output("json", "yaml", "jsonpath")
     words = [whose] if whose else what or []
-    target = find_target(session, words, may_be_absent=True) if words else None
+    target = _find_subject(session, words) if words else None
     if target and all_projects:
         raise all_projects_with_name_error()
     project = ALL_PROJECTS if all_projects else ""
@@ -74,6 +79,15 @@ def events(
             )
         )
     return 0
+
+
+def _find_subject(session: Session, words: Sequence[str]) -> Target:
+    servers = named_servers(session, words)
+    if servers == [SERVER.name]:
+        return SERVER
+    if servers:
+        raise UsageError("all servers share one list of events", hint=session.command("events --for", SERVER))
+    return find_target(session, words, may_be_absent=True)
 
 
 def _print_new_events(session: Session, target: Target | None, limit: int, project: str) -> int:
@@ -137,6 +151,8 @@ def stream_events(
 def _query(session: Session, target: Target | None, limit: int, project: str = "") -> dict[str, str]:
     if project == ALL_PROJECTS:
         return {"limit": str(limit)}
+    if target == SERVER:
+        return {"for": str(SERVER), "limit": str(limit)}
     query = {"project": project or session.project, "limit": str(limit)}
     if target is not None:
         query["for"] = f"{target.kind.name}/{target.name}"

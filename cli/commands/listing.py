@@ -14,6 +14,7 @@ from rmctl.cli.client.fetching import (
 )
 from rmctl.cli.client.incidents import Explained, explain_problems
 from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, find_kind
+from rmctl.cli.client.members import SERVERS, has_custom_servers, lost_servers
 from rmctl.cli.client.projects import all_projects_with_name_error, other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, targets
@@ -30,8 +31,6 @@ MAX_CAUSES = 5
 MISSING = (2, 0.0, "")
 """Sort key that places resources without the field last."""
 RECORDS = ("effects", "effect", "queue", "runs", "run")
-SERVERS = ("servers", "server")
-"""The names that list servers, unless a custom kind has the same name."""
 
 
 def list_resources(
@@ -56,8 +55,8 @@ def list_resources(
         from rmctl.cli.commands.records import show_records
 
         return show_records(session, what, output_format, all_projects=all_projects)
-    if what[0].lower() in SERVERS and not any(kind.plural == "servers" for kind in served_kinds(session)):
-        from rmctl.cli.commands.server import list_servers
+    if what[0].lower() in SERVERS and not has_custom_servers(session):
+        from rmctl.cli.commands.members import list_servers
 
         if watch or selector or fields or sort_by or problems:
             raise UsageError("servers are not resources: only -o and --no-headers apply to them")
@@ -98,7 +97,8 @@ def list_resources(
         ]
 
     finished = sum(summary.health.is_finished for summary in results)
-    results = select(results)
+    lists_all_problems = problems and not query and what[0].lower() in ALL_KINDS_ALIASES
+    results = select(results) + (lost_servers(session) if lists_all_problems else [])
     if sort_by:
         results = _sorted(results, sort_by)
     if output_format in ("", "wide"):

@@ -13,15 +13,15 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import ApiStatusError, CliError, TimedOut, Unreachable, UsageError
+from rmctl.cli.errors import CliError, TimedOut, Unreachable, UsageError
 from rmctl.cli.output.durations import parse_duration
-from rmctl.cli.output.formats import as_list, emit
+from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import table_lines
-from rmctl.cli.output.terminal import out, out_lines, print_info, safe
+from rmctl.cli.output.terminal import out, out_lines, print_info
 from rmctl.cli.server.store_url import STORE_HELP, store_problem
 from rmctl.cli.typer_app import SETTINGS
 from rmctl.cli.views.wire import ReferenceClock
-from rmctl.resources.durations import format_age, format_duration
+from rmctl.resources.durations import format_duration
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, context_settings=SETTINGS)
 START_TIMEOUT = "1m"
@@ -112,41 +112,6 @@ def _fetch_info(session: Session, timeout_seconds: float) -> dict[str, Any]:
         time.sleep(POLL_SECONDS)
 
 
-def list_servers(session: Session, names: list[str], output_format: str, *, headers: bool) -> int:
-    """Implement `rmctl get servers`."""
-    members = [
-        member
-        for member in session.client.get(f"{paths.SERVER}/members")["items"]
-        if not names or member["name"] in names
-    ]
-    if missing := sorted(set(names) - {member["name"] for member in members}):
-        raise ApiStatusError(404, "NotFound", f'server "{safe(missing[0])}" not found', hint="rmctl get servers")
-    if output_format == "name":
-        out_lines([safe(member["name"]) for member in members])
-    elif output_format not in ("", "wide"):
-        emit(as_list(members), output_format)
-    else:
-        clock = ReferenceClock(session.now())
-        rows = [("NAME", "STATE", "NODES", "AGE", "HEARTBEAT", "VERSION", "ADDRESS")] if headers else []
-        for member in members:
-            age, heartbeat_age = (
-                format_age(max(clock.since(member[key]) or 0, 0)) for key in ("startedAt", "renewedAt")
-            )
-            rows.append(
-                (
-                    member["name"],
-                    member["state"],
-                    str(member["nodes"]),
-                    age,
-                    heartbeat_age,
-                    member["version"],
-                    member["address"],
-                )
-            )
-        out_lines(table_lines(rows))
-    return 0
-
-
 @app.command("stop")
 def stop(
     context: typer.Context,
@@ -164,6 +129,8 @@ def stop(
     session: Session = context.obj
     timeout_seconds = parse_duration(timeout, "--timeout")
     session.output()
+    if len(session.addresses) > 1:
+        raise UsageError("cannot tell which of several servers to stop", hint="pass one address with --server")
     try:
         pid = session.client.get(paths.SERVER).get("pid")
     except Unreachable as error:

@@ -19,7 +19,8 @@ from rmctl.resources.backups import Keep
 from rmctl.resources.records import retention
 from rmctl.resources.records.copies import GOOD_TAG, describe_missing_config
 from rmctl.store import events, pauses
-from rmctl.store.cluster import servers
+from rmctl.store.cluster import roster
+from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Refused, StoreError
 from rmctl.store.maintenance import backups, epochs, scheduled_backups
@@ -32,7 +33,7 @@ RETRY_SECONDS = 600.0
 
 
 class ServerBackups:
-    """Takes the first backup immediately. Only the leader takes backups, and never while effects are paused."""
+    """Takes the first backup immediately. Only one server takes backups, and never while effects are paused."""
 
     def __init__(self, store: Store, environment: Environment, directory: Path, settings: Backup) -> None:
         self._store = store
@@ -52,7 +53,7 @@ class ServerBackups:
         settings = self._settings
         with self._store.read() as tx:
             stored, now, epoch = scheduled_backups.find(tx), tx.now, epochs.get(tx)
-            may_run = servers.is_leader(tx) and pauses.find_hold(tx) is None
+            may_run = roster.has_duty(tx, roster.BACKUP) and pauses.find_hold(tx) is None
         state = stored if stored and stored.to == settings.to else ScheduledBackups(settings.to, 0, now)
         state = state._replace(max_age_hours=settings.max_age_hours)
         if stored is None or (may_run and state != stored):
@@ -62,7 +63,7 @@ class ServerBackups:
             return None
         try:
             host = socket.gethostname()
-            # Only the leader takes backups, so a server whose backup has never ended is lost.
+            # Only one server takes backups, so a server whose backup has never ended is lost.
             lost_hosts = self._store.write(partial(scheduled_backups.add_lock_holder, host=host)) - {host}
             self._change_password(lost_hosts)
             self._open(epoch, lost_hosts, may_create=state.good_at is None)
@@ -135,3 +136,9 @@ class ServerBackups:
         self._repository.run("check", "--read-data-subset=10%")
         self._repository.run("tag", f"--add={GOOD_TAG}", json.loads(output.splitlines()[-1])["snapshot_id"])
         return verified
+
+
+def forget_unless_configured(tx: Tx) -> None:
+    """Stop expecting scheduled backups on a server without `[backup]`, unless another server has that table."""
+    if not roster.is_configured(tx, roster.BACKUP):
+        scheduled_backups.remove(tx)

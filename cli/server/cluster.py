@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,24 +15,32 @@ import structlog
 from rmctl.api.agents.relay import Relay
 from rmctl.api.certificate_authority import Authority
 from rmctl.api.listeners import Listener
+from rmctl.cli.server import fleet_settings
 from rmctl.cli.server.settings import ServerSettings
 from rmctl.cli.server.sockets import WILDCARD_ADDRESSES
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.periodic import PeriodicTask
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING
+from rmctl.resources.names import Ref
 from rmctl.resources.version import VERSION
-from rmctl.store.cluster import plaintext_secrets
+from rmctl.store import listing, nodes, queue
+from rmctl.store.cluster import plaintext_secrets, roster
 from rmctl.store.cluster.clock import DatabaseClock
 from rmctl.store.cluster.postgres.store import Limits, PostgresStore
+from rmctl.store.cluster.roster import Member
 from rmctl.store.cluster.sealed_secrets import SealedSecrets
 from rmctl.store.cluster.servers import Server
-from rmctl.store.errors import OutOfStep
+from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Failed, OutOfStep
 
 log = structlog.get_logger("rmctl.secrets")
 SECRET_FILES_SECONDS = 30.0
 MAX_LOGGED_FILES = 10
+PEER_CHECK_SECONDS = 10.0
 
 
 class DatabaseTime(Threads):
@@ -51,6 +61,7 @@ class Cluster:
         """`stop` is called, from any thread, if the server cannot continue. `failure` then holds the cause."""
         directory = settings.directory.absolute()
         self._settings = settings
+        self._scheduling = DEFAULT_SCHEDULING
         self._stop = stop
         self.failure: OutOfStep | None = None
         self.environment = DatabaseTime()
@@ -71,8 +82,22 @@ class Cluster:
     def relay(self, connections: Connections, authority: Authority | None) -> Relay:
         return Relay(self.store, connections, self.secrets.derive("\0relay"), authority.pem if authority else None)
 
+    def share_clouds(self, fleet: Fleet) -> None:
+        """Let the fleet plan with the clouds of all running servers. Call this before the membership starts."""
+        own = self._scheduling = fleet.scheduling
+
+        def follow() -> None:
+            scheduling = fleet_settings.with_clouds_of(self.membership.members, own)
+            if scheduling != fleet.scheduling:
+                with fleet.planning():
+                    fleet.scheduling = scheduling
+                with suppress(Failed):  # waiting jobs also retry by themselves
+                    self.store.write(lambda tx: _enqueue_cloud_users(tx, fleet))
+
+        self.membership.on_roster_change = follow
+
     def advertise(self, listeners: Sequence[Listener], local: Path) -> None:
-        """Publish this server's agent address to the other servers."""
+        """Join the roster, with this server's agent address and settings."""
         address = f"unix:{local}"
         if listeners:
             preferred = max(listeners, key=lambda listener: listener.tls)
@@ -80,8 +105,36 @@ class Cluster:
                 preferred._replace(host=socket.gethostname()) if preferred.host in WILDCARD_ADDRESSES else preferred
             )
             address = f"tls://{preferred.address}" if preferred.tls else preferred.address
-        self.membership.server = replace(self.membership.server, address=self._settings.peer_address or address)
-        self.membership.renew()
+        server, settings = self.membership.server, self._settings
+        duties = fleet_settings.duties_of(settings)
+        member = Member(
+            server.id,
+            server.name,
+            f"{socket.gethostname()}:{settings.directory.absolute()}",
+            server.version,
+            server.started_at,
+            address=settings.peer_address or address,
+            duties=duties,
+            settings=fleet_settings.digests_of(settings, self.secrets.derive),
+            regions={cloud: region for cloud, region in self._scheduling.regions.items() if cloud in duties},
+            agent_address=self._scheduling.agents,
+        )
+        self.membership.enroll(member)
+        self.store.write(_forget_deleted_nodes)
+
+    def announced_addresses(self) -> dict[str, str]:
+        """Return the ID of the server at each address, for agents. It is empty if that server is not running."""
+        members = sorted(self.membership.members, key=lambda member: member.state == "running")
+        return {member.address: member.id if member.state == "running" else "" for member in members}
+
+    async def check_peers(self, relay: Relay) -> None:
+        """Keep the roster informed of the running servers that this one cannot reach, until cancelled."""
+        while (own := self.membership.member) is not None:
+            peers = [member for member in self.membership.members if member.state == "running" and member.id != own.id]
+            problems = await asyncio.gather(*map(relay.find_problem, peers))
+            unreachable = {peer.id: problem for peer, problem in zip(peers, problems, strict=True) if problem}
+            self.membership.member = replace(own, unreachable=unreachable)
+            await asyncio.sleep(PEER_CHECK_SECONDS)
 
     def leave(self) -> None:
         self._cleanup.stop()
@@ -102,3 +155,15 @@ class Cluster:
     def _fail(self, error: OutOfStep) -> None:
         self.failure = error
         self._stop()
+
+
+def _enqueue_cloud_users(tx: Tx, fleet: Fleet) -> None:
+    pending = (Ref("job", job.stored_name, job.project) for job in fleet.status_index.read(tx).pending_jobs)
+    for ref in (*listing.list_refs(tx, "pool"), *pending):
+        queue.enqueue(tx, ref)
+
+
+def _forget_deleted_nodes(tx: Tx) -> None:
+    for node in roster.list_dependent(tx):
+        if nodes.facts(tx, node) is None:
+            roster.set_dependent(tx, node, is_dependent=False)

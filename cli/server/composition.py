@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import structlog
 import uvicorn
 
+from rmctl.api import identify
 from rmctl.api.agents import service
 from rmctl.api.agents.blob_downloads import BlobDownloads
 from rmctl.api.agents.streams import Switchboard
@@ -29,7 +30,7 @@ from rmctl.api.http.services import Caller, Members, ServerInfo, Services
 from rmctl.api.listeners import Listener, listener
 from rmctl.cli.commit import find_commit
 from rmctl.cli.server import experiments, members, memory
-from rmctl.cli.server.backups import ServerBackups
+from rmctl.cli.server.backups import ServerBackups, forget_unless_configured
 from rmctl.cli.server.clouds import catalog_sources, drivers
 from rmctl.cli.server.failpoints import Failpoint
 from rmctl.cli.server.settings import ServerSettings, directories
@@ -68,7 +69,6 @@ from rmctl.resources.version import VERSION
 from rmctl.store import pauses, resources
 from rmctl.store.auth.secrets import SecretFiles, any_sealed
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import scheduled_backups
 from rmctl.store.maintenance.shadowing_kinds import rename_shadowing_kinds
 from rmctl.store.specs import texts
 from rmctl.store.store import Store
@@ -132,8 +132,7 @@ class Server:
         self._secrets = cluster.secrets if cluster else _secret_files(self._store, directory / "secrets")
         self._relay = cluster.relay(self._connections, self._authority) if cluster else None
         cadence = settings.cadence
-        dial = self._relay.dial_for_stream if self._relay else None
-        self._switchboard = Switchboard(self._store, self._execute, dial, cadence.heartbeat_seconds)
+        self._switchboard = Switchboard(self._store, self._execute, self._relay, cadence.heartbeat_seconds)
         driver = AgentDriver(
             self._connections, secrets=self._secrets.value, texts=self._find_text, seconds=cadence.answer_seconds
         )
@@ -164,6 +163,8 @@ class Server:
             membership=cluster.membership if cluster else None,
             secrets=self._secrets,
         )
+        if cluster:
+            cluster.share_clouds(self._manager.fleet)
         self._survival = SurvivalSweeper(self._store, self._environment, self._manager.fleet)
         self._improvement = ImprovementSweeper(self._store, self._environment, self._manager.fleet)
         self._memory = PeriodicTask(self._environment, "memory", memory.release, memory.RELEASE_INTERVAL_SECONDS)
@@ -187,7 +188,8 @@ class Server:
             self._store,
             self._connections,
             heartbeat_seconds=settings.cadence.heartbeat_seconds,
-            machine_token=self._secrets.derive if clouds else None,
+            machine_token=self._secrets.derive if clouds or cluster else None,  # another server may have launched it
+            announced_addresses=cluster.announced_addresses if cluster else dict,
         )
 
     async def serve(self) -> None:
@@ -206,16 +208,16 @@ class Server:
         for task in (self._audit, self._catalogs, self._survival, self._improvement, self._memory):
             task.start()
         token = _listener_token(self._settings.directory) if http else ""
-        if self._backups:
-            self._backups.start()
-        else:
-            await asyncio.to_thread(self._store.write, scheduled_backups.remove)
         credentials = self._authority.grpc_credentials() if self._authority else None
         extra_handlers = [BlobDownloads(self._store).handler(), self._switchboard.handler()]
-        extra_handlers += [self._relay.handler()] if self._relay else []
+        extra_handlers += [self._relay.handler(), identify.handler(self._store.server)] if self._relay else []
         await self._agents.start([f"unix:{self.agents_socket}", *self._settings.agents], credentials, extra_handlers)
         if self._cluster:
             await asyncio.to_thread(self._cluster.advertise, self._bound_agent_listeners(), self.agents_socket)
+        if self._backups:
+            self._backups.start()
+        else:
+            await asyncio.to_thread(self._store.write, forget_unless_configured)
         services = self._services(token, http)
         app = build(services)
         undo_task = asyncio.create_task(UndoWatcher(services, app.state.threads).run())
@@ -225,6 +227,9 @@ class Server:
             server = Uvicorn(_config(login.build(services, services.members, app.state.threads), None))
             serving.append((server, asyncio.create_task(server.serve(sockets=[login_socket]))))
         renewal_task = asyncio.create_task(self._renew_certificate()) if self._authority else None
+        peers_task = None
+        if self._cluster and self._relay:
+            peers_task = asyncio.create_task(self._cluster.check_peers(self._relay))
         tune_interpreter()
         self._ready = True
         await asyncio.to_thread(self._warn_if_paused)
@@ -234,8 +239,8 @@ class Server:
         finally:
             undo_task.cancel()
             usage_task.cancel()
-            if renewal_task:
-                renewal_task.cancel()
+            for optional_task in filter(None, (renewal_task, peers_task)):
+                optional_task.cancel()
             await self._stop(app, serving)
         if self._cluster and self._cluster.failure:
             raise self._cluster.failure

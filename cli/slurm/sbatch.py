@@ -221,7 +221,7 @@ def _pack_environment(session: Session, options: Options) -> str:
     if reserved := [name for name in exported if not name or name.startswith(allocation.NODE_VARIABLES)]:
         raise options.error("export", f'"{reserved[0]}" cannot be set for a job')
     if session.flags.server or session.flags.context or "RM_DATA" in os.environ:  # the job would not find this server
-        exported["RMCTL_SERVER"] = str(session.address)
+        exported["RMCTL_SERVER"] = ",".join(map(str, session.addresses))
     packed = allocation.pack_secret(exported, os.urandom(32).hex())
     if len(packed) > MAX_SECRET_BYTES:
         problem = f"the environment exceeds {MAX_SECRET_BYTES // 1024} KiB, even when compressed"

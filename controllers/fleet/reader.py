@@ -53,7 +53,7 @@ from rmctl.store.capacity import (
     volumes,
 )
 from rmctl.store.capacity.survival import Verdict
-from rmctl.store.cluster import servers, streams
+from rmctl.store.cluster import roster, servers, streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs, scheduled_backups
 from rmctl.store.pauses import PAUSED
@@ -250,8 +250,10 @@ class FleetReader(Reader):
     def problems(self, project: str | None) -> Sequence[Problem]:
         """Return the problems in a project, or in all projects and the server, oldest first."""
         problems = self._fleet.status_index.read(self._tx).alertable_with_roots(project, self.now)
-        overdue = scheduled_backups.find_overdue(self._tx) if project is None else None
-        return problems if overdue is None else sorted([*problems, overdue], key=lambda problem: problem.since)
+        if project is not None:
+            return problems
+        of_servers = filter(None, (scheduled_backups.find_overdue(self._tx), *roster.list_problems(self._tx)))
+        return sorted([*problems, *of_servers], key=lambda problem: problem.since)
 
     def survival(self, pool: Pool) -> Verdict | None:
         return survival.find(self._tx, pool)

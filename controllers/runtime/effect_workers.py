@@ -129,13 +129,18 @@ class EffectWorkers:
             self._task.join(2 * timeout)
 
     def _claim(self, tx: Tx, limit: int) -> Sequence[EffectClaim]:
-        if pauses.find_hold(tx) is not None:
+        if not self._may_claim(tx):
             return ()
         return effects.claim(tx, self._driver.provider, limit=limit, token=self._environment.token)
 
     def _next_due(self, tx: Tx) -> float | None:
         """Return when the next effect is due, or None while effects are held. Resuming makes them due."""
-        return None if pauses.find_hold(tx) is not None else effects.next_due(tx, self._driver.provider)
+        return effects.next_due(tx, self._driver.provider) if self._may_claim(tx) else None
+
+    def _may_claim(self, tx: Tx) -> bool:
+        if self._membership is not None and self._membership.leaves_to_others(self._driver.provider):
+            return False
+        return pauses.find_hold(tx) is None
 
     def _soonest(self, notifications: Sequence[object]) -> float | None:
         provider = self._driver.provider

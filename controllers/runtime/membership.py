@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 
 import structlog
 
 from rmctl.controllers.runtime.periodic import PeriodicTask
-from rmctl.store.cluster import servers
+from rmctl.store.cluster import roster, servers
+from rmctl.store.cluster.roster import Member
 from rmctl.store.cluster.servers import LEASE_SECONDS, Server
 from rmctl.store.cluster.store import SharedStore
 from rmctl.store.db.transaction import Tx
@@ -18,6 +20,8 @@ from rmctl.store.errors import Failed
 
 log = structlog.get_logger("rmctl.servers")
 RENEW_SECONDS = 2.0
+PROVIDER_DUTIES = {"messages": roster.MAIL, "addresses": roster.AWS}
+"""The providers whose effects every server can claim, but may need settings for."""
 
 
 class Membership:
@@ -30,17 +34,34 @@ class Membership:
         self._since = self._renewed_at = -math.inf
         """The Unix times at which the lease was last acquired and last renewed."""
         self.on_renewal: Callable[[], None] = lambda: None
+        self.member: Member | None = None
+        """This server's entry on the roster, once it has enrolled. The next renewal stores a change."""
+        self.members: tuple[Member, ...] = ()
+        """The roster as of the last renewal."""
+        self.on_roster_change: Callable[[], None] = lambda: None
         self._task = PeriodicTask(environment, "membership", self.renew, RENEW_SECONDS)
 
     def start(self) -> None:
         self.renew()
         self._task.start()
 
+    def enroll(self, member: Member) -> None:
+        """Join the roster. A server does so once it is listening, so that a failed first start is no lost server."""
+        self._store.write(lambda tx: roster.enroll(tx, member))
+        self.member, self.server = member, replace(self.server, address=member.address)
+        self.renew()
+
     def stop(self) -> None:
         """Release the lease, so that other servers do not have to wait for it to expire."""
         self._task.stop()
         with suppress(Failed):
-            self._store.write(servers.leave)
+            self._store.write(self._leave)
+
+    def leaves_to_others(self, provider: str) -> bool:
+        """Return True if this server lacks settings for the provider's effects, and a running server has them."""
+        duty = PROVIDER_DUTIES.get(provider)
+        configured = [member.id for member in self.members if member.state == "running" and duty in member.duties]
+        return bool(configured) and self.server.id not in configured
 
     def covers(self, instant: float) -> bool:
         """Return True if the lease has been held continuously since `instant`, so claims made then are still valid."""
@@ -52,9 +73,13 @@ class Membership:
 
     def renew(self) -> None:
         """Renew the lease and take over from expired servers. Raises Failed if the write fails."""
-        before = self._renewed_at
-        self._since, self._renewed_at, lost = self._store.write(self._renew)
+        before, known = self._renewed_at, self.members
+        (self._since, self._renewed_at, lost), self.members = self._store.write(
+            lambda tx: (self._renew(tx), roster.refresh(tx, self.member))
+        )
         self.on_renewal()
+        if self.members != known:
+            self.on_roster_change()
         if -math.inf < before < self._since:
             log.info("reacquired the server lease", seconds_away=round(self._since - before))
         for server in lost:
@@ -69,3 +94,8 @@ class Membership:
         lost = servers.expire_overdue(tx)
         servers.trim(tx)
         return since, tx.now, lost
+
+    def _leave(self, tx: Tx) -> None:
+        servers.leave(tx)
+        if self.member is not None:
+            roster.mark_stopped(tx, self.member)

@@ -9,6 +9,13 @@ groups:
         annotations:
           summary: The rmctl server is down or not ready. Jobs keep running, but none are started or replaced.
           command: rmctl server status
+      - alert: RmctlServerLost
+        expr: max(rm_servers_lost) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Lost servers, which have neither returned nor been removed: {{ $value }}"
+          command: rmctl get servers
       - alert: RmctlBundleUnavailable
         expr: sum by (instance) (rm_resources{condition="Available", status="False"}) > 0
         for: 30s

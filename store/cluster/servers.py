@@ -18,7 +18,7 @@ from rmctl.store.db.transaction import Tx
 
 LEASE_SECONDS = 10.0
 LOST_RETENTION_SECONDS = 900.0
-"""How long a lost server stays listed, and can still catch up on the commits that it missed."""
+"""How long a lost server can still catch up on the commits that it missed."""
 _all = prepared(select(table).order_by(table.c.started_at, table.c.id))
 _put = insert(table)
 _renew = prepared(

@@ -13,6 +13,8 @@ from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import meta
 from rmctl.store.db.transaction import Tx
 
+CLUSTER_PREFIX = "cluster/"
+"""Names with this prefix describe the servers of one database, so backups omit them."""
 _find = prepared(select(meta.c.value).where(meta.c.name == bindparam("n")))
 _by_prefix = prepared(
     select(meta.c.name, meta.c.value)

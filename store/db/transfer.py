@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from sqlalchemy import Connection, Table, delete, insert, select, tuple_
 
-from rmctl.store.db.tables import blob_chunks, commits, metadata, servers, streams
+from rmctl.store.db.meta import CLUSTER_PREFIX
+from rmctl.store.db.tables import blob_chunks, commits, meta, metadata, servers, streams
 
 COPY_BATCH_SIZE = 500
 CHUNK_BATCH_SIZE = 16
@@ -18,6 +19,7 @@ def replace_rows(source: Connection, target: Connection) -> None:
     for table in metadata.sorted_tables:
         if table not in SERVER_STATE_TABLES:
             _copy(source, target, table)
+    target.execute(delete(meta).where(meta.c.name.startswith(CLUSTER_PREFIX)))
 
 
 def _copy(source: Connection, target: Connection, table: Table) -> None:

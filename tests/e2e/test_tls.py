@@ -20,7 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from grpc import aio
 
 from rmctl.agent.errors import InvalidSettings, JoinRejected
-from rmctl.agent.server.connection import target
+from rmctl.agent.server.addresses import target
 from rmctl.agent.server.identity import SERVER_NAME, TrustStore, fetch_certificate_chain
 from rmctl.api.certificate_authority import Authority
 from tests.support.cli_runs import CliResult

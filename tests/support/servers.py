@@ -47,6 +47,16 @@ class Servers:
         process.kill()
         process.wait()
 
+    def configure(self, name: str, settings: str) -> tuple[str, str]:
+        """Write a server's settings file, and return the flags that select it."""
+        path = self.fleets[name].directory / "server.toml"
+        path.write_text(settings)
+        return "--config", str(path)
+
+    def states(self, server: str) -> dict[str, str]:
+        with self.client(server) as client:
+            return {member["name"]: member["state"] for member in client.get(f"{API}/server/members").json()["items"]}
+
     def hang(self, name: str) -> None:
         self.hung[name] = self.running.pop(name)
         self.hung[name].popen.send_signal(signal.SIGSTOP)

@@ -13,7 +13,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import messages
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.operations.members import member_documents
+from rmctl.api.http.operations.members import describe_redundancy, member_documents
 from rmctl.api.http.operations.server import find_write_problem
 from rmctl.api.http.operations.spec_checks import check_specs
 from rmctl.api.http.problems import Problem, bad_request
@@ -49,6 +49,7 @@ class DiagnosisRoutes(RouteGroup):
         server = self._services.server
         if self._services.store.server:
             database["servers"] = await self._threads.read(lambda tx: member_documents(tx, server))
+            database |= await self._threads.read(describe_redundancy)
         header = {"kind": "Diagnosis", "apiVersion": "rmctl/v1", "version": server.version, "pid": server.pid}
         return messages.json_response({**header, "data": server.data, **database, **self._count_secrets(content)})
 

@@ -1,35 +1,132 @@
-"""Lists the servers that share the store, for `rmctl get servers`."""
+"""Lists, explains and removes the servers that share the store, and checks their redundancy for `rmctl doctor`."""
 
 from __future__ import annotations
 
 import socket
+from collections import defaultdict
+from collections.abc import Sequence
+from shlex import quote
 
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from rmctl.api.http import audit, messages
+from rmctl.api.http.envelope import printable
+from rmctl.api.http.problems import conflict, not_found
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import ServerInfo
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.names import Ref
 from rmctl.store import nodes
-from rmctl.store.cluster import servers, streams
-from rmctl.store.cluster.servers import Server
+from rmctl.store.cluster import roster, servers, streams
+from rmctl.store.cluster.roster import Member
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import scheduled_backups
+
+
+class MemberRoutes(RouteGroup):
+    """The routes behind `rmctl get servers` and `rmctl delete server`."""
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(f"{ROOT}/server/members", self.list_members, methods=["GET"]),
+            Route(f"{ROOT}/server/members/{{member}}", self.remove_member, methods=["DELETE"]),
+        ]
+
+    async def list_members(self, _request: Request) -> Response:
+        items = await self._threads.read(lambda tx: member_documents(tx, self._services.server))
+        return messages.json_response({"kind": "MemberList", "apiVersion": "rmctl/v1", "items": items})
+
+    async def remove_member(self, request: Request) -> Response:
+        name, caller = request.path_params["member"], messages.caller(request)
+        await self._threads.write(lambda tx: _remove(tx, name, self._services.server, caller.name))
+        return messages.json_response({"kind": "Status", "apiVersion": "v1", "status": "Success"})
 
 
 def member_documents(tx: Tx, own: ServerInfo) -> list[Document]:
-    """Return the servers sorted by name. A server that has restarted is listed only once."""
+    """Return the servers sorted by name."""
     if not tx.server:
-        standalone = Server("", socket.gethostname(), "".join(own.agents[-1:]), own.version, own.started_at, tx.now)
-        return [_document(tx, standalone, sum(facts.connected for facts in nodes.all_facts(tx)))]
-    counts = streams.count_by_server(tx)
-    newest = {(server.name, server.address): server for server in servers.list_all(tx) if server.address}
-    return [_document(tx, newest[key], counts.get(newest[key].id, 0)) for key in sorted(newest)]
+        standalone = Member("", socket.gethostname(), "", own.version, own.started_at, "".join(own.agents[-1:]))
+        return [_document(standalone, [standalone], tx.now, sum(facts.connected for facts in nodes.all_facts(tx)))]
+    counts, members = streams.count_by_server(tx), roster.list_all(tx)
+    renewals = {server.id: server.renewed_at for server in servers.list_all(tx)}
+    return [
+        _document(member, members, renewals.get(member.id, member.ended_at), counts.get(member.id, 0))
+        for member in sorted(members, key=lambda member: (member.name, member.address))
+    ]
 
 
-def _document(tx: Tx, server: Server, connected: int) -> Document:
+def _document(member: Member, members: Sequence[Member], renewed_at: float, connected: int) -> Document:
+    is_running = member.state == "running"
     return {
-        "name": server.name,
-        "state": "lost" if server.lost_at is not None or server.is_overdue(tx.now) else "running",
+        "name": member.name,
+        "state": member.state,
         "nodes": connected,
-        "address": server.address,
-        "version": server.version,
-        "startedAt": rfc3339(server.started_at),
-        "renewedAt": rfc3339(server.renewed_at),
+        "address": member.address,
+        "version": member.version,
+        "startedAt": rfc3339(member.started_at),
+        "renewedAt": rfc3339(renewed_at),
+        "message": "is running" if is_running else roster.describe_absence(member, members),
+        "next": [] if is_running else [f"start it again or, if it is gone for good, run `{_removal(member)}`"],
     }
+
+
+def _removal(member: Member) -> str:
+    return f"rmctl delete server {quote(member.name)}"
+
+
+def _remove(tx: Tx, name: str, own: ServerInfo, by: str) -> None:
+    ref = Ref("server", printable(name))
+    absent = [member for member in roster.list_all(tx) if member.name == name and member.state != "running"]
+    if not absent and any(document["name"] == name for document in member_documents(tx, own)):
+        raise conflict(ref, "it is running", hint="stop it first, with `rmctl server stop` on its machine")
+    if not absent:
+        raise not_found(ref)
+    for member in absent:
+        roster.remove(tx, member)
+    if not roster.is_configured(tx, roster.BACKUP):
+        scheduled_backups.remove(tx)
+    audit.record_server_action(tx, f"removed server {ref.name}", by=by)
+
+
+def describe_redundancy(tx: Tx) -> Document:
+    """Return what would go wrong if a running server failed, or which of them served a request."""
+    running = roster.list_running(tx)
+    if len(running) < 2:
+        return {}
+    connected = {facts.node for facts in nodes.all_facts(tx) if facts.connected}
+    return {
+        "dependentAgents": [node for node in roster.list_dependent(tx) if node in connected],
+        "unreachableServers": [
+            {"from": member.name, "to": peer.name, "address": peer.address, "why": member.unreachable[peer.id]}
+            for member in running
+            for peer in running
+            if peer.id in member.unreachable
+        ],
+        "differingSettings": {
+            setting: groups
+            for setting in sorted({setting for member in running for setting in member.settings})
+            if len(groups := _group_by_value(running, setting)) > 1
+        },
+    }
+
+
+def _group_by_value(members: Sequence[Member], setting: str) -> list[Document]:
+    names: dict[str | None, list[str]] = defaultdict(list)
+    for member in sorted(members, key=lambda member: member.name):
+        names[member.settings.get(setting)].append(member.name)
+    return [{"servers": group, "isSet": digest is not None} for digest, group in names.items()]
+
+
+def describe_unreachable_servers(tx: Tx, silent_nodes: Sequence[str]) -> list[str]:
+    """Name the nodes that have not responded because this server cannot reach theirs."""
+    running = {member.id: member for member in roster.list_running(tx)}
+    unreachable = running[tx.server].unreachable if tx.server in running else {}
+    peers = ((node, running.get(streams.find_server(tx, node) or "")) for node in silent_nodes if unreachable)
+    return [
+        f"{node} is connected to server {printable(peer.name)}, which this server cannot reach; see `rmctl doctor`"
+        for node, peer in peers
+        if peer is not None and peer.id in unreachable
+    ]

@@ -15,7 +15,6 @@ from rmctl.api.http.kubernetes import discovery
 from rmctl.api.http.openapi import core_kinds
 from rmctl.api.http.openapi import v2 as openapi_v2
 from rmctl.api.http.openapi import v3 as openapi
-from rmctl.api.http.operations.members import member_documents
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import Services
@@ -55,7 +54,6 @@ class ServerRoutes(RouteGroup):
             *(Route(path, self._openapi_route(build), methods=["GET"]) for path, build in OPENAPI.items()),
             Route(ROOT, self.list_kinds, methods=["GET"]),
             Route(f"{ROOT}/server", self.status, methods=["GET"]),
-            Route(f"{ROOT}/server/members", self.list_members, methods=["GET"]),
             Route(f"{ROOT}/server/authority", self.show_authority, methods=["GET"]),
             Route(f"{ROOT}/server/stop", self.stop, methods=["POST"]),
         ]
@@ -83,10 +81,6 @@ class ServerRoutes(RouteGroup):
             return PlainTextResponse("ok")
         cause = problem if request.state.caller else "this server cannot write to its database"
         return PlainTextResponse(f"not ready: {cause}", 503)
-
-    async def list_members(self, _request: Request) -> Response:
-        items = await self._threads.read(lambda tx: member_documents(tx, self._services.server))
-        return messages.json_response({"kind": "MemberList", "apiVersion": "rmctl/v1", "items": items})
 
     async def status(self, _request: Request) -> Response:
         server = self._services.server

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from rmctl.api.http.explain.visibility import permitted_step
 from rmctl.api.http.notices import RESUME, pause_notice
-from rmctl.api.http.pages.parts.causes import MAX_CAUSES, Cause, causes, headline
+from rmctl.api.http.pages.parts.causes import MAX_CAUSES, Cause, causes, headline, lost_servers
 from rmctl.api.http.pages.parts.entries import (
     Entry,
     EventRow,
@@ -96,6 +96,8 @@ class Resources(NamedTuple):
 def overview(tx: Tx, lines: StatusSnapshot) -> Overview:
     """Build the overview across all projects that the viewer can see."""
     ranked, pause = causes(lines, tx.now), pause_notice(tx)
+    if lines.limited_to is None:
+        ranked += lost_servers(tx)
     sentence, lead, step = _summary(lines, ranked)
     step = RESUME if pause else step
     pools = usage_by_pool(tx, lines)

@@ -25,6 +25,7 @@ from rmctl.api.http.pages.forms import viewer_id
 from rmctl.api.http.pages.frame import read_frame
 from rmctl.api.http.pages.moves import moves
 from rmctl.api.http.pages.overview import PAGE_LOGIN_AUDIT_VERB, kinds, overview, resources
+from rmctl.api.http.pages.parts.causes import lost_servers
 from rmctl.api.http.pages.parts.columns import CustomColumn, find_columns
 from rmctl.api.http.pages.parts.usage_graphs import usage_graphs
 from rmctl.api.http.pages.protection_actions import PROTECTION_ACTIONS
@@ -116,7 +117,7 @@ class Pages:
 
     async def overview(self, request: Request) -> Response:
         if not wants_json(request):
-            return await self._show(request, "overview", "", overview)
+            return await self._show(request, "overview", "", overview, lost_servers)
         query = request.query_params
         project = query.get("project") or DEFAULT_PROJECT
         if label_problem(project):

@@ -17,6 +17,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import keepalive, messages, projects, queries
 from rmctl.api.http.envelope import printable
+from rmctl.api.http.operations.members import describe_unreachable_servers
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources import log_cursors
 from rmctl.api.http.resources.agent_log_reader import NodeOutput, OutputReader, OutputUnavailable, Source, gap
@@ -112,11 +113,13 @@ class LogRoutes:
         if (caller := messages.caller(request)).is_limited:
             projects.check_may_read_output(caller, await self._threads.read(lambda tx: resources.find(tx, ref)))
 
+        warnings: list[str] = []
+
         def respond(parts: AsyncGenerator[Part, None], headers: Mapping[str, str]) -> Response:
             if options.cursor_mark:
                 headers = {**headers, log_cursors.HEADER: "true"}
             encoded = log_cursors.encode(parts, options.cursor_mark, lambda: self._hub.closed)
-            return keepalive.stream(encoded, interval, TEXT, headers)
+            return messages.with_warnings(keepalive.stream(encoded, interval, TEXT, headers), warnings)
 
         if (index := queries.number(request.query_params, "task")) is not None:
             return respond(await self._task_log(ref, index, options), {})
@@ -130,6 +133,8 @@ class LogRoutes:
         queried_nodes = job_info.nodes[:1] if options.attempt is None else job_info.nodes
         sources, missing = await self._output.find(command, queried_nodes)
         selected = select_sources(sources, options.attempt, job_info.running)
+        if missing:
+            warnings += await self._threads.read(lambda tx: describe_unreachable_servers(tx, missing))
         if not selected and isinstance(options.attempt, int) and not missing:
             attempts = ", ".join(str(source.attempt) for source in sources) or "none"
             raise Problem(404, "NotFound", f"{ref}: no output for attempt {options.attempt}; available: {attempts}")
@@ -158,7 +163,7 @@ class LogRoutes:
                 headers["Rmctl-Log-Untimed"] = "true"
         if options.follow:
             return respond(self._follow_stored(job_info.uid, job_info.tail, text, options), headers)
-        return Response(text, media_type=TEXT, headers=headers)
+        return messages.with_warnings(Response(text, media_type=TEXT, headers=headers), warnings)
 
     async def _task_log(self, ref: Ref, index: int, options: LogOptions) -> AsyncGenerator[Part, None]:
         log = await self._threads.read(lambda tx: find_task_log(tx, ref, index, options.attempt))

@@ -11,6 +11,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from rmctl.api.http import messages, queries
+from rmctl.api.http.audit import SERVER
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
@@ -258,6 +259,8 @@ def _read_ref(text: str, project: str) -> Ref | None:
     """Parse `KIND/NAME`, accepting a job's display name or wire name. Raises a 400 problem."""
     if not text:
         return None
+    if text == str(SERVER) and not project:
+        return SERVER
     kind_name, slash, name = text.partition("/")
     kind = kind_named(kind_name)
     if kind is None or not slash or not name:

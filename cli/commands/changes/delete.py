@@ -12,11 +12,13 @@ from rmctl.cli.client.compose_bundles import load_manifests, refuse_data_loss
 from rmctl.cli.client.deleting import CONFLICT, NOT_FOUND, preview_deletions, request_deletions
 from rmctl.cli.client.fetching import has_bundle, select_targets
 from rmctl.cli.client.kinds import NODE, VOLUME
+from rmctl.cli.client.members import named_servers
 from rmctl.cli.client.patching import patch_resource
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, target_named
 from rmctl.cli.client.targets import targets as parse_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal
+from rmctl.cli.commands.members import delete_servers
 from rmctl.cli.errors import ApiStatusError, SeveralErrors, UnknownKind, UsageError
 from rmctl.cli.manifests.compose_options import ComposeName, ComposeOptions, EnvFiles
 from rmctl.cli.output.durations import parse_duration
@@ -91,6 +93,9 @@ def delete(
     compose = ComposeOptions(env_files, name=name)
     if not files:
         compose.reject()
+    if servers := named_servers(session, what or (), bundles=False):
+        _check_server_flags(files, selector, dry_run, uid, force, copy)
+        return delete_servers(session, servers, output_format, ignore_not_found=ignore_not_found)
     if selector is None:
         targets = _targets(session, what or [], files or [], recursive, compose, delete_volumes=delete_volumes)
     elif files:
@@ -137,6 +142,11 @@ def _check_flags(dry_run: str, reason: str, *, force: bool) -> None:
         raise UsageError("--force and --dry-run cannot be combined")
     if force and not reason:
         raise UsageError("--force requires --reason, which is recorded in the audit log")
+
+
+def _check_server_flags(*flags: object) -> None:
+    if any(flags):
+        raise UsageError("servers are not resources: -f, -l, --dry-run, --uid, --force and --copy do not apply to them")
 
 
 def _confirm(session: Session, targets: Sequence[Target], *, retire: bool, yes: bool) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.agent.errors import InvalidSettings
-from rmctl.agent.server.connection import Target, target
+from rmctl.agent.server.addresses import Target, target
 from rmctl.agent.server.identity import Token, load_credential, parse_token
 
 DIGEST = "0f" * 32

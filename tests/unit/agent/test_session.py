@@ -97,7 +97,7 @@ async def run_session_with(parts: AgentComponents, stub: Any) -> str:
     try:
         async with anyio.create_task_group() as work:
             parts.supervisor.open(work)
-            await Session(parts, work, hello, lambda _welcome: None).run(stub)
+            await Session(parts, work, hello, lambda _welcome: None, lambda _servers: None).run(stub)
     except* (StreamLost, grpc.RpcError) as lost:
         reasons.append(str(_leaf(lost)))
     [reason] = reasons

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.agent.errors import InvalidSettings
-from rmctl.agent.server.connection import targets
+from rmctl.agent.server.addresses import targets
 from rmctl.cli.server.settings import read
 from rmctl.resources.validation import Invalid
 

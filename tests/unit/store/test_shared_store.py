@@ -23,7 +23,7 @@ from rmctl.resources.records.effect import Applied, Effect
 from rmctl.resources.records.resource_usage import Consumption
 from rmctl.store import effects, job_usage, nodes, queue, resources, workflow_runs
 from rmctl.store.capacity import unheard
-from rmctl.store.cluster import servers, streams
+from rmctl.store.cluster import roster, servers, streams
 from rmctl.store.cluster.clock import DatabaseClock
 from rmctl.store.cluster.postgres.connection import PostgresConnection
 from rmctl.store.cluster.postgres.engine import LOCK
@@ -318,3 +318,53 @@ def test_every_server_sees_the_usage_that_any_of_them_has_stored(a: PostgresStor
         with store.read() as tx:
             assert job_usage.read_samples(tx) == {"n1": b"\0\xff", "n2": b"\0\xff"}
             assert job_usage.get_consumption(tx, uid) == Consumption(3.5, 2**40)
+
+
+def enroll(store: PostgresStore, clock: FakeClock, name: str = "", duties: tuple[str, ...] = ()) -> Membership:
+    clock.time += 1
+    membership, home = join(store, clock), store.directory.name
+    membership.enroll(roster.Member(store.server, name or home, home, "", clock.now(), duties=list(duties)))
+    return membership
+
+
+def states(store: PostgresStore) -> list[tuple[str, str]]:
+    return [(member.home, member.state) for member in store.write(roster.list_all)]
+
+
+def test_a_lost_server_stays_a_problem_after_its_lease_is_deleted(a, b, clock) -> None:
+    first, _ = enroll(a, clock), enroll(b, clock)
+    outlive(first, clock)
+    lost_at = clock.time
+    clock.time += 2 * servers.LOST_RETENTION_SECONDS
+    first.renew()
+    outlive(first, clock)
+    assert [(str(problem.ref), problem.since) for problem in a.write(roster.list_problems)] == [("server/b", lost_at)]
+    assert len(a.write(servers.list_all)) == 1
+
+
+def test_a_database_outage_or_a_clean_stop_is_no_lost_server(a, b, clock) -> None:
+    first, second = enroll(a, clock), enroll(b, clock)
+    clock.time += 100
+    first.renew()
+    assert states(a) == [("a", "running"), ("b", "running")]
+    second.stop()
+    outlive(first, clock)
+    assert (states(a), a.write(roster.list_problems)) == ([("a", "running"), ("b", "stopped")], [])
+
+
+def test_a_restart_does_not_hide_a_lost_server_of_the_same_name(a, b, clock) -> None:
+    first, _ = enroll(a, clock, "host"), enroll(b, clock, "host")
+    outlive(first, clock)
+    a.write(lambda tx: roster.enroll(tx, roster.Member("next run", "host", "a", "", clock.now())))
+    assert states(a) == [("b", "lost"), ("a", "running")]
+    a.write(lambda tx: roster.enroll(tx, roster.Member("rebuilt", "host", "c", "", clock.now())))
+    assert states(a) == [("a", "running"), ("c", "running")]
+
+
+def test_a_duty_goes_to_a_running_server_that_is_configured_for_it(a, b, clock) -> None:
+    first, second = enroll(a, clock), enroll(b, clock, duties=(roster.BACKUP, roster.MAIL))
+    first.renew()
+    assert [store.write(lambda tx: roster.has_duty(tx, roster.BACKUP)) for store in (a, b)] == [False, True]
+    assert [membership.leaves_to_others("messages") for membership in (first, second)] == [True, False]
+    outlive(first, clock)
+    assert not first.leaves_to_others("messages")

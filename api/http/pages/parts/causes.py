@@ -14,7 +14,10 @@ from rmctl.controllers.fleet.status_index import StatusSnapshot
 from rmctl.resources.commands import command
 from rmctl.resources.incidents import Harm, Incident, State
 from rmctl.resources.names import to_display_name
+from rmctl.resources.records.problem import Problem
 from rmctl.resources.registry import stored_kind
+from rmctl.store.cluster import roster
+from rmctl.store.db.transaction import Tx
 
 MAX_CAUSES = 12
 MAX_NAMED_MEMBERS = 3
@@ -56,6 +59,29 @@ class Cause(NamedTuple):
 def causes(lines: StatusSnapshot, now: float) -> tuple[Cause, ...]:
     """Return the causes, most harmful first."""
     return tuple(_cause(incident, lines) for incident in lines.incidents(now))
+
+
+def lost_servers(tx: Tx) -> tuple[Cause, ...]:
+    return tuple(map(_lost_server, roster.list_problems(tx)))
+
+
+def _lost_server(problem: Problem) -> Cause:
+    name, detail = problem.ref.name, f"{problem.ref} {problem.message}"
+    return Cause(
+        title=f"Server {name} is lost",
+        detail=detail,
+        reason=problem.reason,
+        look="bad",
+        since=problem.since,
+        number=1,
+        members=(Member(name, HOME, detail),),
+        href=HOME,
+        command=command("why", problem.ref),
+        key=problem.uid,
+        impact="",
+        effects=(),
+        more_effects=0,
+    )
 
 
 def _cause(incident: Incident, lines: StatusSnapshot) -> Cause:
