@@ -6,18 +6,15 @@ instance's user data, as the first boot would.
 
 from __future__ import annotations
 
-import base64
 import json
 import re
-import shlex
 import signal
-from urllib.parse import parse_qs
 
 import pytest
 
 from rmctl.controllers.runtime.environment import Threads
 from tests.simulation.cloud import Fault
-from tests.support.cloud_servers import server_of
+from tests.support.cloud_servers import boot, launches, server_of
 from tests.support.cloud_sites import Ec2
 from tests.support.fleet import Fleet
 from tests.support.waiting import until
@@ -58,21 +55,6 @@ instances that would be launched
   1  m5.large  spot  aws in eu-central-1a  tier spot  0.1 per hour each
 pool/cloud would spend 0.1 per hour; currently 0 per hour
 """.splitlines()
-
-
-def launches(site: Ec2) -> list[str]:
-    """Return the user data of each launched instance."""
-    bodies = [parse_qs(body.decode()) for action, body in site.requests if action == "RunInstances"]
-    return [base64.b64decode(body["UserData"][0]).decode() for body in bodies]
-
-
-def boot(fleet: Fleet, user_data: str, *device_flags: str) -> str:
-    """Start an instance's agent as its first boot would, with `has` as extra flags. Return the node name."""
-    flags = shlex.split(re.findall("RMCTL_AGENT_FLAGS=(.*)", user_data)[0].replace(" --metadata ec2", ""))
-    token = re.findall("RM_JOIN_TOKEN=(.*)", user_data)[0]
-    name = flags[flags.index("--node") + 1]
-    fleet.joined(name, token, "--capacity", "2", *(device_flags or ("--no-gpus",)))
-    return name
 
 
 def get(fleet: Fleet, *args: str):

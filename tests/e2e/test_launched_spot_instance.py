@@ -6,7 +6,8 @@ import pytest
 
 from rmctl.agent.notices import ENDPOINT_VARIABLE
 from rmctl.cli.demo.ec2 import read_user_data
-from tests.e2e.test_elastic_pools import get, launches
+from tests.e2e.test_elastic_pools import get
+from tests.support.cloud_servers import launches
 from tests.support.first_boot import Instance
 from tests.support.fleet import Fleet
 from tests.support.metadata_service import MetadataServer, metadata_service

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support import postgres
 from tests.support.fleet import SLEEPER, Fleet
+from tests.support.http_serving import a_document
 from tests.support.job_streams import find_processes, start_client
 from tests.support.mail_server import a_mail_server
 from tests.support.restic import PASSWORD, create_repository, snapshots_in
@@ -43,13 +44,12 @@ def doctor(fleet: Fleet) -> str:
 
 
 def apply_alert(fleet: Fleet, **spec) -> None:
-    document = {"apiVersion": "rmctl/v1", "kind": "alert", "metadata": {"name": "ops"}, "spec": {"scope": "all", **spec}}
-    run(fleet, "apply", "-f", "-", stdin=json.dumps(document))
+    run(fleet, "apply", "-f", "-", stdin=json.dumps(a_document("alert", "ops", {"scope": "all", **spec})))
 
 
 def overview(servers: Servers, name: str) -> str:
     with servers.client(name) as client:
-        return client.get("http://localhost/ui/").text
+        return client.get("http://localhost/ui/", headers={"Accept": "text/html"}).text
 
 
 def address_of(fleet: Fleet, name: str) -> str:

@@ -11,9 +11,10 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.e2e.test_elastic_pools import FLEET, boot, launches
+from tests.e2e.test_elastic_pools import FLEET
 from tests.support import postgres
 from tests.support.builders import a_bundle, a_job_entry
+from tests.support.cloud_servers import boot, launches
 from tests.support.cloud_sites import Ec2
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.http_serving import a_document

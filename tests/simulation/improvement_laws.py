@@ -60,6 +60,8 @@ class ImprovementLaws(Laws):
                 if self._state.history[:1] != before.history[:1] and before.current:
                     self.world.counts[f"{before.current.reason} actions {self._state.history[0].phase}"] += 1
                     self._unjudged = self._unjudged if self._state.history[0].phase == "done" else None
+                if self._state.started > before.started:
+                    self._check_start(before)
                 if self._state.started > before.started and self._state.current and self._is_load_constant:
                     self._judge_last_action()
                     self._unjudged = self._state.current, self._score(without=self._state.current)
@@ -79,6 +81,16 @@ class ImprovementLaws(Laws):
                     self.world.fail(f"{migration.ref} goes to {migration.status.target_node} instead of its target")
             case _:
                 pass
+
+    def _check_start(self, before: ImprovementStatus) -> None:
+        """A proposal may arrive late from another server, after its action has been taken."""
+        action = self._state.current
+        if before.current is not None and self._state.history[:1] == before.history[:1]:
+            self.world.fail(f"an action starts before this one has ended: {before.current.summary}")
+        nodes = {str(job.ref): job.status.node for job in self.world.watcher.jobs.values()}
+        for move in action.moves if action else ():
+            if nodes.get(f"job/{move.job}") == move.node:
+                self.world.fail(f"job/{move.job} is already on {move.node}, but an action starts: {action.summary}")
 
     def _check_move(self, job: Job, migration: Migration) -> None:
         spec = job.spec

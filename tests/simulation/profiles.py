@@ -79,6 +79,8 @@ class Profile:
     stall_seconds: tuple[float, ...] = (0.5, 3.0, 30.0, 130.0, 150.0)
     file: bool = False
     servers: int = 1
+    checks_survival: bool = False
+    """Whether each server runs the background check of `survive`."""
     hangs: float = 0.0
     """Mean number of server hangs per multi-server run."""
     drift: float = 0.02

@@ -12,6 +12,7 @@ from rmctl.api.agents.reports import Report, SlotUpdate, Welcomed
 from rmctl.api.agents.service import follow_servers
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.manager import Manager
+from rmctl.controllers.planning.survival_sweep import SurvivalSweeper
 from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.providers.certificates import CertificateDriver
 from rmctl.controllers.registry import CONTROLLERS
@@ -133,6 +134,8 @@ class SimServer:
         self.catalogs.start()
         if self.world.profile.improvement:
             EagerSweeper(self).start()
+        if self.world.profile.checks_survival:
+            SurvivalSweeper(self.store, self.environment, self.manager.fleet).start()
         self.world.server = self
         if self.world.cluster is not None:
             self.world.cluster.servers.append(self)

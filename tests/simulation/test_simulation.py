@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,12 @@ def seeds_in(file: str) -> Iterator[tuple[str, int]]:
 )
 def test_invariants_hold(profile: str, seed: int) -> None:
     World(seed, profile).run()
+
+
+@pytest.mark.night
+@pytest.mark.parametrize("seed", range(1, 9))
+def test_two_servers_take_no_action_of_the_planner_twice(seed: int) -> None:
+    World(seed, replace(PROFILES["improvements"], servers=2, hangs=1.5, checks_survival=True)).run()
 
 
 @pytest.mark.night

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import base64
+import re
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from urllib.parse import parse_qs
 
 from tests.support.cloud_sites import Ec2, Site, served
 from tests.support.cloud_stage import REGIONS, private_key
@@ -21,6 +25,21 @@ def server_of(site: Site, kill_at: str = "") -> Iterator[Fleet]:
         fleet.server("--config", str(settings))
         fleet.environment.pop("RM_SERVER_KILLAT", None)
         yield fleet
+
+
+def launches(site: Ec2) -> list[str]:
+    """Return the user data of each launched instance."""
+    bodies = [parse_qs(body.decode()) for action, body in site.requests if action == "RunInstances"]
+    return [base64.b64decode(body["UserData"][0]).decode() for body in bodies]
+
+
+def boot(fleet: Fleet, user_data: str, *device_flags: str) -> str:
+    """Start an instance's agent as its first boot would, with `device_flags` as extra flags. Return the node name."""
+    flags = shlex.split(re.findall("RMCTL_AGENT_FLAGS=(.*)", user_data)[0].replace(" --metadata ec2", ""))
+    token = re.findall("RM_JOIN_TOKEN=(.*)", user_data)[0]
+    name = flags[flags.index("--node") + 1]
+    fleet.joined(name, token, "--capacity", "2", *(device_flags or ("--no-gpus",)))
+    return name
 
 
 def aws_settings(directory: Path) -> str:
