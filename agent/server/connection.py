@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from weakref import WeakKeyDictionary
 
 import grpc
@@ -119,11 +120,12 @@ class ServerConnection:
         """Probe the servers whenever they are announced, and then at growing intervals."""
         await self._announcement.wait()
         pause = FIRST_PROBE_RETRY_SECONDS
+        probe = partial(self._identify, options=(*OPTIONS, *FAILOVER_OPTIONS))  # a session has the same connect timeout
         while True:
             self._announcement.clear()
             await self._close_dead_streams()
             running = sum(map(bool, self._announced.values()))
-            reachable = await self._addresses.learn(self._announced, self._identify)
+            reachable = await self._addresses.learn(self._announced, probe)
             if running > 1 and not self._can_fail_over and len(self._addresses.all) > 1:
                 self.reconnect("learned the address of another server; reconnecting to enable failover")
             elif running > 1 and self.session is not None:
@@ -141,9 +143,9 @@ class ServerConnection:
                     self._stream_channels.pop(channel, None)
                     await channel.close(None)
 
-    async def _identify(self, server: Target) -> str | None:
+    async def _identify(self, server: Target, options: Sequence[tuple[str, int]] = OPTIONS) -> str | None:
         try:
-            return await identify(await self._channel(OPTIONS, server))
+            return await identify(await self._channel(options, server))
         except (OSError, JoinRejected, InvalidSettings):
             return None
 

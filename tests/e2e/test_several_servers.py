@@ -93,8 +93,9 @@ def test_secrets_logs_and_exec_reach_a_node_connected_to_another_server(servers:
             assert logs.stdout.readline() == f"{len(SECRET) + 1}\n"
             with postgres.refusing_connections(servers.url):
                 assert b.rmctl("get", "jobs").code != 0
-            until(lambda: servers.nodes() == {"box": "a"} and b.rmctl("exec", JOB, "--", "true").code == 0)
-            result = b.rmctl("exec", JOB, "--", "sh", "-c", "touch go; echo done; exit 7")
+            until(lambda: servers.nodes()["box"] and b.rmctl("exec", JOB, "--", "true").code == 0)
+            other = b if servers.nodes() == {"box": "a"} else a  # the agent may have moved during the outage
+            result = other.rmctl("exec", JOB, "--", "sh", "-c", "touch go; echo done; exit 7")
             assert (result.code, result.out) == (7, "done\n")
             assert logs.stdout.readline() == "more\n"
         finally:
