@@ -112,6 +112,8 @@ class Session:
                     async for down in call:
                         await self._receive(down, tasks)
                 except CancelledError:  # gRPC also raises it if sending fails
+                    # While the call is connecting, it is the error of gRPC's own task, which no scope would catch.
+                    await anyio.lowlevel.checkpoint_if_cancelled()
                     if _cancelled():
                         raise
                 raise StreamLost("the stream ended")

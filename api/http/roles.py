@@ -185,7 +185,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     BLOB: dict.fromkeys(("GET", "PUT"), Permission("operator", "upload files", Reach.PATH, streams=True)),
     f"{ROOT}/diagnosis": {"GET": Permission("admin", "diagnose the server")},
     f"{ROOT}/server/stop": {"POST": Permission("admin", "stop the server")},
-    f"{ROOT}/server/members/{{member}}": {"DELETE": Permission("admin", "remove servers")},
+    f"{ROOT}/server/members/{{name}}": {"DELETE": Permission("admin", "remove servers")},
     f"{ROOT}/tokens": {"POST": Permission("admin", "issue join tokens")},
     f"{ROOT}/tokens/users": {"GET": Permission("admin", "list tokens"), "POST": Permission("admin", "issue tokens")},
     f"{ROOT}/tokens/users/{{name}}": {"DELETE": Permission("admin", "revoke tokens")},

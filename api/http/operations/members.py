@@ -32,7 +32,7 @@ class MemberRoutes(RouteGroup):
     def routes(self) -> list[Route]:
         return [
             Route(f"{ROOT}/server/members", self.list_members, methods=["GET"]),
-            Route(f"{ROOT}/server/members/{{member}}", self.remove_member, methods=["DELETE"]),
+            Route(f"{ROOT}/server/members/{{name}}", self.remove_member, methods=["DELETE"]),
         ]
 
     async def list_members(self, _request: Request) -> Response:
@@ -40,7 +40,7 @@ class MemberRoutes(RouteGroup):
         return messages.json_response({"kind": "MemberList", "apiVersion": "rmctl/v1", "items": items})
 
     async def remove_member(self, request: Request) -> Response:
-        name, caller = request.path_params["member"], messages.caller(request)
+        name, caller = request.path_params["name"], messages.caller(request)
         await self._threads.write(lambda tx: _remove(tx, name, self._services.server, caller.name))
         return messages.json_response({"kind": "Status", "apiVersion": "v1", "status": "Success"})
 

@@ -99,6 +99,7 @@ IGNORES_BODY = {
     *action("renew", None),
     *(("POST", f"{API}/{path}") for path in ("queue/rebuild", "server/resume", "server/stop", "backup")),
     ("POST", roles.USER_REVIEWS),
+    ("DELETE", f"{API}/server/members/{{name}}"),
     ("DELETE", f"{roles.SECRETS}/{{name}}"),
     ("DELETE", f"{roles.SECRETS}/{{name}}/{{key}}"),
     ("DELETE", f"{API}/tokens/users/{{name}}"),

@@ -149,6 +149,7 @@ ROUTES = {
         POST:/namespaces/{project}/{plural}/{name}/exec POST:/namespaces/{project}/{plural}/{name}/removal
         POST:/queue/rebuild POST:/runs/control POST:/server/hold POST:/server/resume POST:/server/stop POST:/tokens
         GET,POST:/tokens/users DELETE:/tokens/users/{name} GET,POST:/ui/runs/{run}/{action} GET,POST:/ui/server/{action}
+        DELETE:/server/members/{name}
         POST:/{plural}/{name}/exec POST:/{plural}/{name}/removal
     """,
     "ana": """
