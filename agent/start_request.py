@@ -168,6 +168,8 @@ class StartRequest:
     account: Account | None = None
     """The owner's account on this node, as it was when the job was admitted."""
     submit_dir: str = ""
+    required_paths: tuple[str, ...] = ()
+    """Checked before the start, and not stored."""
     after: tuple[str, ...] = ()
     """The jobs of its replica that a shutdown stops after it. Stored separately, so that older agents can adopt it."""
 
@@ -208,7 +210,7 @@ class StartRequest:
         return {
             name: _field_to_document(value)
             for name, value in vars(self).items()
-            if name != "after" and (name not in unused or value != unused[name])
+            if name not in ("after", "required_paths") and (name not in unused or value != unused[name])
         }
 
 
@@ -287,6 +289,7 @@ def from_wire(start: wire.Start) -> StartRequest:
         proxy=proxy,
         owner=start.owner,
         submit_dir=start.submit_dir if start.owner else "",
+        required_paths=tuple(start.required_paths),
         image=start.image,
         working_dir=start.working_dir or ".",
         env=_environment(start),

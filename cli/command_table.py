@@ -20,7 +20,8 @@ SLURM = {
     name: Verb(f"rmctl.cli.slurm.{module}", name, summary, own_flags=True)
     for name, module, summary in (
         ("sbatch", "sbatch", "submit a Slurm batch script"),
-        ("srun", "srun", "run a step of a batch script, or a one-off command"),
+        ("srun", "srun", "run tasks in the current job, or in a new one"),
+        ("salloc", "salloc", "hold an allocation for a shell or a command"),
         ("squeue", "reports", "list pending and running jobs"),
         ("scancel", "control", "cancel or signal jobs"),
         ("sinfo", "reports", "list partitions and their nodes"),

@@ -46,6 +46,10 @@ def _main(words: Sequence[str] | None) -> int:
         from rmctl.cli.slurm import launcher
 
         return launcher.main()
+    if args == ["slurm-bridge"]:
+        from rmctl.cli.slurm import bridge
+
+        return bridge.main()
     if words is None:
         from rmctl.cli.command_table import SLURM
 

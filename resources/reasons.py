@@ -271,7 +271,7 @@ DetailType = Literal[
 ]
 DetailReason = Literal[
     # jobs and bundles
-    "RestartCeiling", "TasksFailed", "TimeLimit", "GangFailed", "DependencyBlocked", "VolumeUnavailable",
+    "RestartCeiling", "TasksFailed", "TimeLimit", "GangFailed", "NoPath", "DependencyBlocked", "VolumeUnavailable",
     "Placed", "NoPool", "ProjectLimit", "SpendCeiling", "ProvisionedTooOften",
     "RepeatedExit", "Interrupted", "NotStarted", "NotFinished",
     "PrimaryRunning", "BackupRunning", "NoCopyRunning", "NoStandby", "Ready",

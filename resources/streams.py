@@ -65,6 +65,8 @@ class Exec(NamedTuple):
     idle_seconds: float = 0
     main: bool = False
     """Run an interactive job's own command, and end the job with it. `command` then only names the program."""
+    task: int | None = None
+    """For an array, run the command in the slot of this task."""
 
 
 class Read(NamedTuple):

@@ -33,6 +33,7 @@ from rmctl.agent.jobs import (
     masking,
     owners,
     pinning,
+    required_paths,
     scopes,
 )
 from rmctl.agent.jobs.admission import NodeResources, admit
@@ -275,6 +276,8 @@ class Supervisor:
             return Rejected(DIRECTORY_GONE, "the agent's data directory is missing")
         try:
             request = await self._localize(request, secrets)
+            if request.required_paths and not request.image:
+                await wait_in_thread(required_paths.check, request)
         except JobRejected as rejection:
             return Rejected(rejection.code, rejection.detail)
         if (download := await self.blobs.ensure(request.project, files)) is not None:

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from rmctl.agent.shim import cgroups
-from rmctl.agent.shim.accounts import Account, become
+from rmctl.agent.shim.accounts import Account, acting_as, become
 from rmctl.agent.shim.files import memory_file, read_json, read_to_end, replace_json
 from rmctl.agent.shim.native import signal
 from rmctl.agent.shim.processes import SELF_CONTAINED, boottime, find_job_processes, marker, start_time
@@ -30,6 +31,9 @@ SIGNALS_TO_RESET = (
 )
 """The signals whose disposition a job must not inherit: the shim's, the interpreter's, and any inherited ones."""
 FAILED_TO_RUN = 127
+NOTICE_LINK = ".rmctl-notices-"
+"""Followed by its PID, the name of a link with which a job that redirects its output asks for the notice of an OOM
+kill. The kill takes every process of the job, so none of them could write it."""
 SHIM_FAULT = 0
 """Reported instead of an errno if the failure is in the shim rather than in the job's program."""
 
@@ -210,8 +214,22 @@ class Child:
         if group and killed and (reason := cgroups.oom_reason(group, self._earlier_oom_kills)):
             self.record_cause("outOfMemory", reason)
             log.write_notice(f"killed: {reason}")
+            self._write_to_linked_file(f"rmctl: error: the job was killed, because it is out of memory: {reason}\n")
         elif self._request["input"] and (record := read_json(os.path.join(self._directory, "reason.json"))):
             self.record_cause(record.get("cause", ""), record["reason"])
+
+    def _write_to_linked_file(self, notice: str) -> None:
+        """Append to the file that the job has chosen with `NOTICE_LINK`, with no more access than the job had."""
+        account = Account(*self._request["account"]) if self._request.get("account") else None
+        flags = os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+        with suppress(OSError), acting_as(account):
+            handle = os.open(f"{NOTICE_LINK}{self.pid}", flags, dir_fd=self._request["cwd"])
+            try:
+                status = os.fstat(handle)
+                if stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid():
+                    os.write(handle, notice.encode())
+            finally:
+                os.close(handle)
 
     def exit_record(self) -> dict[str, Any]:
         return exit_record(self.status or 0, self.ended[0], self.ended[1] - self.started, self.reason)

@@ -13,6 +13,7 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.copies import copies_from_wire, mounts_to_wire
 from rmctl.api.proto.slots import batch_to_wire, outputs_from_wire, progress_from_wire
 from rmctl.api.proto.translate import (
+    FIRST_RUN,
     INTERACTIVE,
     MAX_HANDOVER_BYTES,
     TOO_OLD_FOR_BATCH,
@@ -376,6 +377,7 @@ def _start(command: StartJob) -> wire.Start:
         env={
             **_gang_variables(command),
             **spec.env,
+            **({FIRST_RUN: "1"} if command.is_first_run else {}),
             **({TOO_OLD_FOR_HANDOVER: ""} if command.takes_over else {}),
             **({TOO_OLD_FOR_FILES: ""} if command.files else {}),
             **({TOO_OLD_FOR_BATCH: ""} if spec.needs_batch_agent else {}),
@@ -406,6 +408,7 @@ def _start(command: StartJob) -> wire.Start:
         run_time=command.run_time,
         member=spec.member,
         owner=spec.owner or "",
+        required_paths=spec.required_paths,
         submit_dir=spec.submit_dir or "",
         time_limit_seconds=spec.time_limit_seconds or 0,
         warning_signal=0 if spec.warning is None else SIGNALS[spec.warning.signal],

@@ -1531,6 +1531,7 @@ class Start(_message.Message):
     WARNING_SIGNAL_FIELD_NUMBER: _builtins.int
     WARNING_SECONDS_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    REQUIRED_PATHS_FIELD_NUMBER: _builtins.int
     project: _builtins.str
     job: _builtins.str
     """BUNDLE.ROLE.JOB"""
@@ -1615,6 +1616,12 @@ class Start(_message.Message):
         Older agents stop all jobs concurrently.
         """
 
+    @_builtins.property
+    def required_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The directories, each ending in a slash, that the job must be able to enter, and the files that it must be able to
+        write. Older agents start the job regardless.
+        """
+
     def __init__(
         self,
         *,
@@ -1657,10 +1664,11 @@ class Start(_message.Message):
         warning_signal: _builtins.int = ...,
         warning_seconds: _builtins.float = ...,
         after: _abc.Iterable[_builtins.str] | None = ...,
+        required_paths: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "container", b"container", "gpu_index", b"gpu_index", "liveness", b"liveness", "private_network", b"private_network", "readiness", b"readiness"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "after", b"after", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "owner", b"owner", "parameters", b"parameters", "ports", b"ports", "private_network", b"private_network", "project", b"project", "proxy", b"proxy", "readiness", b"readiness", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stop_grace_seconds", b"stop_grace_seconds", "submit_dir", b"submit_dir", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "unmasked_env", b"unmasked_env", "warning_seconds", b"warning_seconds", "warning_signal", b"warning_signal", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "after", b"after", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "owner", b"owner", "parameters", b"parameters", "ports", b"ports", "private_network", b"private_network", "project", b"project", "proxy", b"proxy", "readiness", b"readiness", "required_paths", b"required_paths", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stop_grace_seconds", b"stop_grace_seconds", "submit_dir", b"submit_dir", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "unmasked_env", b"unmasked_env", "warning_seconds", b"warning_seconds", "warning_signal", b"warning_signal", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__gpu_index: _TypeAlias = _typing.Literal["gpu_index"]  # noqa: Y015
     _WhichOneofArgType__gpu_index: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index"]  # noqa: Y015

@@ -52,6 +52,8 @@ TOO_OLD_FOR_HTTP_PROBES = "RM_AGENT_TOO_OLD_FOR_HTTP_PROBES"
 INTERACTIVE = "RM_AGENT_TOO_OLD_FOR_INTERACTIVE_JOBS"
 WRITABLE_DIRECTORY = "RM_AGENT_TOO_OLD_FOR_WRITABLE_DIRECTORIES"
 """Like `TOO_OLD_FOR_BATCH`. For an agent that knows them, these two variables also turn the feature on."""
+FIRST_RUN = "RMCTL_FIRST_RUN"
+"""Tells a job that its earlier attempts were rejected starts. Older agents would refuse a name with `RM_`."""
 CPU_LIST = re.compile(r"[0-9]{1,5}([-,][0-9]{1,5}){0,8191}")
 STATES: tuple[InstanceState, ...] = get_args(InstanceState)
 TO_WIRE = {name: wire.State.Value(name.upper()) for name in STATES}

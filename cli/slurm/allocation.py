@@ -15,6 +15,8 @@ import zlib
 TYPE_CHECKING = False
 PLAN_FILE = "slurm.json"
 SCRIPT_FILE = "slurm_script"
+BRIDGE_FILE = ".rmctl-bridge-"
+"""Followed by the instance and the job's ID, the script in the job's directory that connects to its launcher."""
 SECRET_VARIABLE = "SLURM_RUN_SECRET"  # noqa: S105 - the variable's name
 SOCKET_VARIABLE = "RM_STEP_SOCKET"
 NAME_PREFIX = "job-"
@@ -29,7 +31,7 @@ SIGNALS = {1: "HUP", 2: "INT", 3: "QUIT", 10: "USR1", 12: "USR2", 14: "ALRM", 15
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
-    from typing import TypedDict
+    from typing import NotRequired, TypedDict
 
     class Plan(TypedDict):
         """The contents of `PLAN_FILE`. `tasks` has one count per node, and `cpus` is 0 for whole nodes."""
@@ -44,6 +46,8 @@ if TYPE_CHECKING:
         tasks: list[int]
         cpus: int
         variables: dict[str, str]
+        holder: NotRequired[str]
+        """The job lasts as long as its `script`, which is the default, or a `client`. `nobody` must be cancelled."""
 
 
 def pack_secret(environment: Mapping[str, str], key: str) -> str:

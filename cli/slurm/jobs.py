@@ -38,6 +38,8 @@ FAILURE_STATES = {
     "outOfMemory": "OUT_OF_MEMORY",
 }
 """By verdict, or else by exit cause."""
+NO_PATH = "NoPath"
+"""The verdict, and the reason shown, if no node has the job's directory or can write its output."""
 NODE_UNAVAILABLE = "NodeUnavailable"
 """What the server reports, in place of the Ready reason, for a job that is pinned to an unschedulable node."""
 CREATION_SECONDS = 10.0
@@ -78,6 +80,8 @@ class Job(NamedTuple):
 
     @property
     def exit_code(self) -> str:
+        if self.reason == NO_PATH:
+            return "1:0"  # it has never started, but must not look like a success
         end = self.exit if self.exit and self.state in ("FAILED", "OUT_OF_MEMORY") else {}
         return f"{end.get('code') or 0}:{end.get('signal') or 0}"
 
@@ -197,6 +201,8 @@ def _jobs_of(rows: list[Row], now: float) -> Iterator[Job]:
     reason = _reason_of(row)
     if row["tasks"]:
         yield from _tasks_of(row, state, reason, now)
+    elif state == "FAILED" and decisive["verdict"] == NO_PATH:
+        yield Job(row, state, attempt=row["attempt"], reason=NO_PATH)
     elif state == "PENDING":
         yield Job(row, state, attempt=row["attempt"], reason=reason)
     else:
@@ -219,6 +225,8 @@ def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[J
     indexes = range(array["first"], array["first"] + array["total"])
     ids = _task_ids(row["notes"].get(INDEXES_NOTE, ""), indexes)
     rest = "PENDING" if array_state in ACTIVE_STATES and not row["verdict"] else "CANCELLED"
+    if row["verdict"] == NO_PATH:
+        rest, reason = "FAILED", NO_PATH
     unstarted = dict.fromkeys(indexes[array["issued"] :], rest)
     for task in sorted(array["items"], key=lambda task: task["index"]):
         index, started_at = task["index"], task["startedAt"]
@@ -234,7 +242,7 @@ def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[J
         reason = "JobArrayTaskLimit" if array["running"] >= (array["concurrency"] or len(indexes)) else "Resources"
     for state in sorted(set(unstarted.values())):
         tasks = {ids[index - indexes[0]]: index for index in sorted(unstarted) if unstarted[index] == state}
-        yield Job(row, state, tasks=tasks, is_group=True, reason=reason if state == "PENDING" else "None")
+        yield Job(row, state, tasks=tasks, is_group=True, reason="None" if state == "CANCELLED" else reason)
 
 
 def _task_ids(note: str, indexes: range) -> Sequence[int]:

@@ -4,7 +4,7 @@ Rank 0 runs the script, and every rank runs the tasks of its steps. The code for
 """
 
 # Importing pathlib would slow down the start of every task.
-# ruff: noqa: PTH100, PTH109, PTH123
+# ruff: noqa: PTH108, PTH109, PTH118, PTH123, PTH211
 from __future__ import annotations
 
 import json
@@ -22,9 +22,17 @@ from rmctl.cli.slurm.allocation import SECRET_VARIABLE, SIGNALS, SOCKET_VARIABLE
 TYPE_CHECKING = False
 GANG_VARIABLES = ("PET_", "MASTER_ADDR", "MASTER_PORT", "NODE_RANK")
 """Slurm does not set these, and their port is the launcher's own."""
+FIRST_RUN_VARIABLE = "RMCTL_FIRST_RUN"
+"""Set by the server if nodes have rejected the earlier attempts."""
+NOTICE_LINK = ".rmctl-notices-"
+"""As in `agent.shim.child`, which writes the notice of an out-of-memory kill through this link."""
+CLIENT_SECONDS = 60.0
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from rmctl.cli.slurm.allocation import Plan
+    from rmctl.cli.slurm.channel import Channel
     from rmctl.cli.slurm.ranks import Peer
     from rmctl.cli.slurm.steps import Steps
 
@@ -36,7 +44,7 @@ def main() -> int:
     try:
         return Launcher().run()
     except OSError as error:
-        sys.stderr.write(f"rmctl: error: cannot run the batch script: {error}\n")
+        sys.stderr.write(f"rmctl: error: cannot start the job: {error}\n")
         return 1
 
 
@@ -44,6 +52,8 @@ class Launcher:
     def __init__(self) -> None:
         self._script_pid = 0
         self._steps: Steps | None = None
+        self._own_directory = os.getcwd()
+        self._own_files: list[str] = []
         self._node = os.environ.get("RM_NODE") or socket.gethostname().partition(".")[0]
         self._exported, self._key = allocation.unpack_secret(os.environ.pop(SECRET_VARIABLE))
         with open(allocation.PLAN_FILE, "rb") as file:
@@ -52,24 +62,41 @@ class Launcher:
     def run(self) -> int:
         os.umask(self._plan["umask"])
         self._handle_signals(but=signal.SIGTERM)
+        try:
+            code = self._follow() if os.environ.get("RM_RANK", "0") != "0" else self._lead()
+        finally:
+            for path in self._own_files:
+                with suppress(OSError):
+                    os.unlink(path)
+        return _exit_like(code)
+
+    def _follow(self) -> int:
+        from rmctl.cli.slurm import ranks
+
+        leader = ranks.dial(self._key, self._node)
+        self._handle_signals()
+        steps = self._load_steps()
+        ranks.follow(leader, self._key, self._node, steps, self._link_notices)
+        steps.finish()
+        return 0
+
+    def _lead(self) -> int:
+        """Return the job's exit code, which is negative for a signal."""
         peers: list[Peer] = []
         if len(self._plan["tasks"]) > 1:
             from rmctl.cli.slurm import ranks
 
-            if os.environ["RM_RANK"] != "0":
-                leader = ranks.dial(self._key, self._node)
-                self._handle_signals()
-                steps = self._load_steps()
-                ranks.follow(leader, self._key, self._node, steps)
-                steps.finish()
-                return 0
             peers = ranks.gather(self._key, len(self._plan["tasks"]))
-        status = self._run_script([self._node, *(peer.node for peer in peers)], peers)
+        nodes = [self._node, *(peer.node for peer in peers)]
+        variables = job_variables(self._plan, nodes)
+        os.chdir(self._plan["directory"])
+        has_script = self._plan.get("holder", "script") == "script"
+        code = self._run_script(nodes, peers, variables) if has_script else self._hold(nodes, peers, variables)
         for peer in peers:
             peer.control.close()
         if self._steps is not None:
             self._steps.finish()
-        return _exit_like(status)
+        return code
 
     def _handle_signals(self, but: int = 0) -> None:
         def to_steps(number: int, _frame: object) -> None:
@@ -95,45 +122,91 @@ class Launcher:
         self._steps = self._steps or Steps()
         return self._steps
 
-    def _run_script(self, nodes: list[str], peers: list[Peer]) -> int:
-        """Return the script's wait status. It stays in this process group, so that a stop reaches it directly."""
-        plan, script = self._plan, os.path.abspath(allocation.SCRIPT_FILE)
+    def _run_script(self, nodes: list[str], peers: list[Peer], variables: dict[str, str]) -> int:
+        """The script stays in this process group, so that a stop reaches it directly."""
+        plan, script = self._plan, os.path.join(self._own_directory, allocation.SCRIPT_FILE)
         with open(script, encoding="utf-8") as file:
             command = [*file.readline()[2:].strip().split(None, 1), script, *plan["arguments"]]
-        try:
-            os.chdir(plan["directory"])
-        except OSError as error:
-            problem = f"cannot enter {plan['directory']} on {self._node}: {error.strerror}"
-            os.write(2, os.fsencode(f"rmctl: warning: {problem}; starting in the job's own directory\n"))
-        variables = job_variables(plan, nodes)
         paths = [allocation.expand_pattern(pattern, variables) for pattern in (plan["output"], plan["error"])]
         files = {path: allocation.open_output(path, append=plan["append"]) for path in dict.fromkeys(paths)}
         os.dup2(files[paths[0]], 1)
         os.dup2(files[paths[1]], 2)
-
-        listener = socket.socket(socket.AF_UNIX)
-        os.environ[SOCKET_VARIABLE] = f"rmctl-steps-{os.urandom(16).hex()}"
-        listener.bind(f"\0{os.environ[SOCKET_VARIABLE]}")
-        listener.listen(socket.SOMAXCONN)
-        threading.Thread(target=self._serve_srun, args=(listener, nodes, peers, variables), daemon=True).start()
+        self._link_notices(error := os.path.join(plan["directory"], paths[1]))
+        for peer in peers:
+            if peer.takes_error:
+                peer.control.send({"error": error})
+        self._listen(nodes, peers, variables)
 
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(GANG_VARIABLES)}
-        environment = allocation.with_node_variables(inherited | self._exported | variables | {"PWD": os.getcwd()})
+        batch = {"HOSTNAME": self._node, "ENVIRONMENT": "BATCH", "PWD": os.getcwd()}
+        environment = allocation.with_node_variables(inherited | self._exported | variables | batch)
         self._handle_signals()
         default = (signal.SIGPIPE, signal.SIGXFSZ)
         self._script_pid = os.posix_spawn(command[0], command, environment, setsigdef=default)
         os.waitid(os.P_PID, self._script_pid, os.WEXITED | os.WNOWAIT)
         pid, self._script_pid = self._script_pid, 0
-        return os.waitpid(pid, 0)[1]
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
-    def _serve_srun(
-        self, listener: socket.socket, nodes: list[str], peers: list[Peer], variables: dict[str, str]
+    def _hold(self, nodes: list[str], peers: list[Peer], variables: dict[str, str]) -> int:
+        """Serve steps until the job is stopped, or its client has sent an exit code or is gone."""
+        import queue
+
+        codes, has_client = queue.SimpleQueue[int](), threading.Event()
+
+        def hold(client: Channel) -> None:
+            has_client.set()
+            codes.put(next((message["exit"] for message, _ in client), -signal.SIGHUP))
+
+        def expire() -> None:
+            if not has_client.wait(CLIENT_SECONDS):
+                os.write(2, f"rmctl: error: no client has connected within {CLIENT_SECONDS:.0f}s\n".encode())
+                codes.put(1)
+
+        self._load_steps()
+        signal.signal(signal.SIGTERM, lambda number, _frame: codes.put(-number))
+        self._listen(nodes, peers, variables, hold)
+        if self._plan["holder"] == "client":
+            threading.Thread(target=expire, daemon=True).start()
+        while True:
+            with suppress(queue.Empty):
+                return codes.get(timeout=1)  # a signal that another thread receives does not interrupt the wait
+
+    def _link_notices(self, path: str) -> None:
+        with suppress(OSError):
+            os.symlink(path, self._new_own_file(f"{NOTICE_LINK}{os.getpid()}"))
+
+    def _new_own_file(self, name: str) -> str:
+        """Return a free path in the job's own directory, which is removed at the end."""
+        self._own_files.append(path := os.path.join(self._own_directory, name))
+        with suppress(FileNotFoundError):
+            os.unlink(path)
+        return path
+
+    def _listen(
+        self,
+        nodes: list[str],
+        peers: list[Peer],
+        variables: dict[str, str],
+        hold: Callable[[Channel], None] | None = None,
     ) -> None:
-        first, _ = listener.accept()
-        from rmctl.cli.slurm import ranks
+        listener = socket.socket(socket.AF_UNIX)
+        name = os.environ[SOCKET_VARIABLE] = f"rmctl-steps-{os.urandom(16).hex()}"
+        listener.bind(f"\0{name}")
+        listener.listen(socket.SOMAXCONN)
 
-        job = {"plan": self._plan, "nodes": nodes, "variables": variables}
-        ranks.serve_srun(first, listener, job, peers, self._load_steps())
+        def serve() -> None:
+            first, _ = listener.accept()
+            from rmctl.cli.slurm import ranks
+
+            job = {"plan": self._plan, "nodes": nodes, "variables": variables}
+            ranks.serve_srun(first, listener, job, peers, self._load_steps(), hold)
+
+        threading.Thread(target=serve, daemon=True).start()
+        words = (sys.executable, *sys.orig_argv[1:-1], "slurm-bridge")
+        command = " ".join("'" + word.replace("'", "'\\''") + "'" for word in words)
+        file_name = f"{allocation.BRIDGE_FILE}{os.environ['RM_INSTANCE']}-{variables['SLURM_JOB_ID']}"
+        with suppress(OSError), open(self._new_own_file(file_name), "wb") as file:  # a full disk must not fail the job
+            file.write(os.fsencode(f"{SOCKET_VARIABLE}={name} exec {command}\n"))
 
 
 def job_variables(plan: Plan, nodes: list[str]) -> dict[str, str]:
@@ -157,11 +230,11 @@ def job_variables(plan: Plan, nodes: list[str]) -> dict[str, str]:
         values |= {"ARRAY_JOB_ID": number, "ARRAY_TASK_ID": _index_at(ranges, position)}
         number += 1 + position
     values |= dict.fromkeys(("JOB_ID", "JOBID"), number)
-    if restarts := int(os.environ["RM_ATTEMPT"]) - 1:
+    if not os.environ.pop(FIRST_RUN_VARIABLE, "") and (restarts := int(os.environ["RM_ATTEMPT"]) - 1):
         values["RESTART_COUNT"] = restarts
     if "SLURM_GPUS_ON_NODE" in plan["variables"] and "CUDA_VISIBLE_DEVICES" in os.environ:
         values["JOB_GPUS"] = os.environ["CUDA_VISIBLE_DEVICES"]
-    others = {"SLURMD_NODENAME": nodes[0], "HOSTNAME": nodes[0], "ENVIRONMENT": "BATCH"}
+    others = {"SLURMD_NODENAME": nodes[0]}
     return plan["variables"] | others | {f"SLURM_{name}": str(value) for name, value in values.items()}
 
 
@@ -173,9 +246,8 @@ def _index_at(ranges: list[range], position: int) -> int:
     return ranges[-1][position]
 
 
-def _exit_like(status: int) -> int:
+def _exit_like(code: int) -> int:
     """Return the script's exit code, or die of the signal that killed it."""
-    code = os.waitstatus_to_exitcode(status)
     if code < 0:
         import resource
 

@@ -11,9 +11,11 @@ import queue
 import socket
 import struct
 import time
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
 
 from rmctl.cli.slurm.channel import Channel, Message, in_background
+from rmctl.cli.slurm.ledger import Claim, Ledger
 from rmctl.cli.slurm.steps import Steps
 
 JOIN_SECONDS = 300.0
@@ -27,6 +29,8 @@ class Peer:
     """Another rank, as rank 0 sees it. Its first connection is `control`."""
 
     def __init__(self) -> None:
+        self.takes_error = False
+        """False for the launcher of 0.3.0, which takes every message for a request to connect."""
         self.arrivals = queue.SimpleQueue[tuple[str, Channel]]()
 
     def join(self, rank: int) -> None:
@@ -60,6 +64,7 @@ def gather(key: str, size: int) -> list[Peer]:
         except OSError:
             channel.close()
         else:
+            peers[hello["rank"]].takes_error = "takes_error" in hello
             peers[hello["rank"]].arrivals.put((hello["node"], channel))
 
     def accept() -> None:
@@ -85,13 +90,16 @@ def dial(key: str, node: str, timeout_seconds: float = JOIN_SECONDS) -> Channel:
                 raise ConnectionError(f"cannot reach rank 0 at {_leader()}: {error}") from None
             time.sleep(RETRY_SECONDS)
         else:
-            channel.send({"rank": int(os.environ["RM_RANK"]), "node": node})
+            channel.send({"rank": int(os.environ["RM_RANK"]), "node": node, "takes_error": True})
             return channel
 
 
-def follow(leader: Channel, key: str, node: str, steps: Steps) -> None:
-    """Run steps until the script has ended."""
-    for _ in leader:
+def follow(leader: Channel, key: str, node: str, steps: Steps, link: Callable[[str], None] | None = None) -> None:
+    """Run steps until the script has ended. `link` receives the path of the job's error file."""
+    for request, _ in leader:
+        if "error" in request and link is not None:
+            link(request["error"])
+            continue
         with suppress(OSError):
             in_background(steps.serve, dial(key, node, 0))
 
@@ -114,19 +122,59 @@ def _authenticate(channel: Channel, key: str, own_role: str, other_role: str) ->
     channel.socket.settimeout(None)
 
 
-def serve_srun(caller: socket.socket, listener: socket.socket, job: Message, peers: list[Peer], steps: Steps) -> None:
-    """Describe the job to each `srun`, starting with `caller`, and connect it to the nodes that it asks for."""
-    step = 0
+def serve_srun(
+    caller: socket.socket,
+    listener: socket.socket,
+    job: Message,
+    peers: list[Peer],
+    steps: Steps,
+    hold: Callable[[Channel], None] | None = None,
+) -> None:
+    """Describe the job to each `srun`, starting with `caller`, and connect it to the nodes that its step is granted.
+
+    `hold` takes over the connection of a client that holds the job.
+    """
+    ledger = Ledger()
+
+    def serve(channel: Channel) -> None:
+        with closing(channel), suppress(OSError), ExitStack() as cleanup:
+            channel.send(job | {"step": ledger.next_step, "has_ledger": True})
+            request, _ = channel.receive()
+            if "hold" in request:
+                if hold is not None:
+                    hold(channel)
+                return
+            if "demand" in request:
+                ledger.add(claim := Claim(request["demand"], channel.send))
+                cleanup.callback(ledger.remove, claim)
+                request, _ = channel.receive()
+            else:
+                ledger.take_number()
+            for node in request["nodes"]:
+                with peers[node - 1].connect() if node else _connect_locally(steps) as connection:
+                    socket.send_fds(channel.socket, [b"."], [connection.fileno()])
+            channel.receive()  # the step lasts until `srun` disconnects
+
     while True:
-        with caller, suppress(OSError):
-            credentials = caller.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
-            if PEER_CREDENTIALS.unpack(credentials)[1] == os.getuid():  # an abstract socket has no permissions
-                Channel(caller).send(job | {"step": step})
-                for node in Channel(caller).receive()[0]["nodes"]:
-                    with peers[node - 1].connect() if node else _connect_locally(steps) as connection:
-                        socket.send_fds(caller, [b"."], [connection.fileno()])
-                step += 1
-        caller, _ = listener.accept()
+        if is_own_user(caller):
+            in_background(serve, Channel(caller))
+        else:
+            caller.close()
+        caller = _accept(listener)
+
+
+def _accept(listener: socket.socket) -> socket.socket:
+    while True:
+        try:
+            return listener.accept()[0]
+        except OSError:  # the waiting steps have used up the descriptors
+            time.sleep(RETRY_SECONDS)
+
+
+def is_own_user(connection: socket.socket) -> bool:
+    """An abstract socket has no permissions."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
+    return bool(PEER_CREDENTIALS.unpack(credentials)[1] == os.getuid())
 
 
 def _connect_locally(steps: Steps) -> socket.socket:

@@ -64,11 +64,13 @@ def sbatch(session: Session, words: Sequence[str]) -> int:
     return 0
 
 
-def submit(session: Session, options: Options, script: str, arguments: list[str], title: str) -> str:
+def submit(
+    session: Session, options: Options, script: str, arguments: list[str], title: str, holder: str = "script"
+) -> str:
     """Return the new job's ID. Raises CliError."""
-    body = _batch(session, options, script, arguments, title)
+    body = _batch(session, options, script, arguments, title, holder)
     try:
-        response = session.client.send("POST", paths.BATCH, body)
+        response = _post(session, paths.BATCH, body)
     except ApiStatusError as error:
         is_old_server = any(
             cause.field.endswith(".nodeSelector") and cause.reason == UNKNOWN_FIELD for cause in error.causes
@@ -77,13 +79,24 @@ def submit(session: Session, options: Options, script: str, arguments: list[str]
             raise
         SBATCH.warn(options["exclude"].describe("ignored, because the server is older than 0.4.0"))
         del body["documents"][0]["spec"]["jobs"][0]["nodeSelector"]
-        response = session.client.send("POST", paths.BATCH, body)
+        response = _post(session, paths.BATCH, body)
     return str(response["items"][0]["name"]).removeprefix(allocation.NAME_PREFIX)
+
+
+def _post(session: Session, path: str, body: Document) -> Document:
+    """An older server does not know `requiredPaths`, so the launcher fails on the first node that lacks one."""
+    try:
+        return session.client.send("POST", path, body)
+    except ApiStatusError as error:
+        if not any(cause.field.endswith(".requiredPaths") and cause.reason == UNKNOWN_FIELD for cause in error.causes):
+            raise
+    del body["documents"][0]["spec"]["jobs"][0]["requiredPaths"]
+    return session.client.send("POST", path, body)
 
 
 def _preview(session: Session, body: Document) -> str:
     """Describe what would happen to the job, in Slurm's words if it could start now."""
-    plan = session.client.send("POST", paths.PLAN, body)["items"][0]
+    plan = _post(session, paths.PLAN, body)["items"][0]
     spec, placements = body["documents"][0]["spec"], plan["placements"]
     job = f"Job {plan['name'].removeprefix(allocation.NAME_PREFIX)}"
     if obstacle := next(filter(None, map(_obstacle, placements)), "" if placements else "it is held"):
@@ -114,12 +127,15 @@ def _await_exit_code(session: Session, number: str) -> int:
     return max(codes, default=1)
 
 
-def _batch(session: Session, options: Options, script: str, arguments: list[str], title: str) -> Document:
+def _batch(
+    session: Session, options: Options, script: str, arguments: list[str], title: str, holder: str = "script"
+) -> Document:
     """Return the request that creates the job's bundle and secret."""
     request = read_request(options)
     partition = choose_partition(options, fetch_partitions(session))
     request = fit(request, options, partition, session.project)
     plan = _plan(options, request, arguments, {"JOB_NAME": title, "JOB_PARTITION": partition.name})
+    plan["holder"] = holder
     secret, port = f"sbatch-{os.urandom(8).hex()}", PORTS[int.from_bytes(os.urandom(2)) % len(PORTS)]
     resolved = Resolved("", partition.name, port, "", *dependencies.resolve(session, options, title))
     limit = longest_time(options, partition, session.project)
@@ -129,6 +145,7 @@ def _batch(session: Session, options: Options, script: str, arguments: list[str]
     document["metadata"] = {"generateName": allocation.NAME_PREFIX, "annotations": annotations}
     entry: Document = document["spec"]["jobs"][0]
     entry["files"] = {allocation.SCRIPT_FILE: script, allocation.PLAN_FILE: json.dumps(plan)}
+    entry["requiredPaths"] = required_paths(plan)
     entry["exclusive"] = "exclusive" in options
     entry["requirements"]["requiredCapabilities"] = options.value("constraint", [])
     if request.node_selector:
@@ -176,6 +193,19 @@ def _plan(options: Options, request: Request, arguments: list[str], variables: d
         "cpus": 0 if "exclusive" in options else request.cpus,
         "variables": {f"SLURM_{name.upper().replace('-', '_')}": str(value) for name, value in variables.items()},
     }
+
+
+def required_paths(plan: Plan) -> list[str]:
+    """Return what a node can check before it starts the job: a directory with a pattern only up to that pattern."""
+    directory = Path(plan["directory"])
+    required = [f"{directory}/"]
+    for pattern in (plan["output"], plan["error"]):
+        path = directory / pattern.replace("\\", "")
+        if "%" in pattern.rpartition("/")[0] and "\\" not in pattern:
+            required.append(f"{directory / pattern.partition('%')[0].rpartition('/')[0]}/")
+        elif not str(path).startswith(("/dev/", "/proc/")):  # /dev/stdout would be the agent's
+            required.append(str(path))
+    return [path for path in dict.fromkeys(required) if path.isprintable()]
 
 
 def _one_off(options: Options, request: Request, secret: str, limit: int) -> OneOff:

@@ -1,50 +1,102 @@
-"""`srun`: runs a step on the nodes of the current job, or a one-off command if there is no job."""
+"""`srun`: runs a step in the current job or in the one that `--jobid` names, or else in a job of its own."""
 
 from __future__ import annotations
 
 import os
-import signal
-import socket
-import threading
-from collections import Counter
+import shlex
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing
 from pathlib import Path
 
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import CliError
-from rmctl.cli.slurm import allocation, values
-from rmctl.cli.slurm.allocation import ceil_div
-from rmctl.cli.slurm.channel import CHUNK_BYTES, Channel, Message, in_background, write_all
+from rmctl.cli.output.terminal import print_info
+from rmctl.cli.slurm import layout
+from rmctl.cli.slurm.allocation import SOCKET_VARIABLE, parse_ranges
+from rmctl.cli.slurm.channel import Message
+from rmctl.cli.slurm.connection import Connection, connect_directly, connect_through_server
+from rmctl.cli.slurm.ledger import Claim, Ledger
 from rmctl.cli.slurm.options import Options
+from rmctl.cli.slurm.relay import Relay
 from rmctl.cli.slurm.request import merge, read_request
-from rmctl.cli.slurm.table.srun import SRUN
+from rmctl.cli.slurm.table.srun import SRUN, TASK_OPTIONS
 
-STEP_OPTIONS = ("output", "error", "cpu-bind")
-ONE_OFF_OPTIONS = ("gres", "mem", "time", "partition", "pty")
+UNBOUND = ("q", "quiet", "no", "none")
+"""The values of `--cpu-bind` that ask for nothing."""
 
 
 def srun(session: Session, words: Sequence[str]) -> int:
     flags, command = SRUN.parse(words)
-    options, is_step = merge(flags), allocation.SOCKET_VARIABLE in os.environ
+    is_overlapping = os.environ.get("SLURM_OVERLAP") == "1" and not any(flag.name == "exclusive" for flag in flags)
+    options = merge([SRUN.option("overlap", "")] if is_overlapping else [], flags)
     if not command:
         raise CliError("a command is required")
-    for name in options.keys() & (ONE_OFF_OPTIONS if is_step else STEP_OPTIONS):
-        raise options.error(name, f"is supported only {'outside' if is_step else 'within'} a job")
+    if options.keys() >= {"overlap", "exclusive"}:
+        raise options.error("overlap", "cannot be combined with --exclusive")
+    if "pty" in options and not os.isatty(0):
+        SRUN.warn(options.pop("pty").describe("ignored, because stdin is not a terminal"))
+    if options.value("cpu-bind") in UNBOUND:
+        del options["cpu-bind"]
     SRUN.warn_of_ignored(options.values())
-    if is_step:
-        return _run_step(options, command)
-    if "SLURM_STEP_ID" in os.environ:
-        raise CliError("a step can be started only on the job's first node")
+    connection = _connect(session, options)
+    if connection is None:
+        return _run_in_new_job(session, options, command)
+    with closing(connection):
+        return run_step(session, connection, options, command)
+
+
+def _connect(session: Session, options: Options) -> Connection | None:
+    """Connect to the job that the step belongs to, if there is one."""
+    job_id = options.value("jobid")
+    if SOCKET_VARIABLE in os.environ:
+        connection = connect_directly(os.environ[SOCKET_VARIABLE])
+        if job_id in (None, connection.job["variables"]["SLURM_JOB_ID"]):
+            return connection
+        connection.close()
+    if not (job_id := job_id or os.environ.get("SLURM_JOB_ID")):
+        return None
+    from rmctl.cli.slurm.jobs import find_jobs, parse_references  # a step within its job needs no server
+    from rmctl.cli.slurm.partitions import PERSONAL_PREFIX
+
+    jobs = [job for jobs in find_jobs(session, parse_references(job_id)) for job in jobs]
+    running = [job for job in jobs if job.state == "RUNNING"]
+    if not running:
+        hint = "" if "jobid" in options else "unset SLURM_JOB_ID to run the command in a new job"
+        raise CliError(f"job {job_id} is {jobs[0].state}" if jobs else f"there is no job {job_id}", hint=hint)
+    job = running[0]
+    if len(running) > 1:
+        raise CliError(f"job {job_id} has {len(running)} running tasks", hint=f"name one, such as --jobid={job.id}")
+    project = job.row["project"]
+    if not job.row["name"] or (project.startswith(PERSONAL_PREFIX) and project != session.project):
+        raise CliError(f"job {job_id} belongs to {job.row['user'] or 'another project'}")
+    return connect_through_server(session, job.target, job.raw_id, next(iter(job.tasks.values()), None))
+
+
+def _run_in_new_job(session: Session, options: Options, command: list[str]) -> int:
+    from rmctl.cli.slurm.interactive import Allocation, OldAgent
+
+    if "relative" in options:
+        raise options.error("relative", "is supported only within a job")
+    allocation = Allocation(session, options, "srun", Path(command[0]).name)
+    step_options = Options({name: option for name, option in options.items() if name in TASK_OPTIONS})
+
+    def work(_holder: Connection) -> int:
+        with closing(allocation.connect()) as connection:
+            return run_step(session, connection, step_options, command)
+
+    try:
+        return allocation.hold(work)
+    except OldAgent:
+        if sum(read_request(options).tasks) > 1 or step_options.keys() - {"pty", "unbuffered", "cpus-per-task"}:
+            raise
     from rmctl.cli.typer_app import call
 
+    SRUN.warn("the node's agent is too old to export the environment; running the command with `rmctl run`")
     return call("run", [*one_off_flags(options), "--", *command], session)
 
 
 def one_off_flags(options: Options) -> list[str]:
     request = read_request(options)
-    if sum(request.tasks) > 1:
-        raise CliError("outside a job, srun can run only one task", hint="submit a job: sbatch --wrap 'srun …'")
     flags = {
         "cpu": request.cpus,
         "cores": request.cpus,
@@ -57,157 +109,72 @@ def one_off_flags(options: Options) -> list[str]:
     return ["-it" if "pty" in options else "-i", *(f"--{name}={value}" for name, value in flags.items() if value)]
 
 
-def _run_step(options: Options, command: list[str]) -> int:
-    if options.value("cpu-bind", "none") not in ("q", "quiet", "no", "none"):
-        SRUN.warn(options["cpu-bind"].describe("ignored, because a node's tasks share the job's CPUs"))
-    with socket.socket(socket.AF_UNIX) as connection:
-        if connection.connect_ex(f"\0{os.environ[allocation.SOCKET_VARIABLE]}"):
-            raise CliError("the job has ended")
-        job, _ = Channel(connection).receive()
-        step = Step(options, job, tasks := lay_out(options, job))
-        nodes = sorted({task["node"] for task in tasks})
-        Channel(connection).send({"nodes": nodes})
-        for node in nodes:
-            if not (descriptors := socket.recv_fds(connection, 1, 1)[1]):
-                raise CliError(f"cannot reach the job's launcher on {job['nodes'][node]}")
-            step.channels[node] = Channel(socket.socket(fileno=descriptors[0]))
-    return step.run(command)
+def run_step(
+    session: Session, connection: Connection, options: Options, command: list[str], *, is_shell: bool = False
+) -> int:
+    """Wait until the job has what the step needs, run its tasks, and return the highest exit code.
+
+    The shell of `salloc` has no step number, and sees the job's own variables.
+    """
+    job = connection.job
+    demand = layout.demand_of(options, job, is_shell=is_shell)
+    grant = _await_grant(connection, options, demand)
+    tasks = layout.tasks_of(options, job, demand, grant)
+    if "multi-prog" in options:
+        programs = read_programs(Path(command[0]).read_text(encoding="utf-8"), len(tasks))
+        tasks = [task | {"command": [*programs[task["id"]], *command[1:]]} for task in tasks]
+    relay = Relay(options, job, tasks)
+    return relay.run(connection.open_nodes(grant["nodes"]), command, environment_for(session, options, job))
 
 
-def lay_out(options: Options, job: Message) -> list[Message]:
-    """Assign each task a node, and the positions of its GPUs among the node's. Raises CliError."""
-    plan, names, named = job["plan"], job["nodes"], options.value("nodelist", [])
-    if unknown := [name for name in named if name not in names]:
-        raise options.error("nodelist", f"{unknown[0]} is not one of the job's nodes, {','.join(names)}")
-    total, per_node = options.value("ntasks", 0), options.value("ntasks-per-node", 0)
-    size = options.value("nodes", len(set(named)) or min(ceil_div(total, per_node or 1) or len(names), len(names)))
-    if size > len(names):
-        raise options.error("nodes", f"the job has only {len(names)}")
-    nodes = sorted(sorted(range(len(names)), key=lambda node: names[node] not in named)[: min(size, total or size)])
-    counts = [plan["tasks"][node] for node in nodes]
-    counts = allocation.spread(total or per_node * size, len(nodes)) if total or per_node else counts
-    if 0 < plan["cpus"] < (cpus := counts[0] * options.value("cpus-per-task", 1)):
-        raise CliError(f"the step needs {cpus} CPUs per node, but the job has {plan['cpus']}")
-    available, per_task, per_gpu = (
-        values.gpus(job["variables"].get(f"SLURM_{name}", "0")).number
-        for name in ("GPUS_ON_NODE", "GPUS_PER_TASK", "NTASKS_PER_GPU")
-    )
-    shared = ceil_div(options.value("gpus").number, len(nodes)) if "gpus" in options else None
-    if (wanted := per_task * counts[0] if shared is None else shared) > available:
-        raise CliError(f"the step needs {wanted} GPUs per node, but the job has {available}")
-
-    def gpus(local: int) -> Sequence[int]:
-        if shared is not None or not (per_task or per_gpu):
-            return range(available if shared is None else shared)
-        return range(local * per_task, (local + 1) * per_task) if per_task else [local // per_gpu % available]
-
-    places = [(node, local) for node, count in zip(nodes, counts, strict=True) for local in range(count)]
-    return [{"id": n, "node": node, "local": local, "gpus": [*gpus(local)]} for n, (node, local) in enumerate(places)]
+def _await_grant(connection: Connection, options: Options, demand: Message) -> Message:
+    if not connection.job.get("has_ledger"):  # the job was started by 0.3.0
+        grants: list[Message] = []
+        Ledger().add(Claim(demand, grants.append))
+        return grants[0] | {"step": connection.job["step"]}
+    connection.channel.send({"demand": demand})
+    if "waiting" not in (reply := connection.receive()):
+        return reply
+    steps = ", ".join(map(str, reply["waiting"]))
+    cause = f"other steps ({steps}) hold the GPUs, CPUs or memory that this one needs"
+    if "quiet" not in options and "immediate" not in options:
+        print_info(f"srun: waiting, because {cause}; --overlap would share them")
+    connection.channel.socket.settimeout(options.value("immediate"))
+    try:
+        reply = connection.receive()
+    except TimeoutError:
+        raise options.error("immediate", cause, hint="--overlap shares them") from None
+    connection.channel.socket.settimeout(None)
+    return reply
 
 
-def _step_variables(options: Options, job: Message, tasks: Sequence[Message], task: Message) -> dict[str, str]:
-    counts = Counter(each["node"] for each in tasks)
-    variables = {
-        **dict.fromkeys(("STEP_ID", "STEPID"), job["step"]),
-        **dict.fromkeys(("NTASKS", "NPROCS", "STEP_NUM_TASKS"), len(tasks)),
-        **dict.fromkeys(("NNODES", "STEP_NUM_NODES"), len(counts)),
-        **dict.fromkeys(("TASKS_PER_NODE", "STEP_TASKS_PER_NODE"), allocation.format_counts(list(counts.values()))),
-        "STEP_NODELIST": allocation.format_hosts([job["nodes"][node] for node in counts]),
-        "PROCID": task["id"],
-        "LOCALID": task["local"],
-        "NODEID": list(counts).index(task["node"]),
-        "GTIDS": ",".join(str(each["id"]) for each in tasks if each["node"] == task["node"]),
-        **({"CPUS_PER_TASK": options.value("cpus-per-task")} if "cpus-per-task" in options else {}),
-    }
-    node = {"SLURMD_NODENAME": job["nodes"][task["node"]]}
-    return node | {f"SLURM_{name}": str(value) for name, value in variables.items()}
+def environment_for(session: Session, options: Options, job: Message) -> dict[str, str]:
+    """Return the job's variables, and those of the caller's that `--export` selects."""
+    ambient, own = dict(os.environ), dict[str, str](job["variables"])
+    if ambient.get("SLURM_JOB_ID", own["SLURM_JOB_ID"]) != own["SLURM_JOB_ID"]:  # they describe another job
+        ambient = {name: value for name, value in ambient.items() if not name.startswith("SLURM_")}
+    if session.flags.server or session.flags.context or "RM_DATA" in os.environ:  # a step would not find this server
+        ambient["RMCTL_SERVER"] = str(session.address)
+    if "export" not in options:
+        return own | ambient
+    from rmctl.cli.slurm.sbatch import select_variables
+
+    slurm = {name: value for name, value in ambient.items() if name.startswith("SLURM")}
+    return own | slurm | select_variables(options.value("export"), ambient)
 
 
-class Step:
-    """Relays the input, output and signals of a step's tasks. Only `srun` writes their output files."""
-
-    def __init__(self, options: Options, job: Message, tasks: list[Message]) -> None:
-        self.channels: dict[int, Channel] = {}
-        self._job = job
-        self._tasks = [task | {"variables": _step_variables(options, job, tasks, task)} for task in tasks]
-        self._is_by_line = len(tasks) > 1 and "unbuffered" not in options
-        self._codes: dict[int, int] = {}
-        self._fed = {task["node"]: threading.Semaphore(0) for task in tasks}
-        self._writing = threading.Lock()
-        patterns = {1: options.value("output"), 2: options.value("error", options.value("output"))}
-        paths = {
-            (task["id"], stream): allocation.expand_pattern(pattern, job["variables"] | task["variables"])
-            for task in self._tasks
-            for stream, pattern in patterns.items()
-            if pattern
-        }
-        opened = {path: allocation.open_output(path, append=job["plan"]["append"]) for path in set(paths.values())}
-        self._files = {key: opened[path] for key, path in paths.items()}
-
-    def run(self, command: list[str]) -> int:
-        """Return the highest exit code."""
-        request = {
-            "command": command,
-            "directory": str(Path.cwd()),
-            "environment": self._job["variables"] | {**os.environ},
-        }
-        for node, channel in self.channels.items():
-            channel.send(request | {"tasks": [task for task in self._tasks if task["node"] == node]})
-        for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
-            signal.signal(number, lambda received, _stack: self._broadcast({"signal": received}))
-        in_background(self._feed)
-        for thread in [in_background(self._receive, node) for node in self.channels]:
-            thread.join()
-        return max(self._codes.get(task["id"], 1) for task in self._tasks)
-
-    def _broadcast(self, frame: Message, data: bytes = b"") -> None:
-        for channel in self.channels.values():
-            channel.send(frame, data)
-
-    def _feed(self) -> None:
-        with suppress(OSError):
-            while chunk := os.read(0, CHUNK_BYTES):
-                self._broadcast({}, chunk)
-                for acknowledgement in self._fed.copy().values():
-                    acknowledgement.acquire()
-        self._broadcast({})
-
-    def _receive(self, node: int) -> None:
-        name, partial = self._job["nodes"][node], dict[tuple[int, int], bytes]()
-        running = {task["id"] for task in self._tasks if task["node"] == node}
-        for frame, data in self.channels[node]:
-            if "fed" in frame:
-                self._fed[node].release()
-            elif "stream" in frame:
-                key = frame["task"], frame["stream"]
-                text = partial.pop(key, b"") + data
-                end = text.rfind(b"\n") + 1 if self._is_by_line and len(text) < 2 * CHUNK_BYTES else len(text)
-                partial[key] = text[end:]
-                self._write(*key, text[:end])
-            else:
-                task, code = frame["task"], frame["exit"]
-                for stream in (1, 2):
-                    self._write(task, stream, partial.pop((task, stream), b""))
-                self._codes[task] = code if code >= 0 else 128 - code
-                if code:
-                    result = f"Exited with exit code {code}" if code > 0 else signal.strsignal(-code)
-                    self._report(f"{name}: task {task}: {result}")
-                running.remove(task)
-                if not running:
-                    self._fed.pop(node).release()
-                    return
-        self._report(f"lost the connection to {name}")
-        self._broadcast({"signal": signal.SIGKILL})
-
-    def _write(self, task: int, stream: int, data: bytes) -> None:
+def read_programs(text: str, tasks: int) -> list[list[str]]:
+    """Return each task's command from the file of `--multi-prog`. Raises CliError."""
+    programs: dict[int, list[str]] = {}
+    for number, line in enumerate(text.splitlines(), 1):
         try:
-            with self._writing:
-                write_all(self._files.get((task, stream), stream), data)
-        except OSError as error:
-            if not isinstance(error, BrokenPipeError):
-                self._report(f"cannot write the output of task {task}: {error.strerror}")
-            os._exit(1)  # the launchers kill the tasks
-
-    def _report(self, problem: str) -> None:
-        with self._writing, suppress(OSError):
-            write_all(2, f"srun: error: {problem}\n".encode())
+            ranks, *command = shlex.split(line, comments=True) or [""]
+            ranges = [] if not ranks else [range(tasks)] if ranks == "*" else parse_ranges(ranks)
+        except ValueError as error:
+            raise CliError(f"--multi-prog: line {number}: {error}") from None
+        members = [task for task in range(tasks) if any(task in each for each in ranges) and task not in programs]
+        for offset, task in enumerate(members if command else ()):
+            programs[task] = [word.replace("%t", str(task)).replace("%o", str(offset)) for word in command]
+    if missing := [task for task in range(tasks) if task not in programs]:
+        raise CliError(f"--multi-prog: no line has a program for task {missing[0]}")
+    return [programs[task] for task in range(tasks)]

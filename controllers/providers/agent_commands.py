@@ -84,6 +84,8 @@ class StartRequest:
     leader_port: int | None = None
     after: tuple[str, ...] = ()
     """The jobs of its replica that it depends on, directly or not. A node's shutdown stops them after it."""
+    is_first_run: bool = False
+    """For a job with `requiredPaths`: its earlier attempts never ran, because nodes have rejected them."""
 
     def to_document(self) -> Document:
         """Defaults are omitted, so a new field does not change the fingerprint of existing effects."""

@@ -359,6 +359,7 @@ VerdictReason = Literal[
     "DependencyFailed",
     "GangFailed",
     "Cancelled",
+    "NoPath",
 ]
 DERIVED_VERDICTS: tuple[VerdictReason, ...] = ("DependencyFailed", "GangFailed")
 """The verdicts that follow from another job's failure, and clear when that job is retried."""
@@ -371,7 +372,7 @@ class Verdict(Frozen):
     """`Dropped`: its `onRuntimeFailure` is `drop`. `RestartCeiling`: it has reached its restart limit. `InvalidSpec`:
     an agent rejected its spec. `TasksFailed`: it is an array with failed tasks. `TimeLimit`: it ran longer than
     `timeLimitSeconds`. `DependencyFailed`: a job in its `after` has failed. `GangFailed`: another member of its gang
-    has failed. `Cancelled`: a user has cancelled it."""
+    has failed. `Cancelled`: a user has cancelled it. `NoPath`: no node has its `requiredPaths`."""
     message: str
     """A human-readable description of the failure."""
 
@@ -428,6 +429,8 @@ class Refusal(Frozen):
     """Whether the node could not pull the image."""
     unshared: bool = False
     """Whether the container mounts a host directory that the agent does not share."""
+    path: bool = False
+    """Whether one of the job's `requiredPaths` is unavailable on the node."""
     machine_image: str = ""
     """Set if the node was a new cloud instance: a digest of its image and launch settings. No further instances with
     this digest are launched for the job."""

@@ -38,6 +38,7 @@ from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text, duplic
 from rmctl.resources.names import MAX_LABEL, VOLUME, capability_problem, label_problem
 from rmctl.resources.ports import MAX_RANGE_PORTS, find_clash, format_numbers, is_range, port_numbers
 from rmctl.resources.quantities import milli
+from rmctl.resources.quoting import quoted
 from rmctl.resources.records.container_options import mount_point
 from rmctl.resources.records.image_pin import PulledImage
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY, split_mode
@@ -733,6 +734,10 @@ class EntryFields(Declared):
     kept by an apply that omits it."""
     submit_dir: Annotated[Text | None, Use("nextStart", "revert", to_agent=True)] = None
     """The absolute path of the directory that a personal project's job starts in. Set by `rmctl run`."""
+    required_paths: Annotated[tuple[Text, ...], Field(max_length=16), Use("nextStart", "revert", to_agent=True)] = ()
+    """Absolute paths of the directories (ending in `/`) that the job must be able to enter, and of the files that it
+    must be able to write. A node on which it cannot rejects the start, and the job fails once no other node is left.
+    Set by `sbatch`."""
     movable: Annotated[Bool | None, Use("live", "revert")] = None
     """Whether the pool's `disruption.improve` may move the job. Defaults to true if `migrationStrategy` is `overlap` or
     `handover`, unless the job holds an `address`. Other drains and interruptions ignore it."""
@@ -809,6 +814,10 @@ class JobEntry(EntryFields, GivenWork):
             raise InvalidField("jobName", f"must be at most {longest} characters with count: {self.count}")
         if self.interactive and (self.tasks is not None or self.gang or self.schedule is not None):
             raise InvalidField("interactive", "cannot be combined with tasks, gang or schedule")
+        if self.required_paths and self.image is not None:
+            raise InvalidField("requiredPaths", "cannot be combined with image")
+        if relative := [path for path in self.required_paths if not path.startswith("/") or "\0" in path]:
+            raise InvalidField("requiredPaths", f"must be absolute paths, got {quoted(relative[0])}")
         if self.after and self.schedule is not None:
             raise InvalidField("after", "cannot be combined with schedule")
         if self.drain_seconds and all(route.protocol != "tcp" for route in self.routes):

@@ -188,13 +188,51 @@ def test_a_held_job_avoids_an_excluded_node_and_wait_returns_its_exit_code(fleet
     assert (second.code, second.out, second.err, read(fleet, "second")) == (3, "", "", "n2\n")
 
 
-def test_a_job_whose_output_cannot_be_opened_says_why(fleet):
+def test_a_job_whose_output_or_directory_is_unavailable_fails_with_the_cause(fleet):
     result = fleet.rmctl("sbatch", "--parsable", "-J", "", "-o", "logs/out", "--wrap", "touch ran")
-    job = result.out.strip()
+    job, array = result.out.strip(), submit(fleet, "-D gone --array=1-2", "true")
+    step = fleet.rmctl("srun", "-N2", "-D", "gone", "true")
 
     assert f"the directory {fleet.cwd}/logs does not exist" in result.err
-    assert (finish(fleet, job), list(fleet.cwd.iterdir())) == (["FAILED|1:0"], [])
-    assert "No such file or directory: 'logs/out'" in ok(fleet, "logs", f"job-{job}")
+    assert (step.code, f"cannot enter {fleet.cwd}/gone/: No such file or directory on n" in step.err) == (1, True)
+    assert [finish(fleet, each) for each in (job, array)] == [["FAILED|1:0"], ["_[1-2]|FAILED|1:0"]]
+    assert list(fleet.cwd.iterdir()) == []
+    assert ok(fleet, "squeue", "-h", "-t", "all", "-j", job, "-o", "%R") == "(NoPath)\n"
+    assert f"cannot write {fleet.cwd}/logs/out: No such file" in fleet.rmctl("why", f"bundle/job-{job}").out
+
+
+def test_concurrent_steps_get_their_own_gpus_and_another_enters_from_outside(fleet):
+    task = f"echo $SLURMD_NODENAME ${{CUDA_VISIBLE_DEVICES: -1}}; {GATE}"
+    job = submit(
+        fleet,
+        "-N2 -n4 --gpus-per-task=1 -o out -e err",
+        f"for _ in {{1..5}}; do srun -n1 bash -c '{task}' & done; wait",
+    )
+    until(lambda: read(fleet, "err"), lambda text: "srun: waiting, because other steps" in text)
+    until(lambda: sorted(read(fleet, "out").splitlines()), ["n1 0", "n1 1", "n2 0", "n2 1"].__eq__)
+
+    fleet.environment["MINE"] = "mine"
+    report = "echo $SLURM_JOB_ID $MINE $(cat); exit 3"
+    entered = fleet.rmctl("srun", f"--jobid={job}", "--overlap", "-n2", "-l", "sh", "-c", report, stdin="input")
+    assert (entered.code, sorted(entered.out.splitlines())) == (3, [f"{task}: {job} mine input" for task in (0, 1)])
+    (fleet.cwd / "go").touch()
+    assert (finish(fleet, job), len(read(fleet, "out").splitlines())) == (["COMPLETED|0:0"], 5)
+
+
+def test_the_shell_of_salloc_has_a_terminal_and_runs_steps_until_its_client_is_gone(fleet):
+    master, terminal = os.openpty()
+    options = {"env": fleet.environment | {"SHELL": "/bin/sh"}, "cwd": fleet.cwd, "start_new_session": True}
+    with subprocess.Popen(["salloc", "-N2"], stdin=terminal, stdout=terminal, stderr=terminal, **options) as client:
+        try:
+            os.write(master, b"tty -s && srun sh -c 'echo $SLURM_STEP_ID $SLURM_JOB_ID' >out </dev/null\n")
+            step, job, *other = until(lambda: read(fleet, "out").split(), lambda words: len(words) == 4)
+        finally:
+            client.kill()
+    os.close(master)
+    os.close(terminal)
+
+    assert (step, other) == ("0", ["0", job])
+    assert finish(fleet, job) == ["FAILED|0:1"]
 
 
 @pytest.mark.parametrize(
@@ -217,7 +255,11 @@ def test_a_refusal_names_its_line_and_stores_nothing(fleet, directive, message):
 
 
 def test_srun_outside_a_job_runs_one_command_and_run_warns_of_directives(fleet):
-    assert fleet.rmctl("srun", "-c2", "sh", "-c", "cat; exit 4", stdin="input")[:2] == (4, "input")
+    fleet.environment["MINE"] = "mine"
+    assert fleet.rmctl("srun", "-c2", "sh", "-c", "cat; srun printenv MINE; exit 4", stdin="input")[:2] == (
+        4,
+        "inputmine\n",
+    )
 
     (fleet.cwd / "job.sh").write_text("#!/bin/sh\n#SBATCH --array=0-3\n")
     result = fleet.rmctl("run", "--send", ".", "--", "sh", "job.sh")

@@ -240,6 +240,8 @@ def _authorize(caller: Caller, ref: Ref, owner: str | None) -> None:
 def _locate(tx: Tx, job: Job, request: StreamRequest) -> Instance:
     """Return the instance to open the stream to. Files outlive an instance, so they do not need a running one."""
     instances = nodes.list_instances(tx, uid=job.uid)
+    if isinstance(request, Exec) and request.task is not None:
+        return find_task_slot(tx, job, request.task)
     if isinstance(request, Read | Write) and (job.spec.tasks is not None or request.task is not None):
         instances = (find_task_slot(tx, job, request.task),)
     elif isinstance(request, Exec | Connect) or not instances or any(i.alive for i in instances):

@@ -54,6 +54,7 @@ def start(
     """
     status = status or job.status
     run = None if status.schedule is None else status.schedule.run
+    is_first_run = bool(job.spec.required_paths) and job.spec.tasks is None and not status.ever_ran
     request = StartRequest(
         project=job.project,
         job=job.name,
@@ -71,6 +72,7 @@ def start(
         leader_address="" if leader is None else leader.address,
         leader_port=None if leader is None else leader.port,
         after=after,
+        is_first_run=is_first_run and instance.attempt > 1,
     )
     document = request.to_document() | filled_values(job.spec) | ready_lists.request_fields(job.spec)
     document |= {"mounts": mounts} if mounts else {}

@@ -29,7 +29,12 @@ from rmctl.controllers.kinds.job.exits import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.gate import skip_restored_ids
 from rmctl.controllers.kinds.job.idle import decide_if_idle
 from rmctl.controllers.kinds.job.moves import colocation
-from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, RESTART_BACKOFF_SECONDS, known_refusals
+from rmctl.controllers.kinds.job.restart_policy import (
+    NO_EXCLUSION,
+    RESTART_BACKOFF_SECONDS,
+    fail_for_paths,
+    known_refusals,
+)
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
 from rmctl.controllers.kinds.job.view import RECONNECT_SECONDS, Sibling
 from rmctl.controllers.messages import missing_pool, starting_over
@@ -410,6 +415,10 @@ def report_failure(builder: DecisionBuilder, payload: Mapping[str, object], fail
     A node that rejected the job's start is excluded from only one attempt, since it may be the only node that fits.
     """
     code, reason, problem, stuck, rejection, needs_node = failure
+    if stuck and _lacks_paths_everywhere(builder):
+        recovery = fail_for_paths(builder.job, _pending(builder).status, builder.now)
+        failed = changed(builder.releasing_allocations(), status=recovery.status).adding(events=recovery.events)
+        return decide_if_idle(failed) or failed
     avoided_once = _was_refused(builder)
     recorded = builder.status.planned_at == builder.now
     waiting = _pending(builder).with_status(
@@ -439,6 +448,13 @@ def report_failure(builder: DecisionBuilder, payload: Mapping[str, object], fail
         needs_capacity=True,
         cite=event,
     )
+
+
+def _lacks_paths_everywhere(builder: DecisionBuilder) -> bool:
+    """Return True if a node lacks the job's `requiredPaths`, and no node is being avoided only for now."""
+    refusals = known_refusals(builder.status, builder.now)
+    avoided = {builder.status.excluded_node, *builder.facts.excluded} - {None, *(each.node for each in refusals)}
+    return any(refusal.path for refusal in refusals) and not avoided
 
 
 def _next_plan_at(builder: DecisionBuilder) -> float | None:

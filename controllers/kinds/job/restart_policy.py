@@ -19,6 +19,7 @@ from rmctl.resources.records.effect import (
     CANCELLED,
     INVALID_SPEC,
     NO_IMAGE,
+    NO_PATH,
     NO_RUNTIME,
     NODE_SPECIFIC_ERRORS,
     NOT_ALLOWED,
@@ -178,7 +179,17 @@ def after_refusal(
         excluded_cause="refused",
         excluded_reason=refused_start(reason),
     )
-    return Recovery(with_refusal(status, start, now, machine_image), (event,), start.target)
+    status = with_refusal(status, start, now, machine_image)
+    is_forgetting = start.code == NO_PATH and len(status.refusals) == MAX_REFUSALS  # it would go round a large pool
+    if is_forgetting and not (job.spec.tasks and status.tasks and status.tasks.running):
+        recovery = fail_for_paths(job, status, now)
+        return Recovery(recovery.status, (event, *recovery.events), start.target)
+    return Recovery(status, (event,), start.target)
+
+
+def fail_for_paths(job: Job, status: JobStatus, now: float) -> Recovery:
+    message = messages.describe_refusals(known_refusals(status, now))
+    return mark_failed(job, status, Verdict(reason="NoPath", message=message))
 
 
 def refusal_event(start: EffectRecord | SlotRefusal) -> Event:
@@ -202,6 +213,7 @@ def with_refusal(status: JobStatus, start: EffectRecord | SlotRefusal, now: floa
         at=now,
         image=start.code == NO_IMAGE,
         unshared=start.code == NOT_SHARED,
+        path=start.code == NO_PATH,
         machine_image=machine_image,
         repeated=any(refusal.node == start.target for refusal in status.refusals),
     )

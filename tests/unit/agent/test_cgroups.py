@@ -198,7 +198,7 @@ def test_a_job_joins_its_cgroup_and_an_oom_kill_is_reported(
     directory = InstanceDirectory(tmp_path / "i-1")
     directory.create({})
     cwd = os.open(tmp_path, os.O_RDONLY)
-    command = ("sh", "-c", f"printf 'half a line'; kill -{number.value} $$")
+    command = ("sh", "-c", f"printf 'half a line' | tee out; ln -s out .rmctl-notices-$$; kill -{number.value} $$")
     output = {"folder": str(tmp_path / "logs"), "keep": 1 << 20, "secrets": [], "facts": {}}
     started = launch(
         ForkClient(),
@@ -222,6 +222,8 @@ def test_a_job_joins_its_cgroup_and_an_oom_kill_is_reported(
     assert ((group / "cgroup.procs").read_text(), exit_status.signal, exit_status.reason) == ("0", number, reason)
     notice = f"[rmctl: killed: {reason}]\n"
     assert (directory.path / "log").read_text() == (f"half a line\n{notice}" if reason else "half a line")
+    notice = f"rmctl: error: the job was killed, because it is out of memory: {reason}\n" if reason else ""
+    assert (tmp_path / "out").read_text() == f"half a line{notice}"
 
 
 def test_an_exec_command_joins_the_cgroup_of_its_job(tmp_path: Path):

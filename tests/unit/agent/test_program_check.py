@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.agent.start_request import Applied, JobFile, Rejected
-from rmctl.resources.records.effect import NO_PROGRAM
+from rmctl.resources.records.effect import NO_PATH, NO_PROGRAM
 from tests.support.archives import member, packed, symlink
 from tests.unit.agent.orders import an_order
 from tests.unit.agent.test_supervisor import Node, a_node
@@ -80,3 +80,26 @@ async def test_an_instance_is_not_prepared_without_its_program(tmp_path: Path) -
     async with a_node(tmp_path) as node:
         outcome = await node.supervisor.start(an_order(command=("pyhton3",)), {}, prepare=True)
         assert (outcome, node.supervisor.instances()) == (Rejected(NO_PROGRAM, f"pyhton3: {MISSING}"), ())
+
+
+@pytest.mark.parametrize(
+    ("path", "problem"),
+    [
+        ("", ""),
+        ("new", ""),
+        ("file", ""),
+        ("gone/", f"cannot enter {{}}: {MISSING}"),
+        ("file/", "cannot enter {}: Not a directory"),
+        ("gone/out", f"cannot write {{}}: {MISSING}"),
+        ("directory", "cannot write {}: it is a directory"),
+    ],
+)
+async def test_a_start_is_rejected_without_a_required_path(tmp_path: Path, path: str, problem: str) -> None:
+    (home := tmp_path / "home").joinpath("directory").mkdir(parents=True)
+    (home / "file").write_text("kept")
+    order = an_order(instance=f"paths-{os.getpid()}", command=("true",), required_paths=(f"{home}/{path}",))
+    async with a_node(tmp_path) as node:
+        outcome = await node.supervisor.start(order, {})
+
+    assert outcome == Rejected(NO_PATH, problem.format(f"{home}/{path}")) if problem else isinstance(outcome, Applied)
+    assert ((home / "file").read_text(), (home / "new").exists()) == ("kept", False)

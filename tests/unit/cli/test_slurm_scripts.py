@@ -1,4 +1,4 @@
-"""How `sbatch` and `srun` read scripts and options, and lay out tasks."""
+"""How `sbatch` and `srun` read scripts and options."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ from rmctl.cli.slurm.directives import decode_script, read_directives, read_vari
 from rmctl.cli.slurm.partitions import Partition, fit
 from rmctl.cli.slurm.request import merge, read_request
 from rmctl.cli.slurm.sbatch import select_variables
-from rmctl.cli.slurm.srun import lay_out, one_off_flags
 from rmctl.cli.slurm.table.sbatch import SBATCH
-from rmctl.cli.slurm.table.srun import SRUN
 from tests.support.fake_api import Response, status
 
 
@@ -202,46 +200,6 @@ def test_file_name_patterns():
     variables |= {"SLURM_NODEID": "0", "SLURM_PROCID": "1"}
     assert expand_pattern("%x %u %3j %J %N %t %A %a %% %q", variables) == "%j ana 007 7 n1 1 7 4294967294 % %q"
     assert expand_pattern("\\%j", variables) == "%j"
-
-
-def layout(text, **variables):
-    variables = {f"SLURM_{name}": value for name, value in {"GPUS_ON_NODE": "2", **variables}.items()}
-    job = {"plan": {"tasks": [2, 2], "cpus": 2}, "nodes": ["n1", "n2"], "variables": variables}
-    return lay_out(flags(text, SRUN), job)
-
-
-@pytest.mark.parametrize(
-    ("text", "nodes"),
-    [("", "0011"), ("-n1", "0"), ("-n2", "01"), ("-n3", "001"), ("-N1 -n2", "00"), ("-n1 -wn2", "1"), ("-N2 -n1", "0")],
-)
-def test_a_steps_tasks_are_spread_in_blocks(text, nodes):
-    assert "".join(str(task["node"]) for task in layout(text)) == nodes
-
-
-@pytest.mark.parametrize(
-    ("text", "variables", "gpus"),
-    [
-        ("-N1", {}, [[0, 1], [0, 1]]),
-        ("-N1", {"GPUS_PER_TASK": "a40:1"}, [[0], [1]]),
-        ("-N1", {"NTASKS_PER_GPU": "2"}, [[0], [0]]),
-        ("-n1 --gpus=2", {"NTASKS_PER_GPU": "1"}, [[0, 1]]),
-    ],
-)
-def test_tasks_share_or_split_the_gpus(text, variables, gpus):
-    assert [task["gpus"] for task in layout(text, **variables)] == gpus
-
-
-@pytest.mark.parametrize("text", ["-n5", "-N3", "-c2", "-wn3", "-n1 -G3"])
-def test_a_step_cannot_exceed_its_job(text):
-    with pytest.raises(CliError, match="job"):
-        layout(text)
-
-
-def test_srun_outside_a_job_becomes_a_one_off_command():
-    expected = ["-it", "--cpu=4", "--cores=4", "--memory=1024", "--gpus=h100:1", "--pool=gpu", "--time=3600s"]
-    assert one_off_flags(flags("--pty -c4 --mem=1G --gres=gpu:h100:1 -p gpu -t60", SRUN)) == expected
-    with pytest.raises(CliError, match="only one task"):
-        one_off_flags(flags("-n2", SRUN))
 
 
 def test_links_replace_no_file(tmp_path):
