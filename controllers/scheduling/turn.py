@@ -287,6 +287,11 @@ def is_exempt(spec: JobSpec, policy: QueuePolicy) -> bool:
     return policy.backfill and spec.preemptible and spec.priority <= PREEMPTIBLE_PRIORITY
 
 
+def queues_every_attempt(spec: JobSpec, turn: Turn | None) -> bool:
+    """Return True if no attempt of the job inherits capacity or age, which would get around `maxTimeSeconds`."""
+    return spec.owner is not None and turn is not None and turn.policy.max_time_seconds is not None
+
+
 def family_of(project: str, spec: JobSpec) -> Hashable:
     return (
         project,

@@ -51,7 +51,8 @@ class QueuePolicy(Frozen):
     projects: dict[Text, ProjectPolicy] = Field(default_factory=dict)
     """Weights and limits by project name. The entry `*` supplies the defaults for each project."""
     max_time_seconds: Annotated[Number, Field(ge=1, le=365 * 86_400)] | None = None
-    """The default and the maximum `timeLimitSeconds` of members' jobs. An operator can extend a job beyond it."""
+    """The default and the maximum `timeLimitSeconds` of members' jobs. An operator can extend a job beyond it.
+    If set, each new attempt of such a job goes to the back of the queue."""
     memory_mib_per_vcpu: Annotated[Int | None, Field(alias="memoryMiBPerVcpu", ge=1, le=1024**2)] = None
     """The memory that a member's job gets per vCPU if it requests none."""
 

@@ -21,6 +21,7 @@ from rmctl.resources.resource import USER_ANNOTATION
 from rmctl.resources.version import VERSION
 from tests.simulation import features
 from tests.simulation.array_laws import ArrayLaws
+from tests.simulation.attempt_laws import AttemptLaws
 from tests.simulation.control_laws import CancelLaws, RequeueLaws
 from tests.simulation.dependency_laws import DependencyLaws
 from tests.simulation.features import Feature, register
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
 
 LAB_LAWS: tuple[type[Laws], ...] = (
     OwnerLaws, IdLaws, CancelLaws, RequeueLaws, PreemptionLaws, TimeLimitLaws,
-    DependencyLaws, GangLaws, ArrayLaws, QueueLaws,
+    DependencyLaws, GangLaws, ArrayLaws, QueueLaws, AttemptLaws,
 )  # fmt: skip
 TRAITS: list[Feature] = []
 ACTIONS = [action for action in features.ACTIONS if action.name in ("drain", "interrupt", "lost_node", "crash")]
@@ -167,6 +168,25 @@ def _filler(mix: LabMix) -> Document:
     entry = mix.entry(count=2, parameters={"exits": 15, "code": 0, "checkpoint": mix.pick("", "", "exit")})
     entry["requirements"]["requiredCapacity"] = 2
     return entry | ({"timeLimitSeconds": 30} if "timeLimitSeconds" in entry else {})
+
+
+def compete_for_turns(mix: LabMix) -> None:
+    """ben's job runs again and again on one node, for which ana's job is waiting."""
+    fields = {"node": "node-a", "timeLimitSeconds": 6, "stopGraceSeconds": 0, "preemptible": False}
+    requirements = {"requiredCapacity": 3, "maxRestartsPerHour": 2, "essential": False}
+    way = mix.pick("crash", "restart", "edit", "retry")
+    script = {"exits": 5, "code": int(way == "crash"), "seconds": 5, "fails": 0}
+    entry = mix.entry("hog", requirements=requirements, parameters=script, log={}, **fields)
+    mix.submit("user--ben", entry | ({"tasks": {"total": 1, "retries": 2}} if way == "retry" else {}))
+    mix.world.scheduler.sleep(0.5)
+    mix.submit("user--ana", mix.entry(requirements=requirements, parameters={"exits": 2, "code": 0}, **fields))
+    for seconds in (2.0, 5.0) if way in ("restart", "edit") else ():
+        mix.world.scheduler.sleep(seconds)
+        for job in [job for job in mix.world.watcher.jobs.values() if job.spec.entry == "hog"]:
+            if way == "edit":
+                _edit(mix, job)
+            else:
+                mix.api.patch(CALLERS[job.project], _bundle(job), {"restartedAt": rfc3339(mix.world.scheduler.now)})
 
 
 # Traits

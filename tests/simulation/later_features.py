@@ -17,7 +17,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
-from tests.simulation import drill_features, features, stories
+from tests.simulation import drill_features, features, lab_mix, stories
 from tests.simulation.features import Feature, register
 from tests.support.builders import a_bundle, a_job_entry
 
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from tests.simulation.everything_mix import EverythingMix
 
 FIRST_SEED = 10_000
+FIRST_SEEDS = {"repeated_attempts": 12_000}
+"""For the traits that are newer than the seeds that have been pinned since."""
 TRAITS: list[Feature] = []
 SLOW = "slow"
 """The label of the nodes that `node_selector` excludes."""
@@ -35,7 +37,8 @@ RESTART_LIMIT_SECONDS = 225.0
 
 
 def draw(seed: int) -> list[Feature]:
-    return [trait for trait in TRAITS if seed >= FIRST_SEED and Random(f"{trait.name} {seed}").random() < trait.weight]
+    known = (trait for trait in TRAITS if seed >= FIRST_SEEDS.get(trait.name, FIRST_SEED))
+    return [trait for trait in known if Random(f"{trait.name} {seed}").random() < trait.weight]
 
 
 @register(TRAITS, 0.2)
@@ -58,6 +61,13 @@ def node_selector(mix: EverythingMix) -> None:
                 mix.later(lambda: label(running[0].name, {}), seconds=mix.pick(10.0, 40.0))
 
     mix.openings.append(opening)
+
+
+@register(TRAITS, 0.7, requires=("lab_queue",))
+def repeated_attempts(mix: EverythingMix) -> None:
+    """The pool has a maximum time, which a member's crashes, restarts, edits or retries must not get around."""
+    mix.pool["queue"]["maxTimeSeconds"] = 30
+    mix.openings.append(partial(lab_mix.compete_for_turns, mix))
 
 
 @register(TRAITS, 0.04)

@@ -85,20 +85,20 @@ class QueueLaws(Laws):
 
     def _problems(self, job: Job, claim: Allocation, others: list[Allocation], policy: QueuePolicy) -> Iterator[str]:
         counted = [other for other in others if other.id not in self._exempt]
-        if claim.id not in self._exempt and not _is_within_limit(job, counted, policy):
+        if claim.id not in self._exempt and not is_within_limit(job, counted, policy):
             yield f"which takes project {job.project} over its limit"
         if job.spec.co_locate_with:
             return
         is_first = claim.uid == job.uid
         on_node = [other for other in others if other.node == claim.node]
         for rival in self.world.watcher.jobs.values():
-            if rival.uid == job.uid or not _is_queued(rival):
+            if rival.uid == job.uid or not is_queued(rival):
                 continue
             if self._intrudes(job, claim, rival, on_node):
                 yield f"inside the nomination of {rival.ref}"
             if (
                 is_first
-                and _order(rival, others, policy) < _order(job, others, policy)
+                and order_of(rival, others, policy) < order_of(job, others, policy)
                 and self._fits(rival, claim.node, others)
             ):
                 yield f"although {rival.ref} is ahead of it and fits"
@@ -138,10 +138,10 @@ class QueueLaws(Laws):
                 return False
         used = sum(other.capacity_milli for other in others if other.node == node and not other.service)
         free = self.world.capacity_of(node) - used - SERVICE_MILLI * (self.world.mix.service is not None)
-        return _vcpu(rival) <= free and _is_within_limit(rival, others, self._policy)
+        return vcpu_of(rival) <= free and is_within_limit(rival, others, self._policy)
 
 
-def _is_queued(job: Job) -> bool:
+def is_queued(job: Job) -> bool:
     ready = conditions.find(job.status.conditions, "Ready")
     is_current = job.status.observed_generation == job.generation and not job.deleting
     return is_current and ready is not None and ready.reason == "Queued"
@@ -156,19 +156,19 @@ def _precedence(job: Job) -> tuple[int, float]:
     return -job.spec.priority, float("inf") if nomination is None else nomination.since
 
 
-def _order(job: Job, allocations: list[Allocation], policy: QueuePolicy) -> tuple[int, float, float]:
+def order_of(job: Job, allocations: list[Allocation], policy: QueuePolicy) -> tuple[int, float, float]:
     share = _used(job.project, allocations) / policy.weight_of(job.project) if policy.fair_share else 0.0
     return -job.spec.priority, share, job.status.waiting_since or job.created_at
 
 
-def _is_within_limit(job: Job, allocations: list[Allocation], policy: QueuePolicy) -> bool:
+def is_within_limit(job: Job, allocations: list[Allocation], policy: QueuePolicy) -> bool:
     limit = policy.limits_of(job.project).get("vcpu")
-    return limit is None or _used(job.project, allocations) + _vcpu(job) <= milli(limit)
+    return limit is None or _used(job.project, allocations) + vcpu_of(job) <= milli(limit)
 
 
 def _used(project: str, allocations: list[Allocation]) -> int:
     return sum(claim.capacity_milli for claim in allocations if claim.owner.project == project and not claim.service)
 
 
-def _vcpu(job: Job) -> int:
+def vcpu_of(job: Job) -> int:
     return milli(job.spec.requirements.required_capacity)

@@ -18,6 +18,7 @@ from rmctl.controllers.kinds.job.view import JobView, Sibling
 from rmctl.controllers.messages import fix_and_restart
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.scheduling.turn import queues_every_attempt
 from rmctl.controllers.workloads.disruption import protection_in_force
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.conditions import Condition, complete_condition, condition, find
@@ -141,6 +142,10 @@ class DecisionBuilder(Builder[JobStatus]):
         return run_fingerprint(self.job.spec) != self.status.run_fingerprint
 
     @property
+    def queues_every_attempt(self) -> bool:
+        return queues_every_attempt(self.job.spec, self.view.turn)
+
+    @property
     def reserved(self) -> tuple[Allocation, ...]:
         """The allocations made by this reconcile."""
         return tuple(change.allocation for change in self.ledger_changes if isinstance(change, Reserve))
@@ -205,6 +210,8 @@ class DecisionBuilder(Builder[JobStatus]):
 
     def keeping_allocations(self) -> DecisionBuilder:
         """Keep an ended instance's capacity for the next start, unless its node is unresponsive or draining."""
+        if self.queues_every_attempt:
+            return self.releasing_allocations().with_status(node=None)
         ended = self.ended_allocations
         kept = [each for each in ended if not (self.view.node(each.node).silent or is_draining_node(self, each.node))]
         others = changed(self, ended_allocations=tuple(each for each in ended if each not in kept))

@@ -99,7 +99,8 @@ def _scheduled(builder: DecisionBuilder, start: float, lead_seconds: float) -> D
 def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
     """Report that the job is waiting to restart, and keep its allocation for the next start.
 
-    The allocation is released instead if its node is unresponsive, is draining or rejected the start.
+    The allocation is released instead if its node is unresponsive, is draining or rejected the start, or if every
+    attempt has to queue.
     """
     refused = builder.status.excluded_cause == "refused"
     waiting = builder.without_instance()

@@ -59,16 +59,31 @@ def confine(
     return Confinement(provisioner.without_launches(reason), dict.fromkeys(spares, reason), resource)
 
 
+def must_queue_first(builder: DecisionBuilder) -> bool:
+    """Return True if the job's next attempt must enter the backlog before it is scheduled.
+
+    This asks whether the job is there already, so it covers whatever ended the last attempt. Without `waitingSince`,
+    the backlog would rank the job by its creation time.
+    """
+    job = builder.job
+    if not builder.queues_every_attempt:
+        return False
+    return not job.is_queued or (job.status.waiting_since is None and job.status.last_exit is not None)
+
+
 def held_claims(builder: DecisionBuilder) -> list[Claim]:
     """Return the claims of the nominations that the job must respect.
 
     A job that is restarting bypasses them, and so does a job whose co-located group has already started. A preemptible
-    job never does, or it would take back the capacity that it was preempted for.
+    job never does, or it would take back the capacity that it was preempted for. Nor does a later attempt that has to
+    queue, or two co-located jobs could take turns keeping each other on their node.
     """
     turn = builder.view.turn
     if turn is None or not turn.ahead:
         return []
     if builder.job.spec.preemptible or builder.status.preemption is not None:
+        return turn.held_claims()
+    if builder.queues_every_attempt and builder.status.last_exit is not None:
         return turn.held_claims()
     is_restarting = bool(builder.ended_allocations) and builder.job.status.waiting_since is None
     is_following = any(builder.view.fleet.nodes_of(sibling.job.owner) for sibling in builder.colocated)
@@ -134,6 +149,8 @@ def find_victims(
     """
     if _has_outgrown_its_terms(builder) or limit_problem(builder, request, fleet, None):
         return None
+    if builder.queues_every_attempt and builder.active_move is None:
+        return None  # it would give up the victims' capacity together with its own
     return nominate_bypassing([request], fleet, provisioner, builder.view.turn)
 
 

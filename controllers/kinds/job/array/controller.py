@@ -55,6 +55,8 @@ def follow_spec(array: ArrayState) -> None:
     """Adopt the current spec. It applies to new slots, and the others close when their batch is done."""
     array.builder = follow_cancellation(end_time.follow(array.builder, array.allocations.values()))
     job, status = array.job, array.builder.status
+    if array.builder.outdated or array.is_discarding:
+        array.end_turn()
     if array.builder.outdated:
         status = updated(with_new_run(job, status), run_generation=job.generation)
     elif job.spec.history_generation > status.history_generation:

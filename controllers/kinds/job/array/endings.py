@@ -47,6 +47,7 @@ def end_lost_slots(array: ArrayState) -> None:
         event = Event("JobUpdated", f"lost {counted(number, 'slot')} with {name}", "Warning")
         array.builder = array.builder.adding(events=(event,))
         _charge_launch(array, name, lost=True)
+        array.end_turn()
 
 
 def stop_abandoned_slots(array: ArrayState) -> None:

@@ -36,7 +36,8 @@ def report(array: ArrayState) -> None:
     elif not array.is_explained:
         waiting = condition("Ready", False, "Starting", "is waiting for a node")
         builder = decide_if_idle(builder) or builder.with_status(phase="pending").report(waiting)
-    is_active = builder.status.phase in ("pending", "starting", "running")
+    is_preempted = stored.preemption is not None and any(slot.state == "evicting" for slot in array.slots.values())
+    keeps_age = builder.status.phase in ("pending", "starting", "running") or is_preempted
     counts = array.ledger.counts
     progress = updated(
         array.progress,
@@ -52,7 +53,7 @@ def report(array: ArrayState) -> None:
     )
     array.builder = builder.with_status(
         tasks=progress if progress == stored.tasks else updated(progress, updated_at=builder.now),
-        waiting_since=(stored.waiting_since or builder.now) if is_active else None,
+        waiting_since=(array.waiting_since or builder.now) if keeps_age else None,
     )
     array.builder = preemption.record_terms(array.builder)
 

@@ -39,6 +39,7 @@ class ArrayState:
         self.allocations = dict(view.allocations)
         self.reported = {instance.attempt for instance in view.instances if instance.alive}
         """The numbers of the slots that their agents have reported as alive."""
+        self.waiting_since = self.builder.now if view.loses_place else job.status.waiting_since
         self.needs_slots = False
         self.has_released = False
         self.fits_elsewhere = False
@@ -98,6 +99,11 @@ class ArrayState:
     def stop_abandoned(self, instance: Instance) -> None:
         """Stop an instance whose slot no longer exists."""
         self._commands[RUN_TASKS, instance.node].append(SlotCommand(instance.id))
+
+    def end_turn(self) -> None:
+        """Go to the back of the queue if the array holds capacity, and every attempt has to queue."""
+        if self.slots and self.builder.queues_every_attempt:
+            self.waiting_since = self.builder.now
 
     def requeue(self) -> None:
         self.builder = self.builder.requeue_at(self.builder.now)

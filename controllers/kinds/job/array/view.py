@@ -9,9 +9,11 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job import view as job_view
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.scheduling.slot_order import Allowance
+from rmctl.controllers.scheduling.turn import queues_every_attempt
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress
+from rmctl.resources.model import updated
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
@@ -41,6 +43,8 @@ class ArrayView:
     """The first of the pending tasks that have a row. They are assigned before any new task."""
     failed: Sequence[TaskRow]
     """The first of the failed tasks. Read only after `rmctl restart --failed`."""
+    loses_place: bool
+    """The array goes to the back of the queue, because a slot has become free while a task is waiting to run again."""
     yielding: frozenset[str]
     """The idle slots that must give up their capacity, by instance ID."""
     allowance: Allowance
@@ -57,6 +61,13 @@ def observe(job: Job, reader: FleetReader) -> ArrayView:
     max_new_slots = min((job.spec.count or MAX_SLOTS) - len(slots), MAX_SLOTS_PER_RECONCILE)
     wanted_rows = min(counts.requeued, MAX_SLOTS_PER_RECONCILE + len(idle) * MAX_BATCH_TASKS, MAX_ROWS_PER_RECONCILE)
     retries = counts.failed and is_new(job.spec.retried_at, (job.status.tasks or NO_PROGRESS).retried_at)
+    requeued = reader.tasks(job.uid, "pending", wanted_rows) if wanted_rows else ()
+    loses_place = (
+        queues_every_attempt(job.spec, view.turn)
+        and any(slot.state in ("open", "ended") for slot in idle)
+        and any(_is_retry(job, row) for row in requeued)
+    )
+    ranked = changed(job, status=updated(job.status, waiting_since=reader.now)) if loses_place else job
     return ArrayView(
         job=changed(view, allocations=(), instances=(), effects={}),
         counts=counts,
@@ -64,9 +75,15 @@ def observe(job: Job, reader: FleetReader) -> ArrayView:
         allocations=allocations,
         instances=view.instances,
         effects=tuple(view.effects.values()),
-        requeued=reader.tasks(job.uid, "pending", wanted_rows) if wanted_rows else (),
+        requeued=requeued,
         failed=reader.tasks(job.uid, "failed", MAX_ROWS_PER_RECONCILE) if retries else (),
-        yielding=reader.yielding_slots(job, list(filter(None, refillable))) if refillable else frozenset(),
-        allowance=reader.slot_allowance(job, max_new_slots) if max_new_slots > 0 else Allowance(0),
+        loses_place=loses_place,
+        yielding=reader.yielding_slots(ranked, list(filter(None, refillable))) if refillable else frozenset(),
+        allowance=reader.slot_allowance(ranked, max_new_slots) if max_new_slots > 0 else Allowance(0),
         secret_digests=[reader.secret_digest(job.project, key.secret, key.key) for _, key in job.spec.secret_keys()],
     )
+
+
+def _is_retry(job: Job, pending: TaskRow) -> bool:
+    """A preempted task is no retry. Its row does not say so, but unlike that of a failed task, it names no node."""
+    return pending.attempt > 1 and (job.status.preemption is None or pending.node is not None)
