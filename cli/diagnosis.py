@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.contexts import contexts_file
 from rmctl.cli.client.session import Session
+from rmctl.cli.messages import LOOPBACK_ONLY
 from rmctl.cli.views.wire import parse_timestamp
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quantities import format_bytes
@@ -192,7 +193,9 @@ def agents(facts: dict[str, Any]) -> Iterator[Finding]:
 
 
 def connections(facts: dict[str, Any]) -> Iterator[Finding]:
-    """Report disconnected nodes. The check fails if a database mismatch is the cause."""
+    """Report disconnected nodes, and listeners that they cannot reach. A database mismatch fails the check."""
+    for address, ip in facts.get("loopbackOnly", {}).items():
+        yield Finding("warn", "listeners", LOOPBACK_ONLY.format(address=address, ip=ip))
     disconnected: dict[str, str | None] = facts.get("disconnected") or {}
     for mismatch, problem in MISMATCHES.items():
         if rejected := [node for node, reason in disconnected.items() if reason == mismatch]:

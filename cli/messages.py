@@ -46,6 +46,10 @@ NOT_TLS = "{address}: the server does not use TLS"
 BAD_PEM = "{path}: not a usable certificate: {why}"
 LOST = "the connection to {address} was lost before the server responded: {why}"
 SKEW = "the server at {address} has version {server}, which rmctl {client} does not support"
+LOOPBACK_ONLY = (
+    "{address} is bound to {ip}, so other machines cannot connect to it; "
+    "map its name to the server's network address in the server's /etc/hosts, and restart the server"
+)
 INSECURE_CONTEXTS_FILE = "{path} contains a token and other users can read it; run `chmod 600 {quoted}`"
 BAD_CONTEXTS = "{path}: {problem}"
 NO_CONTEXT = '{path} has no context "{name}"'
@@ -59,4 +63,5 @@ EXITED_HINT = (
     "the server at this address has exited without shutting down, and its jobs keep running; "
     "`rmctl demo` and systemd restart it within seconds, or else start it again as before"
 )
+LOGIN_HINT = "a server on this machine accepts members: run `rmctl login`, or set --server or RMCTL_SERVER"
 START_HINT = "start a server with `rmctl server`, or specify its address with --server or RMCTL_SERVER"

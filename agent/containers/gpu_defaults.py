@@ -18,8 +18,8 @@ MIN_SHM_BYTES = 64 * 1024 * 1024
 UNLIMITED_MEMLOCK = {"Name": "memlock", "Soft": -1, "Hard": -1}
 OWN_PROCESS = Path("/proc/self")
 CAP_SYS_RESOURCE = 1 << 24
-NO_TOOLKIT = re.compile("unresolvable CDI devices nvidia|could not select device driver")
-"""How Podman and Docker say that they cannot pass GPUs through."""
+NO_TOOLKIT = re.compile("unresolvable CDI devices nvidia|could not select device driver|no known GPU vendor found")
+"""How Podman, and Docker without and with CDI, say that they cannot pass GPUs through."""
 TOOLKIT_REMEDY = (
     "the engine cannot find the GPUs: install the NVIDIA Container Toolkit and, for Podman, run"
     " `nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml`"

@@ -55,6 +55,8 @@ class ServerInfo:
     listeners: tuple[str, ...] = ()
     agents: tuple[str, ...] = ()
     commit: str = ""
+    loopback_only: Mapping[str, str] = field(default_factory=dict)
+    """The listeners whose host names resolve to loopback on this machine, each with its bound IP."""
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from typing import IO, Any, BinaryIO, NamedTuple
 from urllib.parse import urlencode
 
 from rmctl.cli import messages
-from rmctl.cli.client.address import Address
+from rmctl.cli.client.address import Address, data_directory
 from rmctl.cli.errors import ApiStatusError, Cause, Unreachable, UsageError
 from rmctl.cli.output.terminal import safe, warn
 from rmctl.resources.names import STORED_NAMES_HEADER
@@ -561,7 +561,15 @@ def _connection_hint(address: Address, error: OSError) -> str:
             return messages.STARTING_HINT.format(pid=pid)
         if isinstance(error, ConnectionRefusedError) and Path(address.host).is_socket():  # a shutdown removes it
             return messages.EXITED_HINT
+        if Path(address.host).parent == data_directory().absolute() and _has_login_socket():
+            return messages.LOGIN_HINT
     return messages.START_HINT if address.is_local else ""
+
+
+def _has_login_socket() -> bool:
+    from rmctl.resources.owners import LOGIN_SOCKET
+
+    return os.access(LOGIN_SOCKET, os.W_OK)
 
 
 def _starting_server_pid(path: str) -> int | None:

@@ -104,6 +104,8 @@ def run_cells(run: dict[str, Any], clock: ReferenceClock) -> tuple[str, ...]:
     note = f"waiting for {run['waitsFor']}" if run.get("waitsFor") else str(run.get("error") or "")
     age = clock.age(run.get("createdAt"))
     progress = f"{done} step{'s' * (done != 1)} done"
+    if cut_off := run.get("cutOff"):
+        progress += f", {len(cut_off)} cut off ({shortened(', '.join(cut_off))})"
     return (str(run.get("workflow")), str(run.get("state")), age, progress, str(run.get("key")), note)
 
 

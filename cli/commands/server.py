@@ -14,10 +14,11 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import CliError, TimedOut, Unreachable, UsageError
+from rmctl.cli.messages import LOOPBACK_ONLY
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import table_lines
-from rmctl.cli.output.terminal import out, out_lines, print_info
+from rmctl.cli.output.terminal import out, out_lines, print_info, warn
 from rmctl.cli.server.store_url import STORE_HELP, store_problem
 from rmctl.cli.typer_app import SETTINGS
 from rmctl.cli.views.wire import ReferenceClock
@@ -95,8 +96,10 @@ def status(
     uptime = f", up {format_duration(uptime_seconds)}" if uptime_seconds is not None else ""
     out(f"server running at {session.address}, pid {info.get('pid')}{uptime}")
     out()
-    hidden = ("pid", "kind", "apiVersion", "metadata")
+    hidden = ("pid", "kind", "apiVersion", "metadata", "loopbackOnly")
     out_lines(table_lines([(LABELS.get(key, key), _cell(value)) for key, value in info.items() if key not in hidden]))
+    for address, ip in info.get("loopbackOnly", {}).items():
+        warn(LOOPBACK_ONLY.format(address=address, ip=ip))
     return 0
 
 

@@ -29,12 +29,13 @@ from rmctl.api.http.protocol import PeerProtocol
 from rmctl.api.http.services import Caller, Members, ServerInfo, Services
 from rmctl.api.listeners import Listener, listener
 from rmctl.cli.commit import find_commit
+from rmctl.cli.messages import LOOPBACK_ONLY
 from rmctl.cli.server import experiments, members, memory
 from rmctl.cli.server.backups import ServerBackups, forget_unless_configured
 from rmctl.cli.server.clouds import catalog_sources, drivers
 from rmctl.cli.server.failpoints import Failpoint
 from rmctl.cli.server.settings import ServerSettings, directories
-from rmctl.cli.server.sockets import local_host_names, tcp_socket, unix_socket
+from rmctl.cli.server.sockets import find_loopback_names, local_host_names, tcp_socket, unix_socket
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.fleet.reader import FleetReader
@@ -341,6 +342,9 @@ class Server:
         ports = [sock.getsockname()[1] for sock in http]
         listeners = [entry._replace(port=port) for entry, port in zip(self._http, ports, strict=True)]
         agents = self._bound_agent_listeners()
+        loopback_only = find_loopback_names([*listeners, *agents])
+        for address, ip in loopback_only.items():
+            print(f"rmctl: warning: {LOOPBACK_ONLY.format(address=address, ip=ip)}", file=sys.stderr, flush=True)
         return Services(
             store=self._store,
             status_index=self._manager.fleet.status_index,
@@ -348,6 +352,7 @@ class Server:
             server=ServerInfo(
                 version=VERSION,
                 commit=find_commit(),
+                loopback_only=loopback_only,
                 pid=os.getpid(),
                 data=str(settings.directory.absolute()),
                 started_at=self._manager.started_at,

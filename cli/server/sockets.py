@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Iterable
 from pathlib import Path
 
 import psutil
 
-from rmctl.api.listeners import Listener
+from rmctl.api.listeners import Listener, is_loopback
 
 WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104 - only compared against, never bound
 BACKLOG = 512
@@ -39,6 +40,22 @@ def tcp_socket(listener: Listener) -> socket.socket:
         raise OSError(f"{listener.address}: {(error.strerror or str(error)).lower()}") from error
     sock.listen(BACKLOG)
     return sock
+
+
+def find_loopback_names(listeners: Iterable[Listener]) -> dict[str, str]:
+    """Return the bound IP of each listener that is meant for other machines, but whose name resolves to loopback.
+
+    Debian's and Ubuntu's installers map the machine's own name to 127.0.1.1.
+    """
+    bound = {}
+    for listener in (each for each in listeners if not is_loopback(each.host)):
+        try:
+            ips = [str(info[4][0]) for info in socket.getaddrinfo(listener.host, None, socket.AF_INET)]
+        except OSError:
+            continue  # it has only IPv6 addresses
+        if all(map(is_loopback, ips)):
+            bound[listener.address] = ips[0]
+    return bound
 
 
 def local_host_names(listeners: list[Listener]) -> tuple[str, ...]:

@@ -45,7 +45,24 @@ class ElasticIpDriver:
                         f"{instance} already has {allocations[0]}, and an instance takes one", delay, "TAKEN"
                     )
                 if not allocations:
-                    ec2.associate_address(AllocationId=allocation, InstanceId=instance, AllowReassociation=True)
+                    if (interface := _find_primary_interface(ec2, instance)) is None:
+                        return Deferred(f"{instance} has no network interface", delay, "NOT_FOUND")
+                    ec2.associate_address(
+                        AllocationId=allocation, NetworkInterfaceId=interface, AllowReassociation=True
+                    )
         except CallFailed as error:
             return Deferred(str(error), delay, error.kind)
         return Applied(instance)
+
+
+def _find_primary_interface(ec2: Any, instance: str) -> str | None:
+    """EC2 associates an address by instance ID only if the instance has exactly one interface.
+
+    The list is unordered, and each network card has its own device 0.
+    """
+    for reservation in ec2.describe_instances(InstanceIds=[instance])["Reservations"]:
+        for interface in reservation["Instances"][0].get("NetworkInterfaces", ()):
+            attachment = interface["Attachment"]
+            if (attachment.get("NetworkCardIndex", 0), attachment["DeviceIndex"]) == (0, 0):
+                return str(interface["NetworkInterfaceId"])
+    return None

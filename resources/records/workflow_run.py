@@ -11,6 +11,8 @@ from rmctl.resources.names import Ref
 RunState = Literal["pending", "running", "waiting", "succeeded", "failed", "interrupted"]
 ACTIVE: frozenset[str] = frozenset({"pending", "running", "waiting"})
 FINAL: frozenset[str] = frozenset({"succeeded", "failed", "interrupted"})
+CUT_OFF = "$rm.cutOff"
+"""The stored outcome of a step that the workflow cancelled, as with a timeout: the seconds for which it ran."""
 SKIP_PREFIX = "go on without the recorded step "
 """Starts the name of the checkpoint at which a run waits if its code skips recorded steps."""
 NESTED = "$rm.nested"
@@ -79,6 +81,12 @@ class StepRecord:
     started_at: float = field(default=0.0, compare=False)
     ended_at: float | None = field(default=None, compare=False)
     legacy: bool = field(default=False, compare=False)
+
+    def was_cut_off(self, run: RunRecord) -> bool:
+        """Return True if the step began, but the workflow cancelled it, or the run ended before it did."""
+        if self.state == "started":
+            return run.state in ("succeeded", "failed") and not self.checkpoint
+        return self.state == "failed" and isinstance(self.result, dict) and CUT_OFF in self.result
 
 
 @dataclass(frozen=True)

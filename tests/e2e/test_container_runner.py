@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 from concurrent.futures import ThreadPoolExecutor
@@ -17,7 +18,7 @@ from psutil import virtual_memory
 from rmctl.agent.container_options import ContainerOptions
 from rmctl.agent.containers import gpu_defaults
 from rmctl.agent.containers.images import ImageManager
-from rmctl.agent.containers.runner import Runner, clear
+from rmctl.agent.containers.runner import Runner, clear, main
 from rmctl.agent.jobs.adoption import initial_facts
 from rmctl.agent.jobs.containers import runner_input
 from rmctl.agent.jobs.directories import InstanceDirectory
@@ -95,12 +96,16 @@ def _unrestricted_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_defaults, "OWN_PROCESS", tmp_path)
 
 
-def run_gpu_job(directory: Path, docker: FakeDocker, options: dict[str, Any], **fields: Any) -> tuple[Any, ...]:
-    """Run a container to its end, and return its exit code, variables, size of /dev/shm and ulimits."""
+def a_gpu_request(directory: Path, options: dict[str, Any], **fields: Any) -> str:
     container = Container(options=ContainerOptions(**options))
     order = an_order(**{"image": "cuda", "devices": (GPU,), "memory_mib": 8192, "container": container, **fields})
     where = {"engine": directory / "s", "own": InstanceDirectory(directory), "address": "", "endpoint": None}
-    request = runner_input(order, order.env, image="cuda", binds=[], owner="", cpu_list="", **where)
+    return runner_input(order, order.env, image="cuda", binds=[], owner="", cpu_list="", **where)
+
+
+def run_gpu_job(directory: Path, docker: FakeDocker, options: dict[str, Any], **fields: Any) -> tuple[Any, ...]:
+    """Run a container to its end, and return its exit code, variables, size of /dev/shm and ulimits."""
+    request = a_gpu_request(directory, options, **fields)
     docker.ended.set()
     with served(docker, directory / "s"):
         code = Runner(json.loads(request)).run()
@@ -149,6 +154,27 @@ def test_memlock_is_not_raised_where_the_engine_would_fail(tmp_path: Path, files
     for name, text in files.items():
         (tmp_path / name).write_text(text)
     assert run_gpu_job(tmp_path, docker, {})[::3] == (0, None)
+
+
+@pytest.mark.parametrize(
+    ("error", "has_remedy"),
+    [
+        ('could not select device driver "" with capabilities: [[gpu]]', True),
+        ("failed to discover GPU vendor from CDI: no known GPU vendor found", True),
+        ("CDI device injection failed: unresolvable CDI devices nvidia.com/gpu=0", True),
+        ("no space left on device", False),
+    ],
+)
+def test_a_missing_gpu_toolkit_comes_with_a_remedy(tmp_path, monkeypatch, capsys, error, has_remedy) -> None:
+    docker = FakeDocker()
+    docker.start_error = error
+    docker.ended.set()
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(a_gpu_request(tmp_path, {}).encode())))
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    with served(docker, tmp_path / "s"):
+        assert main([]) != 0
+    message = capsys.readouterr().err
+    assert (error in message, "install the NVIDIA Container Toolkit" in message) == (True, has_remedy)
 
 
 def test_a_repeated_start_finds_the_first_container(tmp_path: Path) -> None:

@@ -10,7 +10,6 @@ from typing import Any
 
 import boto3
 import pytest
-from moto import mock_aws
 
 from rmctl.api.http.operations.switching import request_switch
 from rmctl.api.http.problems import Problem
@@ -22,6 +21,7 @@ from rmctl.resources.records.floating import Rank
 from tests.support.alert_stage import AlertStage
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.ec2_addresses import strict_addresses
 from tests.support.elastic_fleet import a_tier, ref_of
 from tests.support.indexed import problems_of
 from tests.support.traffic_fleet import IP, TrafficFleet, traffic_fleet
@@ -267,14 +267,13 @@ def test_an_elastic_ip_follows_the_job_although_a_response_is_lost(fleet: Traffi
 
     def to_mock(params: Any, **_: Any) -> None:
         """The fleet's instances exist only in its own model of EC2."""
-        for holder, key in ((params, "InstanceId"), *((each["Values"], 0) for each in params.get("Filters", ()))):
-            if key == 0 or key in holder:
-                holder[key] = instances[holder[key]]
+        for ids in filter(None, (params.get("InstanceIds"), *(each["Values"] for each in params.get("Filters", ())))):
+            ids[0] = instances[ids[0]]
 
     fleet.apply("pool/cloud", a_pool(tiers=[a_tier()]))
     run(fleet, {"pool": "cloud"})
     fleet.wait(fleet.is_running, 600)
-    with mock_aws():
+    with strict_addresses():
         ec2 = boto3.session.Session("key", "secret", region_name="eu-west-1").client("ec2")
         launched = ec2.run_instances(ImageId="ami-12c6146b", MinCount=2, MaxCount=2)["Instances"]
         instances = defaultdict([each["InstanceId"] for each in launched].pop)

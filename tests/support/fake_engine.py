@@ -39,6 +39,7 @@ class FakeDocker:
         """Docker 29's default, which keeps images outside `DockerRootDir`."""
         self.is_rootless = False
         """A rootless engine accepts an unlimited `memlock`, and then fails to start the container."""
+        self.start_error = ""
         self.exit_state = {"Running": False, "ExitCode": 0}
 
     def run(self, name: str) -> None:
@@ -73,6 +74,8 @@ class FakeDocker:
                 return 201, {"Id": "c1"}
             case "POST start" if self.is_rootless and UNLIMITED in self.created[-1]["HostConfig"].get("Ulimits", ()):
                 return 500, {"message": "OCI runtime create failed: error setting rlimit type 8: not permitted"}
+            case "POST start" if self.start_error:
+                return 500, {"message": self.start_error}
             case "POST start":
                 self.containers[name] = {"Running": True}
                 self._started.set()

@@ -50,6 +50,8 @@ class DiagnosisRoutes(RouteGroup):
         if self._services.store.server:
             database["servers"] = await self._threads.read(lambda tx: member_documents(tx, server))
             database |= await self._threads.read(describe_redundancy)
+        if server.loopback_only:
+            database["loopbackOnly"] = dict(server.loopback_only)
         header = {"kind": "Diagnosis", "apiVersion": "rmctl/v1", "version": server.version, "pid": server.pid}
         return messages.json_response({**header, "data": server.data, **database, **self._count_secrets(content)})
 

@@ -112,6 +112,7 @@ class ServerRoutes(RouteGroup):
                 "ready": self._services.ready(),
                 "listeners": list(server.listeners),
                 "agents": list(server.agents),
+                **({"loopbackOnly": dict(server.loopback_only)} if server.loopback_only else {}),
                 "watches": self._hub.open_streams,
                 **stored,
             }

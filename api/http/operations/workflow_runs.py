@@ -126,6 +126,7 @@ def fork_run(tx: Tx, run: RunRecord, display_id: str) -> RunRecord:
 
 def run_document(tx: Tx, run: RunRecord) -> Document:
     """Serialize a run, omitting its input, which is derived from the owner's spec."""
+    steps = workflow_steps.list_of(tx, run.run_id)
     document: Document = {
         "id": run.run_id,
         "uid": run.uid,
@@ -137,7 +138,8 @@ def run_document(tx: Tx, run: RunRecord) -> Document:
         "engine": run.engine,
         "forkedFrom": run.forked_from,
         "processes": run.epoch,
-        "steps": [{"name": step.name, "state": step.state} for step in workflow_steps.list_of(tx, run.run_id)],
+        "steps": [{"name": step.name, "state": step.state} for step in steps],
+        "cutOff": [step.name for step in steps if step.was_cut_off(run)] or None,
         "waitsFor": run.waits_for,
         "error": run.error,
         "createdAt": rfc3339(run.created_at),

@@ -30,14 +30,12 @@ from rmctl.controllers.definitions.sdk.history import SETTLE_ITERATIONS, STALL_S
 from rmctl.controllers.definitions.sdk.outcomes import StepFailed as StepFailed  # noqa: PLC0414  public API name
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.names import KIND
-from rmctl.resources.records.workflow_run import NESTED, SKIP_PREFIX, is_nested
+from rmctl.resources.records.workflow_run import CUT_OFF, NESTED, SKIP_PREFIX, is_nested
 from rmctl.resources.validation import Invalid, parse
 
 DEADLINE_SECONDS = 3600.0
 MAX_STEP_NAME_LENGTH = 512
 DRAIN_POLL_SECONDS = 0.02
-CUT_OFF = "$rm.cutOff"
-"""The stored outcome of a step that the workflow cancelled, as with a timeout: the seconds for which it ran."""
 _enclosing_steps: ContextVar[tuple[str, ...]] = ContextVar("enclosing_steps", default=())
 
 

@@ -31,3 +31,16 @@ def test_the_hint_for_a_killed_server_does_not_suggest_a_second_one(capsys: pyte
         abandoned.bind(f"{directory}/rmctl.sock")
         assert main(["--server", f"unix:{directory}/rmctl.sock", "get", "pools"]) == 4
     assert "hint: the server at this address has exited without shutting down" in capsys.readouterr().err
+
+
+def test_a_member_who_has_not_logged_in_is_told_to(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setenv("RM_DATA", str(tmp_path))
+    monkeypatch.delenv("RMCTL_SERVER", raising=False)
+    with tempfile.TemporaryDirectory(prefix="rmctl-") as directory, socket.socket(socket.AF_UNIX) as login:
+        monkeypatch.setattr("rmctl.resources.owners.LOGIN_SOCKET", f"{directory}/login.sock")
+        login.bind(f"{directory}/login.sock")
+        for command in (["sinfo"], ["get", "jobs"]):
+            assert main(command) != 0
+            assert "run `rmctl login`" in capsys.readouterr().err
+        assert main(["--server", f"unix:{directory}/other.sock", "get", "jobs"]) == 4
+        assert "rmctl login" not in capsys.readouterr().err

@@ -27,7 +27,9 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, Field, ValidationError
 
 from rmctl import StepFailed, workflow
-from rmctl.api.http.operations.workflow_runs import control_run
+from rmctl.api.http.operations.workflow_runs import control_run, run_document
+from rmctl.cli.commands.records import run_cells
+from rmctl.cli.views.wire import ReferenceClock
 from rmctl.controllers.definitions.sdk import history, outcomes, workflows
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled
 from rmctl.controllers.definitions.sdk.workflows import execute
@@ -476,6 +478,28 @@ def test_a_manual_step_that_the_workflow_cancels_is_reported(runs: Runs, ending:
 
     assert ending in runs.execute(code)
     assert runs.warnings("WorkflowUncertain") == ["build k: the outcome of these steps is unknown: charge"]
+
+
+@pytest.mark.parametrize(
+    ("return_exceptions", "progress"), [(False, "0 steps done, 2 cut off (copy, push)"), (True, "2 steps done")]
+)
+def test_the_report_names_the_steps_that_a_failing_one_cut_off(runs: Runs, return_exceptions, progress) -> None:
+    async def code(ctx, _input):
+        work = partial(asyncio.sleep, 0.01) if return_exceptions else asyncio.Event().wait
+
+        async def fail():
+            await asyncio.sleep(0.001)
+            raise ValueError("no")
+
+        steps = (ctx.step("copy", work), ctx.step("push", work, manual=True), ctx.step("check", fail))
+        for result in await asyncio.gather(*steps, return_exceptions=return_exceptions):
+            if isinstance(result, Exception):
+                raise result
+
+    assert "failed" in runs.execute(code)
+    with runs.store.read() as tx:
+        document = run_document(tx, workflow_runs.by_id(tx, runs.id))
+    assert run_cells(document, ReferenceClock(0.0))[3] == progress
 
 
 @pytest.mark.parametrize("nested", ["nothing", "checkpoint", "group"])
