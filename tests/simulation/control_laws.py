@@ -208,6 +208,8 @@ class RequeueLaws(Laws):
         is_edited = is_retried or words != command.spec.command
         if before == attempt or (is_edited and command.spec.log.keep_mib != RUN_KEEP_MIB):
             return
+        if command.spec.requirements.on_runtime_failure != "drop":
+            return  # its restart policy allows further attempts
         self.world.counts["further attempts"] += 1
         if (self._requeued[work] | self._disrupted[work]).isdisjoint(range(before, attempt)):
             requeued = sorted(self._requeued[work])

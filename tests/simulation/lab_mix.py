@@ -171,15 +171,23 @@ def _filler(mix: LabMix) -> Document:
 
 
 def compete_for_turns(mix: LabMix) -> None:
-    """ben's job runs again and again on one node, for which ana's job is waiting."""
+    """ana's job runs again and again on one node, for which ben's job is waiting."""
     fields = {"node": "node-a", "timeLimitSeconds": 6, "stopGraceSeconds": 0, "preemptible": False}
-    requirements = {"requiredCapacity": 3, "maxRestartsPerHour": 2, "essential": False}
+    requirements = {
+        "requiredCapacity": round(0.6 * mix.world.profile.capacity_milli / 1000, 1),
+        "onRuntimeFailure": "avoidSpare",
+        "maxRestartsPerHour": 2,
+        "essential": False,
+    }
     way = mix.pick("crash", "restart", "edit", "retry")
     script = {"exits": 5, "code": int(way == "crash"), "seconds": 5, "fails": 0}
     entry = mix.entry("hog", requirements=requirements, parameters=script, log={}, **fields)
-    mix.submit("user--ben", entry | ({"tasks": {"total": 1, "retries": 2}} if way == "retry" else {}))
-    mix.world.scheduler.sleep(0.5)
-    mix.submit("user--ana", mix.entry(requirements=requirements, parameters={"exits": 2, "code": 0}, **fields))
+    mix.submit("user--ana", entry | ({"tasks": {"total": 1, "retries": 2}} if way == "retry" else {}))
+    for _ in range(30):
+        mix.world.scheduler.sleep(1.0)
+        if any(process.command.spec.entry == "hog" for process in mix.world.processes()):
+            break
+    mix.submit("user--ben", mix.entry(requirements=requirements, parameters={"exits": 2, "code": 0}, **fields))
     for seconds in (2.0, 5.0) if way in ("restart", "edit") else ():
         mix.world.scheduler.sleep(seconds)
         for job in [job for job in mix.world.watcher.jobs.values() if job.spec.entry == "hog"]:

@@ -66,7 +66,7 @@ def node_selector(mix: EverythingMix) -> None:
 @register(TRAITS, 0.7, requires=("lab_queue",))
 def repeated_attempts(mix: EverythingMix) -> None:
     """The pool has a maximum time, which a member's crashes, restarts, edits or retries must not get around."""
-    mix.pool["queue"]["maxTimeSeconds"] = 30
+    mix.pool["queue"] |= {"maxTimeSeconds": 30, "projects": {}}
     mix.openings.append(partial(lab_mix.compete_for_turns, mix))
 
 

@@ -26,10 +26,8 @@ def test_the_address_goes_to_the_primary_interface_once(devices):
         }
         attached = [{"DeviceIndex": index, "NetworkInterfaceId": name} for index, name in interfaces.items()]
         launched = ec2.run_instances(ImageId="ami-12c6146b", MinCount=1, MaxCount=1, NetworkInterfaces=attached)
-        instance, allocation = (
-            launched["Instances"][0]["InstanceId"],
-            ec2.allocate_address(Domain="vpc")["AllocationId"],
-        )
+        instance = launched["Instances"][0]["InstanceId"]
+        allocation = ec2.allocate_address(Domain="vpc")["AllocationId"]
         request = {"region": "eu-west-1", "allocation": allocation, "instance": instance}
         driver, addresses = ElasticIpDriver(lambda *_: nullcontext(ec2)), []
         for attempts in (1, 2):
