@@ -100,6 +100,8 @@ async def test_a_start_is_rejected_without_a_required_path(tmp_path: Path, path:
     order = an_order(instance=f"paths-{os.getpid()}", command=("true",), required_paths=(f"{home}/{path}",))
     async with a_node(tmp_path) as node:
         outcome = await node.supervisor.start(order, {})
+        if not problem:
+            await node.exit_of(order.instance)
 
     assert outcome == Rejected(NO_PATH, problem.format(f"{home}/{path}")) if problem else isinstance(outcome, Applied)
     assert ((home / "file").read_text(), (home / "new").exists()) == ("kept", False)
