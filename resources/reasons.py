@@ -115,7 +115,8 @@ JobReason = (
     | Annotated[Literal["Dropped"], Meaning("needsOperator", for_owner="JobDropped")]
     | Annotated[Literal["DataLost"], NEEDS_OPERATOR]
     | Annotated[
-        Literal["NoProgram", "NoImage", "NotShared"], Meaning("needsOperator", is_refusal=True, cannot_start=True)
+        Literal["NoProgram", "NoImage", "NotShared", "NoAccount"],
+        Meaning("needsOperator", is_refusal=True, cannot_start=True),
     ]
     | Annotated[Literal["FilesRefused", "Exited", "OutputPaused"], NEEDS_OPERATOR]
     | Annotated[

@@ -26,7 +26,7 @@ from rmctl.agent.shim.accounts import SYSTEM_CALLS, Account, acting_as
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY
 from rmctl.agent.start_request import StartRequest
 from rmctl.resources.quoting import quoted
-from rmctl.resources.records.effect import NO_PROGRAM
+from rmctl.resources.records.effect import NO_ACCOUNT, NO_PROGRAM
 
 FLAG = "--run-as-owner"
 MIN_UID = 1000
@@ -86,10 +86,10 @@ def with_account(request: StartRequest, group: str, node: str) -> StartRequest:
         if user.pw_name == request.owner and grp.getgrnam(group).gr_gid in groups:
             if user.pw_uid < MIN_UID or user.pw_uid == NOBODY or user.pw_name == "nobody":
                 problem = f"{quoted(request.owner)} is a system account (UID {user.pw_uid}) on {node}"
-                raise JobRejected(NO_PROGRAM, f"{problem}; jobs need a UID from {MIN_UID} up, other than nobody's")
+                raise JobRejected(NO_ACCOUNT, f"{problem}; jobs need a UID from {MIN_UID} up, other than nobody's")
             account = Account(user.pw_uid, user.pw_gid, groups, user.pw_dir, user.pw_shell or "/bin/sh")
             return replace(request, account=account)
-    raise JobRejected(NO_PROGRAM, f"{node} has no account {quoted(request.owner)} in group {group}")
+    raise JobRejected(NO_ACCOUNT, f"{node} has no account {quoted(request.owner)} in group {group}")
 
 
 def entry_command(instance_directory: Path) -> tuple[str, ...]:

@@ -417,7 +417,7 @@ class Restarts(Frozen):
 
 
 class Refusal(Frozen):
-    """A node that cannot start the job because a program, image, file or directory is missing."""
+    """A node that cannot start the job because a program, image, file, directory or account is missing."""
 
     node: str
     """The name of the node."""
@@ -431,6 +431,8 @@ class Refusal(Frozen):
     """Whether the container mounts a host directory that the agent does not share."""
     path: bool = False
     """Whether one of the job's `requiredPaths` is unavailable on the node."""
+    account: bool = False
+    """Whether the job's owner lacks a usable account on the node."""
     machine_image: str = ""
     """Set if the node was a new cloud instance: a digest of its image and launch settings. No further instances with
     this digest are launched for the job."""

@@ -28,6 +28,8 @@ NOT_SHARED = "JOB_REJECTED_NOT_SHARED"
 """The job mounts a host directory that the agent does not share."""
 NO_PATH = "JOB_REJECTED_NO_PATH"
 """One of the job's `requiredPaths` is unavailable on the node."""
+NO_ACCOUNT = "JOB_REJECTED_NO_ACCOUNT"
+"""The job's owner has no account on the node that may run jobs. The error names the node."""
 NO_RUNTIME = "JOB_REJECTED_NO_RUNTIME"
 """The node has no container engine."""
 NOT_ALLOWED = "JOB_REJECTED_NOT_ALLOWED"
@@ -36,7 +38,7 @@ UNSUPPORTED = "UNSUPPORTED"
 """The driver or agent does not support the effect."""
 NOT_CONNECTED = "HANDOVER_NOT_CONNECTED"
 """The job cannot hand over its output, because it has never connected to its socket."""
-NODE_SPECIFIC_ERRORS = (NO_PROGRAM, NO_IMAGE, NOT_SHARED, NO_PATH)
+NODE_SPECIFIC_ERRORS = (NO_PROGRAM, NO_IMAGE, NOT_SHARED, NO_PATH, NO_ACCOUNT)
 """Start errors caused by something that is missing on this node but may exist on others."""
 ROUTINE_KINDS = frozenset({"StartSlots", "RunTasks", "AssociateAddress"})
 """Effects that are too frequent for events. Their owner deletes each record once it has seen the outcome."""

@@ -25,6 +25,7 @@ NOT_CONNECTED = "its agent has not connected since the server started"
 
 REMEDIES = {
     "NoProgram": "Install the program, or fix the error, on one of these nodes",
+    "NoAccount": "Ask an admin to add the account to the members' group on one of these nodes",
     "NoImage": "Fix the error",
     "NotShared": "Fix the problem on one of these nodes",
 }
@@ -72,13 +73,14 @@ def with_never_fits(problem: str) -> str:
 def describe_refusals(refusals: Sequence[Refusal]) -> str:
     """Group the nodes by reason, for example `mytool: No such file or directory on node-a, node-b`."""
     nodes: dict[str, list[str]] = {}
-    for refusal in refusals:
+    for refusal in (each for each in refusals if not each.account):
         nodes.setdefault(refusal.reason, []).append(refusal.node)
     ends_in_advice = {refusal.reason for refusal in refusals if refusal.unshared}
-    return "; ".join(
+    grouped = (
         f"{', '.join(names)} {refused_start(reason)}" if reason in ends_in_advice else f"{reason} on {', '.join(names)}"
         for reason, names in nodes.items()
     )
+    return "; ".join((*grouped, *(refusal.reason for refusal in refusals if refusal.account)))
 
 
 def missing_program(job: Job, refusals: Sequence[Refusal]) -> str:
@@ -89,6 +91,8 @@ def missing_program(job: Job, refusals: Sequence[Refusal]) -> str:
 
 def cause_of(refusals: Sequence[Refusal]) -> JobReason:
     """Return the condition reason for a job that no node can start."""
+    if refusals and all(refusal.account for refusal in refusals):
+        return "NoAccount"
     if not refusals or not all(refusal.image or refusal.unshared for refusal in refusals):
         return "NoProgram"
     return "NoImage" if all(refusal.image for refusal in refusals) else "NotShared"

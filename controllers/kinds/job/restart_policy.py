@@ -18,6 +18,7 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import (
     CANCELLED,
     INVALID_SPEC,
+    NO_ACCOUNT,
     NO_IMAGE,
     NO_PATH,
     NO_RUNTIME,
@@ -214,6 +215,7 @@ def with_refusal(status: JobStatus, start: EffectRecord | SlotRefusal, now: floa
         image=start.code == NO_IMAGE,
         unshared=start.code == NOT_SHARED,
         path=start.code == NO_PATH,
+        account=start.code == NO_ACCOUNT,
         machine_image=machine_image,
         repeated=any(refusal.node == start.target for refusal in status.refusals),
     )

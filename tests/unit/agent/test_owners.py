@@ -65,8 +65,9 @@ def test_a_members_account_is_stored_with_the_request() -> None:
     ],
 )
 def test_an_unfit_start_is_rejected(fields: dict[str, str], problem: str) -> None:
-    with pytest.raises(JobRejected, match=problem):
+    with pytest.raises(JobRejected, match=problem) as rejection:
         owners.with_account(an_order(**fields), "lab", "n1")
+    assert (rejection.value.code == "JOB_REJECTED_NO_ACCOUNT") == ("account" in problem)
 
 
 def test_an_owner_node_runs_only_containers_without_an_owner() -> None:

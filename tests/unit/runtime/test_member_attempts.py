@@ -10,11 +10,12 @@ from rmctl.controllers.fleet import drains
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Driver
+from rmctl.resources.records.effect import NO_ACCOUNT, Rejected
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from tests.support.array_fleet import array_fleet
 from tests.support.cloud_stage import clouds_in
-from tests.support.queue_stage import QueueStage, a_gpu_bundle
+from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
 
 LIMITED = {"maxTimeSeconds": 600}
 GANG = {"gang": True, "count": 2}
@@ -124,6 +125,17 @@ def test_a_job_in_backoff_holds_nothing_if_the_pool_has_a_maximum(fleet, queue, 
     assert (lab.job(BEN).status.phase, lab.holders()) == ("backoff", holders)
     fleet.advance(6, step=6)
     assert (lab.running(BEN), lab.job(BEN).status.restarts.last_hour) == (entry.get("count", 1), 1)
+
+
+@pytest.mark.parametrize("entry", [{}, GANG, {"tasks": 1}], ids=["job", "gang", "array"])
+def test_a_job_that_every_node_rejects_for_its_account_says_so(fleet, entry):
+    lab = Lab(fleet, LIMITED, nodes=2)
+    fleet.refusal = lambda agent, _: Rejected(f'{agent.name} has no account "ben" in group lab', NO_ACCOUNT)
+    lab.submit(BEN, **entry)
+    fleet.advance(18, step=3)
+    reason, message = ready(lab.job(BEN))
+    assert (reason, message.count("n1"), lab.holders()) == ("NoAccount", 1, [])
+    assert "in group lab. Ask an admin to add the account" in message
 
 
 def test_other_projects_still_restart_in_place(fleet):
