@@ -53,7 +53,8 @@ def sbatch(session: Session, words: Sequence[str]) -> int:
         for refusal in find_refusals(script, file):
             SBATCH.warn(f"{refusal}. This srun will fail when the job runs")
     if "test-only" in options:
-        print_info(f"sbatch: {_preview(session, _batch(session, options, script, arguments[1:], title))}")
+        body = _batch(session, options, script, arguments[1:], title)
+        print_info(f"sbatch: {_preview(session, body, options.value('begin', 0))}")
         return 0
     number = submit(session, options, script, arguments[1:], title)
     if "quiet" not in options:
@@ -94,8 +95,8 @@ def _post(session: Session, path: str, body: Document) -> Document:
     return session.client.send("POST", path, body)
 
 
-def _preview(session: Session, body: Document) -> str:
-    """Describe what would happen to the job, in Slurm's words if it could start now."""
+def _preview(session: Session, body: Document, begin: float) -> str:
+    """Describe what would happen to the job, in Slurm's words if there is capacity for it now."""
     plan = _post(session, paths.PLAN, body)["items"][0]
     spec, placements = body["documents"][0]["spec"], plan["placements"]
     job = f"Job {plan['name'].removeprefix(allocation.NAME_PREFIX)}"
@@ -103,7 +104,7 @@ def _preview(session: Session, body: Document) -> str:
         return f"{job} would wait in partition {spec['pool']}: {obstacle}"
     cpus = spec["jobs"][0]["requirements"]["requiredCapacity"] * len(placements)
     nodes = allocation.format_hosts(sorted(each["node"] for each in placements))
-    start = time.strftime("%Y-%m-%dT%H:%M:%S")
+    start = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(max(begin, time.time())))
     return f"{job} to start at {start} using {cpus} processors on nodes {nodes} in partition {spec['pool']}"
 
 

@@ -183,6 +183,9 @@ def test_a_held_job_avoids_an_excluded_node_and_wait_returns_its_exit_code(fleet
     assert f"would wait in partition default: it waits for job-{first}/run" in preview.err
     until(lambda: ok(fleet, "squeue", "-h", "-n", "chain", "-o", "%i %R"), f"{first} (JobHeldUser)\n".__eq__)
 
+    later = fleet.rmctl("sbatch", "--test-only", "-b", "2099-01-20T12:34", "-x", "n1", "--wrap", "true")
+    assert "to start at 2099-01-20T12:34:00 using 1 processors on nodes n2 in partition default" in later.err
+
     ok(fleet, "start", f"job-{first}/run")
     second = fleet.rmctl("sbatch", "-WQ", "-Aa", "-Jchain", "-dsingleton", "-osecond", "--wrap", "cat first; exit 3")
     assert (second.code, second.out, second.err, read(fleet, "second")) == (3, "", "", "n2\n")

@@ -59,6 +59,7 @@ touch .go; finish
 run -d $id job.sh 4
 
 ### test-only-alone
+sbatch --test-only -w n1 --begin=2099-01-20T12:34 --wrap true 2>&1 | grep -o '2099-01-20'
 sbatch --test-only -w n1 -c2 --wrap 'touch ran' 2>&1 | sed -E 's/Job [0-9]+/Job N/'
 try sbatch --test-only --gres=gpu:9 --wrap true
 for options in --hold --begin=tomorrow --array=1-9 -N2; do try sbatch --test-only $options --wrap true; done

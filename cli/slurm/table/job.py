@@ -9,7 +9,7 @@ RESOURCES = (
     honored("p,partition=", str, "names one pool"),
     honored("N,nodes=", values.node_count, "`2-4` means 2"),
     honored(
-        "n,ntasks= ntasks-per-node|tasks-per-node= ntasks-per-gpu=",
+        "n,ntasks= ntasks-per-node|tasks-per-node= ntasks-per-gpu|ntasks-per-tres=",
         values.positive,
         "tasks share one node unless `--nodes` or `--ntasks-per-node` spreads them",
     ),
@@ -50,7 +50,7 @@ SUBMISSION = (
     honored("nice?", values.nice, "lowers the priority, to -1000 at most"),
     honored("q,qos=", str, "`preemptible` makes the job preemptible; any other is ignored, with a warning"),
     honored("b,begin=", values.begin),
-    honored("H,hold", str, "`scontrol release` or `rmctl start job-ID/run` releases the job"),
+    honored("H,hold"),
     honored("time-min=", values.time_limit, "lets the limit drop to the pool's maximum, but not to start earlier"),
     warned("L,licenses=", "rmctl does not count licenses"),
 )
@@ -95,5 +95,7 @@ UNSUPPORTED = (
     refused("resv-ports?", "derive a port from `SLURM_JOB_ID`"),
     refused("deadline=", "use `--time`, and `scancel` the job if it starts too late"),
     refused("reboot", "ask an operator to drain and reboot the node"),
+    refused("mem-update=", "a running job keeps its memory; request what it needs with `--mem`"),
+    refused("context=", "run the program with `runcon` in the script"),
     refused("uid= gid=", "submit from that account"),
 )
