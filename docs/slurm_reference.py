@@ -10,9 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import get_args
 
-from rmctl.cli.slurm.options import Entry, Syntax
-from rmctl.cli.slurm.table import COMMANDS
-from rmctl.cli.slurm.table.rows import Treatment
+from rmctl.cli.slurm.options import Entry, Syntax, Treatment
 
 PAGE = Path(__file__).parent / "reference" / "slurm-options.md"
 INTRODUCTION = """\
@@ -32,6 +30,7 @@ What rmctl does with each option and format field of [Slurm's commands](../share
 An option that is not listed is refused. See also the [rules for scripts and steps](batch-rules.md#slurm-scripts).
 """
 JOB_COMMANDS = ("sbatch", "srun", "salloc")
+COMMANDS = (*JOB_COMMANDS, "squeue", "sinfo", "sacct", "scancel", "scontrol")
 
 
 def page() -> str:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
 
 from rmctl.cli.errors import CliError
 from rmctl.cli.output.terminal import print_info
-from rmctl.cli.slurm.table import released
-from rmctl.cli.slurm.table.rows import Row
+from rmctl.cli.slurm import released
 
+Parser = Callable[[str], object]
+"""Raises ValueError with what it expects."""
+Treatment = Literal["honored", "ignored", "warned", "refused"]
 VERSION = "slurm-rmctl 22.05.0"
 """Clients choose their options by this number, so it names the Slurm release that rmctl is compared with."""
 
@@ -38,6 +40,15 @@ class Options(dict[str, Option]):
 
     def error(self, name: str, message: str, hint: str = "") -> CliError:
         return CliError(self[name].describe(message), hint=hint)
+
+
+class Row(NamedTuple):
+    """Options or fields that are treated alike. `table/rows.py` explains `words`."""
+
+    treatment: Treatment
+    words: str
+    note: str
+    parse: Parser = str
 
 
 class Entry(NamedTuple):

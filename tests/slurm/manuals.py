@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from importlib import import_module
 from itertools import takewhile
 
-from rmctl.cli.slurm.table import COMMANDS
 from tests.slurm import debian
 
+COMMANDS = ("sbatch", "srun", "salloc", "squeue", "sinfo", "sacct", "scancel", "scontrol")
 NAME = "manuals"
 """Selects this check, as if it were a case."""
 NOT_FIELDS = ("size", "suffix", "sufix")

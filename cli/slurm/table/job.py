@@ -1,4 +1,4 @@
-"""The rows that `sbatch`, `srun` and `salloc` share. A command's own row for the same option replaces one of these."""
+"""The rows that `sbatch`, `srun` and `salloc` share, unless a command has its own row for the option."""
 
 from __future__ import annotations
 

@@ -7,19 +7,7 @@ Notes are shown in messages and in the reference, so they start in lower case an
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Literal, NamedTuple
-
-Parser = Callable[[str], object]
-"""Raises ValueError with what it expects."""
-Treatment = Literal["honored", "ignored", "warned", "refused"]
-
-
-class Row(NamedTuple):
-    treatment: Treatment
-    words: str
-    note: str
-    parse: Parser = str
+from rmctl.cli.slurm.options import Parser, Row
 
 
 def honored(words: str, parse: Parser = str, difference: str = "") -> Row:

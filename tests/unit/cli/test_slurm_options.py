@@ -17,11 +17,11 @@ from rmctl.cli.slurm.directives import read_variables
 from rmctl.cli.slurm.partitions import Partition, fit, longest_time
 from rmctl.cli.slurm.request import merge, read_request
 from rmctl.cli.slurm.step_check import find_refusals
-from rmctl.cli.slurm.table import COMMANDS
 from rmctl.cli.slurm.table.sbatch import SBATCH
 from rmctl.cli.slurm.times import start_time
 from rmctl.resources import selectors
 from rmctl.resources.labels import NODE_NAME
+from tests.slurm.manuals import COMMANDS
 from tests.support.fake_api import Response, status
 
 SYNTAXES = {name: getattr(import_module(f"rmctl.cli.slurm.table.{name}"), name.upper()) for name in COMMANDS}

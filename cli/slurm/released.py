@@ -1,4 +1,4 @@
-"""The options of 0.3.0. An abbreviation that was unique among them keeps its meaning beside newer options."""
+"""The options of 0.3.0, whose unique abbreviations keep their meaning beside newer options."""
 
 OPTIONS = {
     "sbatch": """account array chdir comment constraint cpus-per-gpu cpus-per-task dependency error exclude exclusive
