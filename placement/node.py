@@ -54,6 +54,8 @@ class Claim(NamedTuple):
     """True if `end` comes from the time limit of a job that is already placed. The job may run past it."""
     nominated: bool = False
     """True for capacity that is held for a queued job, and has no allocation."""
+    personal: bool = False
+    """True if its project is charged for all that the claim keeps from others. See `usage.charge_of`."""
 
     @property
     def timed(self) -> bool:

@@ -1,9 +1,10 @@
-"""What each project holds in a pool, for project limits and fair share."""
+"""What each project is charged for in a pool, for project limits, fair share and usage history."""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from rmctl.placement.amounts import Amounts
 from rmctl.placement.devices.topology import WHOLE
@@ -19,6 +20,14 @@ SHARED_RESOURCES = (GPU, VCPU, MEMORY)
 """The resources that determine a project's share."""
 
 
+class _Group(NamedTuple):
+    """Claims that are charged together."""
+
+    claims: tuple[Claim, ...]
+    node: NodeView
+    charge: Demand
+
+
 class PoolUsage:
     """Totals a pool's claims by project. `members` is the fleet view's live table of the pool's nodes, not a copy.
 
@@ -32,8 +41,8 @@ class PoolUsage:
         self._capacity = Demand()
         self._totals: defaultdict[str, Demand] = defaultdict(Demand)
         """The sum of `_jobs`, by project."""
-        self._jobs: defaultdict[str, dict[str, tuple[Claim, Demand]]] = defaultdict(dict)
-        """The claims of jobs outside reservations, by project and allocation."""
+        self._jobs: defaultdict[str, dict[str, _Group]] = defaultdict(dict)
+        """The claims of jobs outside reservations, by project and `group_of`."""
         self._reserved: defaultdict[str, dict[str, tuple[Claim, Demand]]] = defaultdict(dict)
         """The claims of reservations and of the jobs inside them, by project and allocation."""
 
@@ -56,9 +65,14 @@ class PoolUsage:
         self._refresh()
         total = self._totals[project][resource]
         horizon = start if start is not None and start > now else None
-        for claim, demand in self._jobs[project].values() if horizon or exempt else ():
-            if (horizon and claim.end is not None and claim.end <= horizon) or (exempt and exempt(claim.owner)):
-                total -= demand[resource]
+
+        def stays(claim: Claim) -> bool:
+            has_ended = horizon is not None and claim.end is not None and claim.end <= horizon
+            return not (has_ended or (exempt and exempt(claim.owner)))
+
+        for claims, node, charge in self._jobs[project].values() if horizon or exempt else ():
+            if len(staying := list(filter(stays, claims))) < len(claims):
+                total -= charge[resource] - (charge_of(staying, node)[resource] if staying else 0)
         holds = [Hold(total)]
         for claim, demand in self._reserved[project].values():
             end = effective_end(claim.end, now) if claim.inside else claim.end
@@ -68,24 +82,33 @@ class PoolUsage:
     def job_ends(self, project: str) -> list[float]:
         """Return the expected end times of the project's jobs outside reservations, earliest first."""
         self._refresh()
-        return sorted({claim.end for claim, _demand in self._jobs[project].values() if claim.end is not None})
+        claims = (claim for group in self._jobs[project].values() for claim in group.claims)
+        return sorted({claim.end for claim in claims if claim.end is not None})
 
     def used(self, project: str, resource: str, now: float, exempt: Exempt | None = None) -> int:
         """Return the amount in use now. A job inside a reservation counts once."""
         return held_at(self.holds(project, resource, now, exempt=exempt), now)
 
-    def share(self, project: str, weight: int, now: float, added: Demand | None = None) -> float:
-        """Return the project's largest fraction of any shared resource, including `added`, divided by its weight."""
+    def share(
+        self,
+        project: str,
+        weight: int,
+        now: float,
+        added: Demand | None = None,
+        past: Mapping[str, float] | None = None,
+    ) -> float:
+        """Return the project's largest fraction of any shared resource, including `added`, divided by its weight.
+
+        `past` is what it has held on average. If given, it counts as much as what the project holds now.
+        """
         self._refresh()
-        extra = added or Demand()
-        return max(
-            (
-                (self.used(project, resource, now) + extra[resource]) / (self._capacity[resource] * weight)
-                for resource in SHARED_RESOURCES
-                if self._capacity[resource]
-            ),
-            default=0.0,
-        )
+
+        def fraction(resource: str) -> float:
+            held = self.used(project, resource, now) + (added[resource] if added else 0)
+            mean = held if past is None else (held + past.get(resource, 0.0)) / 2
+            return mean / (self._capacity[resource] * weight)
+
+        return max((fraction(resource) for resource in SHARED_RESOURCES if self._capacity[resource]), default=0.0)
 
     def _refresh(self) -> None:
         while self._stale:
@@ -109,29 +132,76 @@ class PoolUsage:
 
     def _add(self, claims: Iterable[Claim], node: NodeView) -> None:
         for claim in filter(_counts, claims):
-            project, demand = project_of(claim.owner), demand_of_claim(claim, node)
+            project, key = project_of(claim.owner), group_of(claim)
             if claim.reservation is None:
-                self._jobs[project][_key(claim)] = claim, demand
-                self._totals[project].update(demand)
+                group = self._take_group(project, key)
+                self._put_group(project, key, (claim,) if group is None else (*group.claims, claim), node)
             else:
-                self._reserved[project][_key(claim)] = claim, demand
+                self._reserved[project][key] = claim, charge_of([claim], node)
 
     def _remove(self, claims: Iterable[Claim]) -> None:
         for claim in filter(_counts, claims):
-            project = project_of(claim.owner)
-            if claim.reservation is None:
-                self._totals[project].subtract(self._jobs[project].pop(_key(claim))[1])
-            else:
-                del self._reserved[project][_key(claim)]
+            project, key = project_of(claim.owner), group_of(claim)
+            if claim.reservation is not None:
+                del self._reserved[project][key]
+            elif (group := self._take_group(project, key)) is not None:
+                others = tuple(other for other in group.claims if other.allocation != claim.allocation)
+                self._put_group(project, key, others, group.node)
+
+    def _take_group(self, project: str, key: str) -> _Group | None:
+        group = self._jobs[project].pop(key, None)
+        if group is not None:
+            self._totals[project].subtract(group.charge)
+        return group
+
+    def _put_group(self, project: str, key: str, claims: tuple[Claim, ...], node: NodeView) -> None:
+        if claims:
+            group = self._jobs[project][key] = _Group(claims, node, charge_of(claims, node))
+            self._totals[project].update(group.charge)
 
 
 def _counts(claim: Claim) -> bool:
     return not (claim.service or claim.nominated)
 
 
-def _key(claim: Claim) -> str:
-    """Include the node, because an allocation that has moved may be added to one node before it leaves the other."""
-    return f"{claim.allocation}@{claim.node}"
+def group_of(claim: Claim) -> str:
+    """Return a key that is equal for those of a project's claims whose charges may overlap.
+
+    It includes the node, because an allocation that has moved may be added to one node before it leaves the other.
+    """
+    may_overlap = claim.personal and claim.reservation is None and (claim.exclusive or claim.devices)
+    return f"{'' if may_overlap else claim.allocation}@{claim.node}"
+
+
+def charge_of(claims: Sequence[Claim], node: NodeView | None) -> Demand:
+    """Return what a project is charged for these claims of its own on one node.
+
+    A personal claim costs what it keeps from others. Nothing confines a job to its share of a device, so each device
+    counts as a whole, but only once. A pinned core counts as a vCPU, and an exclusive claim as its whole node.
+    """
+    charge, devices, has_node = Demand(), dict[str, int](), False
+    for claim in claims:
+        if not claim.personal:
+            charge.update(demand_of_claim(claim, node))
+        elif claim.exclusive and node is not None:
+            has_node = True
+        else:
+            charge.update(_demand_of_amounts(claim.amounts))
+            charge[VCPU] += max(0, claim.amounts.cores * 1000 - claim.amounts.capacity_milli)
+            devices.update((device, WHOLE) for device, _ in claim.devices)
+    if has_node and node is not None:
+        return _capacity_of(node)
+    charge.update(_demand_of_devices(tuple(devices.items()), node))
+    return charge
+
+
+def added_charge(claims: Sequence[Claim], node: NodeView | None, exempt: Exempt | None = None) -> Demand:
+    """Return by how much a project's new claims on one node raise its charge. `exempt` owners pay for nothing."""
+    groups, project = set(map(group_of, claims)), project_of(claims[0].owner)
+    on_node = node.claims.values() if node is not None and claims[0].personal else ()
+    held = [claim for claim in on_node if group_of(claim) in groups and project_of(claim.owner) == project]
+    held = [claim for claim in held if not (exempt and exempt(claim.owner))]
+    return charge_of([*held, *claims], node) - charge_of(held, node)
 
 
 def demand_of(requests: Iterable[Request]) -> Demand:
@@ -147,9 +217,16 @@ def demand_of(requests: Iterable[Request]) -> Demand:
 def demand_of_claim(claim: Claim, node: NodeView | None) -> Demand:
     """Return what the claim holds. A device that its node no longer reports does not count."""
     demand = _demand_of_amounts(claim.amounts)
-    if claim.devices and node is not None and node.board is not None:
+    if claim.devices:
+        demand.update(_demand_of_devices(claim.devices, node))
+    return demand
+
+
+def _demand_of_devices(devices: Sequence[tuple[str, int]], node: NodeView | None) -> Demand:
+    demand = Demand()
+    if devices and node is not None and node.board is not None:
         kinds = dict(zip(node.board.ids, node.board.layout.kinds, strict=True))
-        for device, units in claim.devices:
+        for device, units in devices:
             if device in kinds:
                 demand[kinds[device]] += units
     return demand
@@ -157,7 +234,8 @@ def demand_of_claim(claim: Claim, node: NodeView | None) -> Demand:
 
 def _capacity_of(node: NodeView) -> Demand:
     capacity = _demand_of_amounts(node.capacity)
-    capacity[GPU] = 0 if node.board is None else node.board.layout.count(GPU) * WHOLE
+    if node.board is not None:
+        capacity.update({kind: node.board.layout.count(kind) * WHOLE for kind in node.board.layout.by_kind})
     return capacity
 
 

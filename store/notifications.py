@@ -13,6 +13,7 @@ from rmctl.resources.devices import Device
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.daily_usage import DailyUsage
 from rmctl.resources.resource import Resource
 
 
@@ -122,6 +123,14 @@ class CatalogChanged:
     """A tier of this pool has a new catalog revision."""
 
     pool: str
+
+
+@dataclass(slots=True)
+class UsageAdded:
+    """These amounts were added to the usage history, which now begins on `first_day`."""
+
+    rows: tuple[DailyUsage, ...]
+    first_day: int
 
 
 @dataclass(slots=True)

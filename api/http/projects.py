@@ -47,7 +47,7 @@ SHARED_KINDS: Mapping[str, Fields] = {
         spec=_fields(
             "ranking disconnect maxRestartsPerHour failurePolicies",
             tiers=_fields("name kind scaleOut packingStrategy maxNodes"),
-            queue=_fields("backfill fairShare maxTimeSeconds memoryMiBPerVcpu projects"),
+            queue=_fields("backfill fairShare halfLifeHours maxTimeSeconds memoryMiBPerVcpu projects"),
         ),
         status=_fields(
             "observedGeneration nodeCount unavailableNodes usedCapacityFraction claimedCapacity totalCapacity "

@@ -13,6 +13,7 @@ from rmctl.api.http.envelope import printable
 from rmctl.api.http.memo import Memo
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.services import Caller, CrowdedFinder
+from rmctl.resources.instants import instant
 from rmctl.resources.selectors import Selector, SelectorError, parse, parse_fields
 
 Validation = Literal["Strict", "Warn", "Ignore"]
@@ -132,6 +133,15 @@ def number(query: Query, name: str) -> int | None:
     if text.isascii() and text.isdigit() and len(text) < 19:
         return int(text)
     raise bad_request(f'{name}: expected a non-negative integer, got "{printable(text)}"')
+
+
+def since(query: Query, now: float) -> float:
+    """Return the Unix time that `sinceTime` or `sinceSeconds` names, or 0. Raises a 400 problem."""
+    ago, at = number(query, "sinceSeconds"), query.get("sinceTime", "")
+    try:
+        return instant(at) if at else 0.0 if ago is None else now - ago
+    except ValueError:
+        raise bad_request(f'sinceTime: expected a time such as 2026-01-31T10:00:00Z, got "{printable(at)}"') from None
 
 
 def flag(query: Query, name: str) -> bool:

@@ -111,7 +111,8 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         Reach.FILTERED,
         "/ui", "/ui/", "/ui/runs", "/ui/runs/{run}", "/ui/kinds", "/ui/{plural}",
         f"{ROOT}/events", f"{ROOT}/effects", f"{ROOT}/queue", f"{ROOT}/runs", f"{ROOT}/jobs/usage",
-        f"{ROOT}/workload", f"{ROOT}/server/incidents", "/api/v1/events", "/api/v1/namespaces/{project}/events",
+        f"{ROOT}/workload", f"{ROOT}/server/incidents", f"{ROOT}/server/usage",
+        "/api/v1/events", "/api/v1/namespaces/{project}/events",
     ),
     **_readable(
         Reach.QUERY,

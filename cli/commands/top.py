@@ -3,25 +3,30 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from http import HTTPStatus
 from typing import Annotated
 
 import typer
 
+from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch_all, with_usage
 from rmctl.cli.client.kinds import JOB, NODE, POOL, find_kind
 from rmctl.cli.client.projects import other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS
-from rmctl.cli.errors import UsageError
+from rmctl.cli.errors import ApiStatusError, CliError, UsageError
+from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import on_terminal, out_lines, print_info
 from rmctl.cli.typer_app import AllProjects
-from rmctl.cli.views.claims import Row, node_table, pool_table, project_table
+from rmctl.cli.views.claims import Row, history_table, node_table, pool_table, project_table
 from rmctl.cli.views.summary import PROJECT
 from rmctl.cli.views.usage import format_job_usage, used_vcpus
 from rmctl.cli.views.wire import Document, integer, metadata, namespace, spec, status, title
+from rmctl.resources.instants import rfc3339, timestamp
 from rmctl.resources.quantities import format_number, format_requirements
+from rmctl.resources.records.daily_usage import HISTORY_DAYS
 
 KINDS = (POOL, NODE, JOB)
 PROJECTS = ("project", "projects")
@@ -35,6 +40,9 @@ def top(
     ] = "nodes",
     all_projects: AllProjects = False,
     no_headers: Annotated[bool, typer.Option("--no-headers", help="omit the header")] = False,
+    since: Annotated[
+        str | None, typer.Option(metavar="DURATION|DATE", help="for projects, total the usage from this UTC day on")
+    ] = None,
 ) -> int:
     """Show claimed capacity, highest first. For jobs, also show actual usage, and sort by CPU usage."""
     session: Session = context.obj
@@ -42,6 +50,10 @@ def top(
     kind = POOL if what in PROJECTS else find_kind(what, KINDS)
     if kind is None:
         raise UsageError(f'"{what}": expected nodes, pools, projects or jobs')
+    if since is not None:
+        if what not in PROJECTS:
+            raise UsageError("--since applies only to `rmctl top projects`")
+        return _show_history(session, since, no_headers=no_headers)
     items = fetch_all(session, kind, project=ALL_PROJECTS if all_projects else "").items
     if kind is JOB:
         items = with_usage(session, items, all_projects=all_projects)
@@ -58,12 +70,47 @@ def top(
     if rows:
         out_lines(table_lines(rows if no_headers else [header, *rows]))
     else:
-        print_info("no project is using a pool with `queue`" if what in PROJECTS else f"no {kind.plural}")
+        print_info(_describe_no_projects(session, items) if what in PROJECTS else f"no {kind.plural}")
     if rows and counts_own_jobs:
         print_info("JOBS counts only the jobs in your projects; the other columns include all projects")
     if kind.namespaced and not all_projects and on_terminal():
         report_other_projects(len(_placed(fetch_all(session, kind, other_projects_query(session), ALL_PROJECTS).items)))
     return 0
+
+
+def _describe_no_projects(session: Session, pools: list[Document]) -> str:
+    if all(spec(pool).get("queue") is None for pool in pools):
+        return "no pool has `queue`"
+    if session.client.is_limited:
+        return "your projects have no running or queued jobs in a pool with `queue`; other projects are not shown"
+    return "no project is using a pool with `queue`"
+
+
+def _show_history(session: Session, since: str, *, no_headers: bool) -> int:
+    try:
+        history = session.client.get(paths.USAGE_HISTORY, _since_query(since))
+    except ApiStatusError as error:
+        if error.code != HTTPStatus.NOT_FOUND:
+            raise
+        raise CliError("the server keeps no usage history", hint="upgrade it to 0.4.0 or later") from None
+    if output_format := session.output("json", "yaml"):
+        emit(history, output_format)
+        return 0
+    header, *rows = history_table(history["items"])
+    if rows:
+        out_lines(table_lines(rows if no_headers else [header, *rows]))
+    scope = "; other projects are not shown" if session.client.is_limited else ""
+    print_info(f"{'usage' if rows else 'no usage'} of pools with `queue` since {history['since']}{scope}")
+    return 0
+
+
+def _since_query(text: str) -> dict[str, str]:
+    if not (text[:4].isdigit() and "-" in text):
+        return {"sinceSeconds": str(round(parse_duration(text, "--since", HISTORY_DAYS)))}
+    try:
+        return {"sinceTime": rfc3339(timestamp(text if ":" in text else f"{text}T00:00:00Z"))}
+    except ValueError:
+        raise UsageError(f'--since "{text}": expected a duration such as 7d, or a date such as 2026-03-01') from None
 
 
 def _job_table(jobs: list[Document], *, all_projects: bool) -> list[Row]:

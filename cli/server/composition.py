@@ -38,6 +38,7 @@ from rmctl.cli.server.settings import ServerSettings, directories
 from rmctl.cli.server.sockets import find_loopback_names, local_host_names, tcp_socket, unix_socket
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
+from rmctl.controllers.fleet.charge_upgrade import keep_former_charges
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.user_upgrade import rename_user_annotations
 from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
@@ -122,6 +123,7 @@ class Server:
         self._store.write(rename_user_annotations)
         self._store.write(rename_shadowing_kinds)
         self._store.write(create_existing_volumes)
+        self._store.write(keep_former_charges)
         with self._store.read() as tx:
             members.check_store(tx, settings.members)
         if settings.kill_at:

@@ -86,6 +86,15 @@ def project_table(pools: Sequence[Document]) -> list[Row]:
     return rows
 
 
+def history_table(totals: Sequence[Document]) -> list[Row]:
+    """Return the header and one row per project and pool, each pool's heaviest user first."""
+    rows: list[Row] = [("PROJECT", "POOL", "GPU-HOURS", "VCPU-HOURS")]
+    for total in sorted(totals, key=lambda total: (total["pool"], -total["gpuSeconds"], -total["vcpuSeconds"])):
+        hours = (f"{total[field] / 3600:.2f}" for field in ("gpuSeconds", "vcpuSeconds"))
+        rows.append((total["project"], total["pool"], *hours))
+    return rows
+
+
 def _project_row(project: Document, pool: Document) -> Row:
     return (
         str(project["name"]),

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from rmctl.controllers.fleet.metering import record_usage
 from rmctl.controllers.runtime.housekeeping import DELETE_BATCH_SIZE
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain
@@ -46,7 +47,7 @@ def drop_cron_runs(tx: Tx) -> list[Callable[[Tx], None]]:
     ]
 
 
-CHORES = (delete_expired, drop_cron_runs, blobs.collect_garbage)
+CHORES = (record_usage, delete_expired, drop_cron_runs, blobs.collect_garbage)
 
 
 def _migrations(tx: Tx, before: float) -> Iterator[Ref]:

@@ -32,8 +32,9 @@ from rmctl.resources.kinds.route import Route
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation, is_available
+from rmctl.resources.records.daily_usage import DailyUsage
 from rmctl.store import changes, nodes, resource_rows, resources
-from rmctl.store.capacity import device_bookings, ledger, placement_log
+from rmctl.store.capacity import device_bookings, ledger, placement_log, project_usage
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import (
     BlocksChanged,
@@ -47,12 +48,13 @@ from rmctl.store.notifications import (
     ResourceWritten,
     RoomSet,
     StateChanged,
+    UsageAdded,
 )
 from rmctl.store.store import Store
 
 VIEW_NOTIFICATIONS = frozenset(
     {ResourceWritten, ResourceDeleted, Reserved, Released, RoomSet, DevicesSet, BlocksChanged, NodeReported}
-) | {CatalogChanged, JobOutranked, StateChanged}
+) | {CatalogChanged, JobOutranked, StateChanged, UsageAdded}
 """The notification types that update the view."""
 
 
@@ -215,6 +217,7 @@ class Fleet:
             assert isinstance(job, Job | Reservation)
             self._update_backlog(job)
             self.waiters.put(job.ref, job.status.wait if isinstance(job, Job) else None)
+        self._add_usage(project_usage.list_since(tx, 0), 0)
         self.waiters.wake_all()
         for backlog in self.backlogs.values():
             backlog.unblock()
@@ -264,12 +267,19 @@ class Fleet:
                     self.waiters.wake(ref)
                 case CatalogChanged(pool=pool):
                     self.backlog(pool).unblock()
+                case UsageAdded(rows=rows, first_day=first_day):
+                    self._add_usage(rows, first_day)
                 case JobOutranked(pool=pool, uid=uid):
                     self.backlog(pool).defer(uid)
-                case _:
-                    pass
         for allocation in released:  # last, so that it also applies to jobs that just became pending
             self.backlog(allocation.pool).unblock(allocation)
+
+    def _add_usage(self, rows: Sequence[DailyUsage], first_day: int) -> None:
+        for pool in sorted({row.pool for row in rows}):
+            backlog = self.backlog(pool)
+            backlog.past = backlog.past.plus((row for row in rows if row.pool == pool), first_day)
+            if backlog.policy is not None and backlog.policy.half_life_hours is not None:
+                self.touched.add(("pool", pool))
 
     def _offer_capacity(self, pool: str) -> None:
         """Let the pool's pending jobs, and its running jobs that need another node, try again."""

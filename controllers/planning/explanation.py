@@ -17,10 +17,10 @@ from rmctl.placement.explain.suggestions import Suggestion, would_fit
 from rmctl.placement.explain.trace import Trace, trace_of
 from rmctl.placement.filters import Rejection
 from rmctl.placement.gang import book_member
-from rmctl.placement.usage import demand_of
 from rmctl.resources.commands import command
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.values import changed
 
 
 @dataclass(frozen=True)
@@ -55,11 +55,13 @@ def explain(reader: FleetReader, job: Job) -> Explanation | None:
         backlog = fleet.backlog(pool.name)
         position, turn = describe_position(backlog, job, request, reader.now), backlog.turn(job, reader.now)
     if turn is not None and not job.spec.node_service:
-        demand = demand_of([request] * (job.spec.gang_size or 1))
-        if too_large := turn.find_too_large(demand):
+        charges, requests = turn.charges(view), [request] * (job.spec.gang_size or 1)
+        demand = charges.expected(requests)
+        if too_large := turn.find_too_large(demand, charges.explain(request)):
             return Explanation(too_large.message, (), (), command("edit", job.belongs_to))
         if position and turn.exceeded_limit(request, demand, view):
             return Explanation(position, (), (), position=position)
+        request = changed(request, excluded={**charges.exclusions(requests), **request.excluded})
         for claim in () if is_unschedulable(job) else turn.held_claims():
             view.put_claim(claim)
     provisioner = reader.provisioner(pool).for_job(job, job.status, reader.now)

@@ -16,7 +16,6 @@ from rmctl.placement.explain.suggestions import Suggestion
 from rmctl.placement.filters import may_host_with_devices
 from rmctl.placement.nomination import fits_when_empty, jobs_in_the_way
 from rmctl.placement.request import visible_owner_name
-from rmctl.placement.usage import demand_of
 from rmctl.resources.commands import command
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job
@@ -33,9 +32,10 @@ def describe_position(backlog: Backlog, job: Job, request: Request, now: float) 
     if position is None or turn is None:
         return ""
     nomination, fleet = turn.contender.nomination, backlog.view
-    demand = demand_of([request] * (job.spec.gang_size or 1))
+    demand = turn.charges(fleet).expected([request] * (job.spec.gang_size or 1))
     if resource := turn.exceeded_limit(request, demand, fleet):
         prospect = _describe_usage(turn, resource, demand[resource], request, fleet)
+        prospect += turn.charges(fleet).explain(request)
         if nomination is not None and not nomination.nodes and (start := turn.contender.window(now)[0]) is not None:
             prospect += f"; expected to be within the limit by {_format_start(start, now)}"
     elif nomination is not None and nomination.victims:

@@ -66,12 +66,12 @@ class Housekeeping:
         self._task.stop()
 
     def run_due(self) -> None:
-        """Record usage, compact old revisions and run the chores. Once a day, also delete all other expired data."""
+        """Record usage, run the chores and compact old revisions. Once a day, also delete all other expired data."""
         if rescheduled := self._writer.write(retention.reschedule_after_clock_change):
             log.warning("system clock moved backwards", due_now=rescheduled)
         self._writer.write(usage.record)
+        self.run_chores()  # first, because one of them reads the placement log
         self.compact()
-        self.run_chores()
         with self._store.read() as tx:
             swept = retention.swept_at(tx)
         if swept is None or not swept <= self._environment.now() < swept + DAY_SECONDS:

@@ -11,6 +11,8 @@ from functools import cache
 from itertools import count
 from typing import Any, NamedTuple
 
+from rmctl.controllers.scheduling.charges import is_charged_whole
+from rmctl.controllers.scheduling.past_usage import PastUsage
 from rmctl.controllers.scheduling.placement_requests import estimated_end, owner_of, request_for
 from rmctl.controllers.scheduling.queue_messages import victims_of
 from rmctl.controllers.scheduling.turn import Contender, Turn, family_of, is_exempt
@@ -64,6 +66,7 @@ class Backlog:
         """The entries that have a nomination, by precedence."""
         self.preemptible: dict[str, Job] = {}
         """See `Turn.preemptible`."""
+        self.past = PastUsage()
         self.view = view
         self._pool = pool
         self._by_name = by_name
@@ -88,7 +91,7 @@ class Backlog:
         other = Backlog(view, self._pool, by_name=self._by_name)
         other.job_count, other.policy, other.nominees = self.job_count, self.policy, self.nominees
         other._arrivals, other._entries = count(next(self._arrivals)), dict(self._entries)
-        other.preemptible = dict(self.preemptible)
+        other.preemptible, other.past = dict(self.preemptible), self.past
         other._shapes = {shape: list(entries) for shape, entries in self._shapes.items()}
         if self._offering:
             other.unblock()
@@ -119,7 +122,8 @@ class Backlog:
             shape, request = shape_of(resource, self.view, by_name=self._by_name, request=known)
             if self.policy is not None and shape != resource.uid:
                 contender = self._contender(resource)
-                shape = (resource.project, contender.is_exempt, shape) if contender.nomination is None else resource.uid
+                terms = resource.project, contender.is_exempt, contender.is_charged_whole
+                shape = (*terms, shape) if contender.nomination is None else resource.uid
         arrival = next(self._arrivals) if before is None else before.arrival
         newly_queued = resource.status.queue is not None and (before is None or before.resource.status.queue is None)
         missed_its_turn = newly_queued and self._offering and self._may_be_nominated(resource)
@@ -218,7 +222,8 @@ class Backlog:
             return Contender(resource.uid, resource.ref, resource.status.priority, resource.uid, nomination)
         spec, family = resource.spec, family_of(resource.project, resource.spec)
         exempt = self.policy is not None and is_exempt(spec, self.policy)
-        return Contender(resource.uid, resource.ref, spec.priority, family, nomination, exempt, spec.owner)
+        is_whole = is_charged_whole(resource)
+        return Contender(resource.uid, resource.ref, spec.priority, family, nomination, exempt, spec.owner, is_whole)
 
     def _may_be_nominated(self, resource: Pending) -> bool:
         queued = resource.status.queue
@@ -261,10 +266,16 @@ class Backlog:
 
         @cache
         def share(project: str) -> float:
-            extra = None if added is None else added.get(project)
-            return self.view.usage(self._pool).share(project, policy.weight_of(project), now, extra)
+            return self.share(project, now, None if added is None else added.get(project))
 
         return lambda rank, project: (*rank[:2], share(project), *rank[2:])
+
+    def share(self, project: str, now: float, added: Demand | None = None) -> float:
+        """Return the project's share of a pool with `queue`. `added` is extra usage to assume."""
+        assert self.policy is not None
+        half_life = self.policy.half_life_hours
+        past = None if half_life is None else self.past.average(project, half_life, now)
+        return self.view.usage(self._pool).share(project, self.policy.weight_of(project), now, added, past)
 
     def _sort_key(self, now: float) -> Callable[[list[Entry]], Rank] | None:
         """Return the key by which shapes are visited, or None if their first entries can simply be compared."""

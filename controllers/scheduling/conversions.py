@@ -29,6 +29,7 @@ def claim_of(allocation: Allocation) -> Claim:
         inside=allocation.inside is not None,
         holder=allocation.holder,
         service=allocation.service,
+        personal=allocation.personal,
     )
 
 

@@ -93,7 +93,7 @@ def nominate_bypassing(
         with fleet.with_claims(turn.held_claims()):
             return plan_preemption(requests, fleet, provisioner, turn)
 
-    return turn.nominate(requests, demand_of(requests), fleet, find_victims)
+    return turn.nominate(requests, turn.charges(fleet).expected(requests), fleet, find_victims)
 
 
 def schedule_preempting(

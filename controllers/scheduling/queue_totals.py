@@ -17,7 +17,7 @@ def queue_status(backlog: Backlog, pool: str, now: float) -> PoolQueueStatus | N
     for name in sorted(usage.projects() | queued.keys()):
         weight, limits = policy.weight_of(name), policy.limits_of(name)
         used = {resource: usage.used(name, resource, now) / 1000 for resource in (*SHARED_RESOURCES, *limits)}
-        share = round(usage.share(name, weight, now), 6)
+        share = round(backlog.share(name, now), 6)
         projects.append(
             ProjectStatus(name=name, share=share, weight=weight, used=used, limits=limits, queued_jobs=queued[name])
         )

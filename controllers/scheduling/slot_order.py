@@ -11,14 +11,14 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.scheduling.backlog import Backlog, Entry
+from rmctl.controllers.scheduling.charges import times
 from rmctl.controllers.scheduling.placement_requests import estimated_end, request_for, reservation_request
 from rmctl.controllers.scheduling.turn import Turn
-from rmctl.placement import FleetView, NodeView, Request
+from rmctl.placement import Claim, FleetView, NodeView, Request
 from rmctl.placement.amounts import NOTHING
 from rmctl.placement.devices.topology import WHOLE
 from rmctl.placement.filters import may_host, may_host_with_devices
 from rmctl.placement.reservations import reserved_shares
-from rmctl.placement.usage import Demand, demand_of
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.allocation import Allocation
 
@@ -41,21 +41,25 @@ class _Rival(NamedTuple):
 
 
 def slot_allowance(backlog: Backlog, job: Job, wanted: int, now: float) -> Allowance:
-    """Return how many of the wanted slots the project's limits allow, and that rank ahead of every waiting entry."""
+    """Return how many of the wanted slots the project's limits allow, and that rank ahead of every waiting entry.
+
+    A personal project's slot may cost more where it lands, so each placement has to be checked as well.
+    """
     rivals = [head for head in backlog.offerable_heads(now) if head.resource.uid != job.uid]
     turn = backlog.turn(job, now)
     if turn is None:
         outranked = bool(rivals) and rivals[0].rank < backlog.order(job, now)
         return Allowance(0, outranked=True) if outranked else Allowance(wanted)
     request = _request_of(job, backlog.view, now)
-    demand = demand_of([request])
+    charges = turn.charges(backlog.view)
+    least, expected = charges.least(request), charges.expected([request])
     inside = next((share.inside.reservation for share in reserved_shares(request, backlog.view)), None)
 
     def is_over_limit(slots: int) -> bool:
-        return turn.exceeded_limit(request, _times(demand, slots), backlog.view, inside=inside) is not None
+        return turn.exceeded_limit(request, times(least, slots), backlog.view, inside=inside) is not None
 
     def is_outranked(slots: int) -> bool:
-        added = {job.project: _times(demand, slots - 1)}
+        added = {job.project: times(expected, slots - 1)}
         order = backlog.order(job, now, added)
         return any(backlog.order(rival.resource, now, added) < order for rival in rivals)
 
@@ -80,10 +84,11 @@ def yielding_slots(backlog: Backlog, job: Job, slots: Sequence[Allocation], now:
             continue
         is_overbooked = not node.timed and min(node.free.by_name().values()) < 0
         if slot.inside is None and (rivals or has_limits or is_overbooked):
+            claim = view.claim(slot.id) if slot.personal else None
             with view.without([*yielding, slot.id]):
                 if (
                     (is_overbooked and not may_host(request, view.node(slot.node) or node))
-                    or (has_limits and _exceeds_limit(request, turn, view))
+                    or (has_limits and _exceeds_limit(request, turn, view, claim))
                     or _would_start_rival(backlog, job, rivals, slot.node, now)
                 ):
                     yielding.append(slot.id)
@@ -144,8 +149,12 @@ def _would_start_rival(backlog: Backlog, job: Job, rivals: Sequence[_Rival], nod
     )
 
 
-def _exceeds_limit(request: Request, turn: Turn | None, view: FleetView) -> bool:
-    return turn is not None and turn.exceeded_limit(request, demand_of([request]), view) is not None
+def _exceeds_limit(request: Request, turn: Turn | None, view: FleetView, claim: Claim | None = None) -> bool:
+    """`claim` is where the request would run, if that is known."""
+    if turn is None:
+        return False
+    charges = turn.charges(view)
+    return charges.exceeds(request, charges.expected([request]) if claim is None else charges.of_claims([claim]))
 
 
 def _may_host(request: Request, view: FleetView, name: str) -> bool:
@@ -155,7 +164,3 @@ def _may_host(request: Request, view: FleetView, name: str) -> bool:
 
 def _request_of(job: Job, view: FleetView, now: float) -> Request:
     return request_for(job.ref, job.spec, (), view, now=now, pin=job.status.data_node)
-
-
-def _times(demand: Demand, factor: int) -> Demand:
-    return Demand({resource: amount * factor for resource, amount in demand.items()})

@@ -8,10 +8,11 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Seq
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from rmctl.controllers.scheduling.charges import Charges
 from rmctl.controllers.scheduling.queue_messages import format_amount
 from rmctl.placement import Amounts, Claim, FleetView, PoolPolicy, Request
 from rmctl.placement.nomination import Forecast, fits_when_empty, forecast
-from rmctl.placement.usage import Demand, Exempt, demand_of, demand_of_claim
+from rmctl.placement.usage import Demand, Exempt, demand_of_claim
 from rmctl.resources.counted import counts_of
 from rmctl.resources.intervals import Hold, peak
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -40,6 +41,7 @@ class Contender(NamedTuple):
     """Whether its project's limits do not apply to it."""
     user: str | None = None
     """The owner of a personal project's job."""
+    is_charged_whole: bool = False
 
     @property
     def precedence(self) -> tuple[int, float]:
@@ -135,10 +137,16 @@ class Turn:
         jobs = self.preemptible
         return (lambda owner: owner in jobs and is_exempt(jobs[owner].spec, self.policy)) if jobs else None
 
+    def charges(self, fleet: FleetView) -> Charges:
+        def exceeds(request: Request, demand: Demand) -> bool:
+            return self.exceeded_limit(request, demand, fleet) is not None
+
+        return Charges(fleet, self.contender.is_charged_whole, self.limits, self.exempt, exceeds)
+
     def beyond_limit(self, requests: Sequence[Request], fleet: FleetView) -> str | None:
         """Return a resource whose limit an exempt contender would exceed if all of its project's jobs counted."""
         counting_all = replace(self, contender=self.contender._replace(is_exempt=False), preemptible={})
-        return counting_all.exceeded_limit(requests[0], demand_of(requests), fleet)
+        return counting_all.exceeded_limit(requests[0], counting_all.charges(fleet).expected(requests), fleet)
 
     def held_claims(self) -> list[Claim]:
         """Return the claims to add to the fleet view while placing the contender."""
@@ -152,20 +160,24 @@ class Turn:
         *,
         fits: bool,
         inside: str | None = None,
-        demand: Demand | None = None,
+        charge: Demand | None = None,
         replaced: Demand | None = None,
         preempt: Callable[[], Forecast | None] = lambda: None,
     ) -> QueueStatus | TooLarge | None:
         """Decide whether the contender is queued, given whether the placer found capacity for its requests.
 
         Returns None if the placer's result stands: the contender starts, or would not fit even in an empty pool.
-        `fleet` must not contain `held_claims`. See `exceeded_limit` for `inside` and `replaced`.
+        `fleet` must not contain `held_claims`. `charge` is what the capacity that was found would cost. See
+        `exceeded_limit` for `inside` and `replaced`.
         """
-        demand = demand or demand_of(requests)
+        charges = self.charges(fleet)
+        demand = charges.expected(requests) if charge is None else charge
         resource = self.exceeded_limit(requests[0], demand, fleet, inside=inside, replaced=replaced)
         if resource is None and fits:
             return None
-        if resource is not None and (too_large := self.find_too_large(demand)):
+        if charge is not None and charges.is_whole:  # a later placement may cost less
+            demand = charges.expected(requests, charge)
+        if resource is not None and (too_large := self.find_too_large(demand, charges.explain(requests[0]))):
             return too_large
         if not fits and not fits_when_empty(requests, fleet, policy):
             return None
@@ -220,11 +232,11 @@ class Turn:
             if nominee.nomination is not None and nominee.ref.project == self.project and not nominee.is_exempt:
                 yield Hold(milli(nominee.nomination.amounts.get(resource, 0.0)), *nominee.window(self.now))
 
-    def find_too_large(self, demand: Demand) -> TooLarge | None:
+    def find_too_large(self, demand: Demand, explanation: str = "") -> TooLarge | None:
         for resource, limit in self.limits.items():
             if demand[resource] > milli(limit):
                 needed, allowed = format_amount(resource, demand[resource] / 1000), format_amount(resource, limit)
-                return TooLarge(f"it needs {needed}, but project {self.project} is limited to {allowed}")
+                return TooLarge(f"it needs {needed}, but project {self.project} is limited to {allowed}{explanation}")
         return None
 
     def nominate(

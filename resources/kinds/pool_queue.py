@@ -32,7 +32,8 @@ class ProjectPolicy(Frozen):
         default_factory=dict
     )
     """The most that the project's jobs and reservations may hold at one time, by resource: `vcpu`, `memoryMiB`, a
-    device class such as `gpu`, or a counted resource. A resource that is not listed has the limit of `*`, if any."""
+    device class such as `gpu`, or a counted resource. A resource that is not listed has the limit of `*`, if any. In a
+    personal project, a shared device counts as a whole one, and an exclusive job as its whole node."""
     max_priority: Annotated[Int, Field(ge=0, le=1000)] | None = None
     """The highest `priority` that a token limited to projects may give the project's bundles. Defaults to that of `*`,
     if any. A member's maximum is always 0."""
@@ -48,13 +49,16 @@ class QueuePolicy(Frozen):
     """Hold capacity for the first jobs in the pool queue. Others may use it only if their time limit ends first."""
     fair_share: Bool = False
     """Among jobs of equal priority, start those of the project with the smallest share first."""
+    half_life_hours: Annotated[Number, Field(ge=1, le=30 * 24)] | None = None
+    """Let `fairShare` count past GPU and vCPU usage too, whose weight halves in this time. If unset, only current
+    allocations count."""
     projects: dict[Text, ProjectPolicy] = Field(default_factory=dict)
     """Weights and limits by project name. The entry `*` supplies the defaults for each project."""
     max_time_seconds: Annotated[Number, Field(ge=1, le=365 * 86_400)] | None = None
     """The default and the maximum `timeLimitSeconds` of members' jobs. An operator can extend a job beyond it.
     If set, each new attempt of such a job goes to the back of the queue."""
     memory_mib_per_vcpu: Annotated[Int | None, Field(alias="memoryMiBPerVcpu", ge=1, le=1024**2)] = None
-    """The memory that a member's job gets per vCPU if it requests none."""
+    """The memory that a member's job gets per vCPU if it requests none. An exclusive job has all of its node's."""
 
     def weight_of(self, project: str) -> int:
         return self.projects.get(project, NO_POLICY).weight or self.projects.get(EVERY_PROJECT, NO_POLICY).weight or 1
@@ -122,11 +126,12 @@ class ProjectStatus(Frozen):
     name: str
     """The name of the project."""
     share: float = 0
-    """The project's largest fraction of the pool's GPUs, vCPUs or memory, divided by its weight."""
+    """The project's largest fraction of the pool's GPUs, vCPUs or memory, divided by its weight. With `halfLifeHours`,
+    each fraction is the mean of the current and the past one."""
     weight: int = 1
     """The project's weight."""
     used: dict[str, float] = Field(default_factory=dict)
-    """What its jobs and active reservations hold, by resource."""
+    """What its jobs and active reservations are charged for, by resource."""
     limits: dict[str, float] = Field(default_factory=dict)
     """The project's limits, by resource."""
     queued_jobs: int = 0
@@ -145,7 +150,9 @@ class PoolQueueStatus(Frozen):
 
 
 def broken_queue_rules(queue: object) -> Iterator[BrokenRule]:
-    """Check the names of projects and resources. Values of the wrong type are left to field validation."""
+    """Check `halfLifeHours` and the names. Values of the wrong type are left to field validation."""
+    if isinstance(queue, dict) and queue.get("halfLifeHours") is not None and not queue.get("fairShare"):
+        yield BrokenRule("queue.halfLifeHours", "requires fairShare: true")
     projects = queue.get("projects") if isinstance(queue, dict) else None
     for name, project in projects.items() if isinstance(projects, dict) else ():
         if name != EVERY_PROJECT and (problem := label_problem(str(name))):

@@ -57,6 +57,8 @@ class Allocation:
     service: bool = False
     """True for a node service's allocation, which never prevents the node from being leased or terminated."""
     counted: Counts = ()
+    personal: bool = False
+    """True if its project is charged for whole devices and, if it is exclusive, for the whole node."""
 
     @property
     def amounts(self) -> dict[str, int]:

@@ -37,6 +37,7 @@ def allocation_values(allocation: Allocation) -> dict[str, Any]:
         "inside": allocation.inside,
         "service": int(allocation.service),
         "counted": canonical(dict(allocation.counted)) if allocation.counted else "{}",
+        "personal": int(allocation.personal),
     }
 
 
@@ -62,6 +63,7 @@ def allocation_of(row: Any) -> Allocation:
         inside=row.inside,
         service=bool(getattr(row, "service", 0)),  # missing from older placement log entries
         counted=counted_of(row),
+        personal=bool(getattr(row, "personal", 0)),
     )
 
 

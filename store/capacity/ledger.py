@@ -34,6 +34,7 @@ _by_id = prepared(select(allocations).where(allocations.c.id == bindparam("i")))
 _list = select(allocations).order_by(allocations.c.id)
 _listed = prepared(_list)
 _listed_on = prepared(_list.where(allocations.c.node == bindparam("n")), key=["node"])
+_listed_in = prepared(_list.where(allocations.c.pool == bindparam("p")))
 _insert = prepared(insert(allocations))
 _delete = prepared(delete(allocations).where(allocations.c.id == bindparam("i"), allocations.c.uid == bindparam("u")))
 _prolong = prepared(update(allocations).where(allocations.c.id == bindparam("i"), allocations.c.uid == bindparam("u")))
@@ -276,6 +277,8 @@ def list_allocations(
     """Return allocations ordered by ID, optionally filtered by owner UID, node or pool."""
     if uid is not None:
         candidates = ALLOCATIONS.list(tx, uid)
+    elif node is None and pool is not None:
+        candidates = tuple(map(allocation_of, tx.execute(_listed_in, {"p": pool})))
     else:
         rows = tx.execute(_listed) if node is None else tx.execute(_listed_on, {"n": node})
         candidates = tuple(map(allocation_of, rows))

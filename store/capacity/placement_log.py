@@ -1,11 +1,11 @@
-"""A log of device and allocation changes, from which a replay reconstructs the placer's input."""
+"""A log of device and allocation changes, for replays of the placer's decisions and for usage history."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy import and_, bindparam, delete, func, insert, or_, select
 
@@ -31,6 +31,14 @@ _newest = (
     .group_by(placement_log.c.name)
     .scalar_subquery()
 )
+
+
+class Change(NamedTuple):
+    """An allocation was made or changed or, if it is None, released."""
+
+    id: str
+    at: float | None
+    allocation: Allocation | None
 
 
 def log_devices(tx: Tx, node: str, devices: Iterable[Device]) -> int:
@@ -67,6 +75,26 @@ def allocations_at(tx: Tx, number: int) -> tuple[Allocation, ...]:
     return tuple(map(allocation_rows.allocation_of, rows))
 
 
+def list_changes(tx: Tx, number: int) -> tuple[Change, ...]:
+    """Return the changes to allocations after entry `number`, in order."""
+    rows = tx.execute(select(placement_log).where(placement_log.c.id > number).order_by(placement_log.c.id))
+    claims = (row for row in rows if row.kind == CLAIM)
+    return tuple(Change(row.name, row.at, _parse(row.document) if row.document else None) for row in claims)
+
+
+def list_before_changes(tx: Tx, number: int) -> tuple[Allocation, ...]:
+    """Return the allocations as of entry `number`, but only those that have changed since."""
+    later, earlier = placement_log.alias(), placement_log.alias()
+    same = and_(earlier.c.kind == later.c.kind, earlier.c.name == later.c.name, earlier.c.id <= number)
+    newest = select(select(func.max(earlier.c.id)).where(same).scalar_subquery()).where(later.c.id > number)
+    rows = tx.execute(select(placement_log).where(placement_log.c.id.in_(newest)).order_by(placement_log.c.id))
+    return tuple(_parse(row.document) for row in rows if row.kind == CLAIM and row.document)
+
+
+def _parse(document: str) -> Allocation:
+    return allocation_rows.allocation_of(SimpleNamespace(**json.loads(document)))
+
+
 def compact(tx: Tx) -> int:
     """Delete entries that were superseded or released before the oldest retained revision, and return their count.
 
@@ -80,11 +108,9 @@ def compact(tx: Tx) -> int:
 
 
 def _add(tx: Tx, kind: str, name: str, document: str) -> int:
-    number = _numbers.take(tx)
-    tx.defer(
-        _insert,
-        {"id": number, "kind": kind, "name": name, "revision": changes.REVISIONS.last(tx), "document": document},
-    )
+    number, revision = _numbers.take(tx), changes.REVISIONS.last(tx)
+    values = {"id": number, "kind": kind, "name": name, "revision": revision, "document": document, "at": tx.now}
+    tx.defer(_insert, values)
     return number
 
 

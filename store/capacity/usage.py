@@ -80,8 +80,8 @@ def _charge_machines(tx: Tx) -> None:
     since = max(meta.find(tx, CHARGED) or 0.0, tx.now - COST_DAYS * DAY_SECONDS)
     charges: defaultdict[tuple[int, Account], float] = defaultdict(float)
     for share in list_shares(tx):
-        for day, hours in _hours_by_day(max(since, share.ordered_at), tx.now):
-            charges[day, share.account] += (share.per_hour or 0.0) * hours
+        for day, seconds in seconds_by_day(max(since, share.ordered_at), tx.now):
+            charges[day, share.account] += (share.per_hour or 0.0) * (seconds / 3600)
     for (day, account), cost in charges.items():
         key = {"day": day, **account._asdict()}
         if not tx.write(update(daily_costs).filter_by(**key).values(cost=daily_costs.c.cost + cost)).rowcount:
@@ -90,11 +90,11 @@ def _charge_machines(tx: Tx) -> None:
         meta.put(tx, CHARGED, tx.now)
 
 
-def _hours_by_day(start: float, end: float) -> Iterator[tuple[int, float]]:
+def seconds_by_day(start: float, end: float) -> Iterator[tuple[int, float]]:
     while start < end:
         day = day_of(start)
         until = min(end, day + DAY_SECONDS)
-        yield day, (until - start) / 3600
+        yield day, until - start
         start = until
 
 

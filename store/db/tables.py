@@ -213,6 +213,7 @@ allocations = Table(
     Column("inside", Text),
     Column("service", Integer, nullable=False, server_default="0"),
     Column("counted", Text, nullable=False, server_default="{}"),
+    Column("personal", Integer, nullable=False, server_default="0"),
     Index("ix_allocations_uid", "uid"),
     Index("ix_allocations_node", "node"),
     Index("ix_allocations_pool", "pool"),
@@ -273,6 +274,7 @@ placement_log = Table(
     Column("name", Text, nullable=False),
     Column("revision", BigInteger, nullable=False),
     Column("document", Text, nullable=False),
+    Column("at", Double),
     Index("ix_placement_log_kind_name_id", "kind", "name", "id"),
     sqlite_autoincrement=True,
 )
@@ -486,6 +488,15 @@ daily_costs = Table(
     Column("tier", Text, primary_key=True),
     Column("project", Text, primary_key=True),
     Column("cost", Double, nullable=False),
+)
+project_usage = Table(
+    "project_usage",
+    metadata,
+    Column("day", BigInteger, primary_key=True),
+    Column("pool", Text, primary_key=True),
+    Column("project", Text, primary_key=True),
+    Column("gpu_seconds", Double, nullable=False),
+    Column("vcpu_seconds", Double, nullable=False),
 )
 node_samples = Table(
     "node_samples",

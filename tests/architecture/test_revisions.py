@@ -31,6 +31,7 @@ CHECKSUMS = {
     "0016_counted_resources.py": "6e69e7696363b4cf",
     "0017_status_fields.py": "6c22c98f15a426ae",
     "0018_image_volumes.py": "d07683fdea5462c1",
+    "0019_project_usage.py": "944201906547dd38",
 }
 
 

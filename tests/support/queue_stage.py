@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -11,7 +12,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
-from rmctl.resources.records.agent_report import Inventory
+from rmctl.resources.records.agent_report import Driver, Inventory
 from rmctl.store import resources
 from rmctl.store.auth import node_credentials
 from tests.support.builders import a_bundle, a_job_entry, a_pool
@@ -27,7 +28,7 @@ def a_gpu_bundle(gpus: int = 1, seconds: int | None = None, priority: int = 0, *
 
 
 class QueueStage:
-    """Bundles are named NAME or PROJECT/NAME, and have a single entry."""
+    """Bundles are named NAME or PROJECT/NAME, and usually have one entry. A `user--` project is personal."""
 
     def __init__(self, fleet: ElasticFleet, queue: Document | None, nodes: int = 1, gpus: int = 4, **pool: Any) -> None:
         self.fleet = fleet
@@ -35,16 +36,19 @@ class QueueStage:
         for number in range(1, nodes + 1):
             self.join(f"n{number}", gpus)
 
-    def join(self, name: str, gpus: int = 4, **counted: int) -> None:
+    def join(self, name: str, gpus: int = 4, *, runs_owners: bool = False, **counted: int) -> None:
         fleet, devices = self.fleet, tuple(Device(f"{name}-{index}", "gpu") for index in range(gpus))
         inventory = Inventory(32_000, 32, 65_536, capabilities=("devices.limits",), drivers=DRIVERS, devices=devices)
         inventory = replace(inventory, counted=counted, address=f"{name}.test")
+        if runs_owners:
+            inventory = replace(inventory, drivers=(*DRIVERS, Driver("owner")))
         fleet.write(lambda tx: node_credentials.issue_join(tx, f"join-{name}", name, pool="local", ttl=60))
         fleet._connect(Agent(fleet, name, f"join-{name}", inventory))
         fleet.write(lambda _tx: None)
 
-    def submit(self, name: str, gpus: int = 1, **fields: Any) -> None:
-        self._put(_ref("bundle", name), a_gpu_bundle(gpus, **fields))
+    def submit(self, name: str, gpus: int = 1, others: Sequence[Document] = (), **fields: Any) -> None:
+        bundle = a_gpu_bundle(gpus, **fields)
+        self._put(_ref("bundle", name), bundle | {"jobs": [*bundle["jobs"], *others]})
 
     def reserve(self, name: str, gpus: int, **spec: Any) -> None:
         self._put(_ref("reservation", name), {"pool": "local", "devices": [{"class": "gpu", "count": gpus}], **spec})
@@ -52,7 +56,12 @@ class QueueStage:
     def _put(self, ref: Ref, document: Document) -> None:
         def write(tx: Any) -> None:
             stored = resources.find(tx, ref)
-            resources.create(tx, ref, document) if stored is None else resources.replace(tx, stored, document=document)
+            if stored is not None:
+                resources.replace(tx, stored, document=document)
+            elif (user := ref.project.removeprefix("user--")) != ref.project:
+                resources.create(tx, ref, document, labels={"rmctl/personal": "true"}, annotations={"rmctl/user": user})
+            else:
+                resources.create(tx, ref, document)
 
         self.fleet.clock.time += 0.01
         self.fleet.write(write)

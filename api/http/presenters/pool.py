@@ -36,7 +36,8 @@ class PoolPresenter(Presenter[Pool]):
         yield Fact("Generation", self.generation)
         yield Fact("Ranking", spec.ranking if isinstance(spec.ranking, str) else "custom")
         if (queue := spec.queue) is not None:
-            features = joined("backfill" * queue.backfill, "fair share" * queue.fair_share)
+            half_life = f" with a half-life of {queue.half_life_hours:g}h" if queue.half_life_hours else ""
+            features = joined("backfill" * queue.backfill, f"fair share{half_life}" * queue.fair_share)
             yield Fact("Queue", features or "by priority and age")
         statuses = {tier.name: tier for tier in status.tiers}
         for tier in spec.tiers:

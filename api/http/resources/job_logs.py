@@ -16,7 +16,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import keepalive, messages, projects, queries
-from rmctl.api.http.envelope import printable
 from rmctl.api.http.operations.members import describe_unreachable_servers
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources import log_cursors
@@ -29,7 +28,7 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.endings import ending_of
-from rmctl.resources.instants import instant, rfc3339, rfc3339_milliseconds
+from rmctl.resources.instants import rfc3339, rfc3339_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
@@ -334,11 +333,7 @@ def read_query(query: Mapping[str, str], now: float) -> LogOptions:
     specified = [name for name, is_set in selectors.items() if is_set]
     if len(specified) > 1:
         raise bad_request(f"{specified[0]} and {specified[1]} cannot be combined")
-    ago, at = queries.number(query, "sinceSeconds"), query.get("sinceTime", "")
-    try:
-        since = instant(at) if at else 0.0 if ago is None else now - ago
-    except ValueError:
-        raise bad_request(f'sinceTime: expected a time such as 2026-01-31T10:00:00Z, got "{printable(at)}"') from None
+    since = queries.since(query, now)
     lines, size, follow = (
         queries.number(query, "tailLines"),
         queries.number(query, "tailBytes"),

@@ -425,6 +425,11 @@ def _check_spec(
         given = parsed
         spec, parsed, malformed, _ = validation.check_spec(ref.kind, filled, options.validation, new=live is None)
         warnings += caller_limits.service_warnings(given, parsed)
+    if options.caller and live is not None:
+        spec, lapsed = caller_limits.without_lapsed_priority(options.caller, spec, parsed, live.spec)
+        if lapsed:
+            spec, parsed, malformed, _ = validation.check_spec(ref.kind, spec, options.validation, new=False)
+            warnings += lapsed
     errors = [*malformed, *(() if live is None else validation.immutable_errors(live, spec))]
     if parsed is None:
         return _ValidatedSpec(spec, errors=errors)

@@ -11,6 +11,7 @@ from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, known_refus
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import counted, refused_start
 from rmctl.controllers.scheduling import placement_requests
+from rmctl.controllers.scheduling.charges import is_charged_whole
 from rmctl.placement import BATCH, FleetView, NodeView, Placed, Request, driver_label
 from rmctl.resources.devices import Booking
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, Refusal, TakenFrom
@@ -170,6 +171,7 @@ def allocation_for(builder: DecisionBuilder, placed: Placed, instance: str) -> A
         inside=None if inside is None else inside.reservation,
         tenant=None if inside is None else inside.tenant,
         service=spec.node_service,
+        personal=is_charged_whole(job),
     )
 
 

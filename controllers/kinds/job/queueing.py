@@ -21,9 +21,9 @@ from rmctl.controllers.scheduling.queue_messages import (
     describe_victims,
     victims_of,
 )
-from rmctl.controllers.scheduling.turn import TooLarge, total_demand
-from rmctl.placement import Claim, FleetView, Placed, Request
-from rmctl.placement.usage import demand_of
+from rmctl.controllers.scheduling.schedule import Granted, NoFit
+from rmctl.controllers.scheduling.turn import TooLarge
+from rmctl.placement import Claim, FleetView, Request
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.pool_queue import Nomination, QueueStatus
@@ -46,10 +46,15 @@ class Confinement(NamedTuple):
 def confine(
     builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, provisioner: Provisioner
 ) -> Confinement:
-    """Keep a preemptible job that is beyond its project's limit from launching instances and taking spares."""
+    """Keep a preemptible job that is beyond its project's limit from launching instances and taking spares.
+
+    Keep any other job off the nodes on which it would cost more than the limit allows.
+    """
     turn = builder.view.turn
-    if turn is None or not turn.contender.is_exempt:
+    if turn is None:
         return Confinement(provisioner, {})
+    if not turn.contender.is_exempt:
+        return Confinement(provisioner, turn.charges(fleet).exclusions(requests))
     with fleet.without(allocation.id for allocation in builder.view.allocations):
         resource = turn.beyond_limit(requests, fleet)
     spares = [node.name for node in fleet.pool(provisioner.pool.name) if node.unconsumed_spare] if resource else []
@@ -95,20 +100,29 @@ def check(
     requests: Sequence[Request],
     fleet: FleetView,
     provisioner: Provisioner,
-    placed: Placed | None,
+    result: Granted | NoFit,
 ) -> QueueStatus | TooLarge | None:
     """Return None if the placer's result stands, and otherwise why the job waits."""
     turn = builder.view.turn
     if turn is None:
         return None
-    replaced = total_demand(map(claim_of, builder.ended_allocations), fleet)
+    charges, placed = turn.charges(fleet), result.placed
+    charge = charges.of_placement(result.assignments) if isinstance(result, Granted) else None
+    replaced = charges.of_claims(map(claim_of, builder.ended_allocations))
     inside = None if placed is None else placed.reservation
     if (start := builder.job.spec.start_date_time) is not None and start > builder.now:
         # Leave out the wait for the start time. It shrinks continuously, and the nomination would never settle.
         requests = [replace(request, start=start) for request in requests]
     policy, preempt = provisioner.policy, partial(plan_preemption, requests, fleet, provisioner, turn)
     return turn.check(
-        requests, fleet, policy, fits=placed is not None, inside=inside, replaced=replaced, preempt=preempt
+        requests,
+        fleet,
+        policy,
+        fits=placed is not None,
+        inside=inside,
+        charge=charge,
+        replaced=replaced,
+        preempt=preempt,
     )
 
 
@@ -119,12 +133,15 @@ def preempt_for_slots(
     turn = builder.view.turn
     if turn is None or not turn.preemptible or _has_outgrown_its_terms(builder):
         return builder
+    charges = turn.charges(fleet)
 
     @cache
     def nominate(slots: int) -> Nomination | None:
         requests = [replace(request, owner=f"{request.owner}{number}") for number in range(slots)]
-        preempt = partial(plan_preemption, requests, fleet, provisioner, turn)
-        return turn.nominate(requests, demand_of(requests), fleet, preempt)
+        demand, preempt = charges.expected(requests), partial(plan_preemption, requests, fleet, provisioner, turn)
+        if charges.is_whole and charges.exceeds(request, demand):
+            return None
+        return turn.nominate(requests, demand, fleet, preempt)
 
     if nominate(1) is None:
         return builder
@@ -179,7 +196,7 @@ def if_preempting(status: QueueStatus | None) -> QueueStatus | None:
     return status if victims_of(status) else None
 
 
-def limit_problem(builder: DecisionBuilder, request: Request, fleet: FleetView, placed: Placed | None) -> str:
+def limit_problem(builder: DecisionBuilder, request: Request, fleet: FleetView, result: Granted | NoFit | None) -> str:
     """Return why a running job's next instance would exceed a limit of its project, or an empty string.
 
     `fleet` must exclude the running instance.
@@ -187,10 +204,20 @@ def limit_problem(builder: DecisionBuilder, request: Request, fleet: FleetView, 
     turn, allocation = builder.view.turn, builder.wanted_allocation
     if turn is None or allocation is None:
         return ""
-    replaced = total_demand([claim_of(allocation)], fleet)
-    inside = None if placed is None else placed.reservation
-    resource = turn.exceeded_limit(request, demand_of([request]), fleet, inside=inside, replaced=replaced)
+    charges, inside = turn.charges(fleet), result.placed.reservation if isinstance(result, Granted) else None
+    charge = charges.of_placement(result.assignments) if isinstance(result, Granted) else charges.expected([request])
+    replaced = charges.of_claims([claim_of(allocation)])
+    resource = turn.exceeded_limit(request, charge, fleet, inside=inside, replaced=replaced)
     return "" if resource is None else describe_limit(turn.project, resource, turn.limits[resource])
+
+
+def is_slot_over_limit(builder: DecisionBuilder, granted: Granted, fleet: FleetView) -> bool:
+    """Return True if a further slot of a personal project's array costs too much where it was placed."""
+    turn = builder.view.turn
+    if turn is None or not turn.contender.is_charged_whole:
+        return False
+    charges = turn.charges(fleet)
+    return charges.exceeds(granted.request, charges.of_placement(granted.assignments))
 
 
 def report(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:

@@ -52,16 +52,16 @@ def attempt(
     """Schedule the candidates on `fleet`, which lacks the allocations in `without`. A move bypasses the queue."""
     builder, policy, unconfined = candidates[0].builder, provisioner.policy, provisioner
     asks = [_ask(candidate, fleet, excluded, is_move=is_move) for candidate in candidates]
-    provisioner, spares, beyond_limit = queueing.confine(builder, [ask.request for ask in asks], fleet, provisioner)
-    if spares:
-        excluded = {**spares, **excluded}
+    provisioner, avoided, beyond_limit = queueing.confine(builder, [ask.request for ask in asks], fleet, provisioner)
+    if avoided:
+        excluded = {**avoided, **excluded}
         asks = [_ask(candidate, fleet, excluded, is_move=is_move) for candidate in candidates]
     held = [] if is_move else queueing.held_claims(builder)
     seed = seed_of(builder.job.ref, builder.status.attempt)
     with fleet.with_claims(held):
         result = schedule(asks, fleet, provisioner, seed=seed, ranked=MAX_RANKED_IN_SUMMARY)
     requests = [ask.request for ask in asks]
-    verdict = None if is_move else queueing.check(builder, requests, fleet, unconfined, result.placed)
+    verdict = None if is_move else queueing.check(builder, requests, fleet, unconfined, result)
     if beyond_limit and isinstance(verdict, QueueStatus):
         verdict = updated(verdict, beyond_limit=beyond_limit)
     if verdict is None and held and isinstance(result, NoFit):

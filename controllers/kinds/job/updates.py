@@ -372,7 +372,7 @@ def _find_node(
             provisioner,
             seed=seed_of(builder.job.ref, builder.status.attempt),
         )
-        if over_limit := queueing.limit_problem(builder, request, fleet, result.placed):
+        if over_limit := queueing.limit_problem(builder, request, fleet, result):
             return Fit(None, over_limit)
         if isinstance(result, NoFit):
             if (nomination := queueing.find_victims(builder, request, fleet, provisioner)) is not None:

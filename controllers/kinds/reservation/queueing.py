@@ -44,7 +44,7 @@ def check(
         fleet,
         policy,
         fits=bool(booking),
-        demand=total_demand(map(claim_of, booking), fleet),
+        charge=total_demand(map(claim_of, booking), fleet) or None,
         replaced=total_demand(map(claim_of, current), fleet) if is_same_window else None,
     )
 

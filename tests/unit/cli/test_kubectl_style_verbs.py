@@ -454,6 +454,15 @@ def test_top_jobs_lists_the_busiest_job_first_with_its_usage_per_instance(api: F
     assert "  1.5 vCPU, 1.0 MiB memory, 0.75 gpu, 1.0 GiB GPU memory (average of 2)  " in first
 
 
+def test_top_projects_totals_past_usage(api: FakeApi, rmctl: Rmctl) -> None:
+    items = [{"project": p, "pool": "lab", "gpuSeconds": s, "vcpuSeconds": 90} for p, s in (("a", 0), ("b", 5400))]
+    api.on(f"GET {ROOT}/server/usage", Response({"since": "2026-03-01T00:00:00Z", "items": items}))
+    rows = rmctl("top", "projects", "--since", "2026-03-01").out.splitlines()
+    assert [row.split() for row in rows[1:]] == [["b", "lab", "1.50", "0.03"], ["a", "lab", "0.00", "0.03"]]
+    mistakes = [("projects", "93d"), ("projects", "2026-13-01"), ("projects", "today"), ("nodes", "1d")]
+    assert [rmctl("top", what, "--since", since).code for what, since in mistakes] == [2, 2, 2, 2]
+
+
 def test_api_resources_lists_the_kinds(api: FakeApi, rmctl: Rmctl) -> None:
     entry = {"name": "pools", "kind": "pool", "namespaced": False, "verbs": ["get", "list"], "shortNames": ["po"]}
     api.on("GET /apis/rmctl/v1", Response({"resources": [entry, {"name": "pools/status"}]}))

@@ -125,12 +125,14 @@ def _place_more(array: ArrayState, limit: int) -> None:
         request = further_slot_request(request)
         for placed in range(limit):
             number = array.ledger.counts.last_slot + 1
-            confined, spares, _ = queueing.confine(builder, [request], view.fleet, trial.remaining(provisioner))
-            request = changed(request, excluded={**spares, **request.excluded}) if spares else request
+            confined, avoided, _ = queueing.confine(builder, [request], view.fleet, trial.remaining(provisioner))
+            request = changed(request, excluded={**avoided, **request.excluded}) if avoided else request
             ask, seed = Ask(request, launches.identity(builder, number)), seed_of(job.ref, number)
             result = schedule([ask], view.fleet, confined, seed=seed)
             if isinstance(result, NoFit):
                 builder = queueing.preempt_for_slots(builder, request, limit - placed, view.fleet, provisioner)
+                break
+            if queueing.is_slot_over_limit(builder, result, view.fleet):
                 break
             if machine := result.assignments[0].machine:
                 trial.launch(machine)

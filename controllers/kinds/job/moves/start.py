@@ -182,7 +182,7 @@ def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | NoTarget:
             if not _may_preempt(builder):
                 return NoTarget(reason)
             return NoTarget(reason, queueing.find_victims(builder, result.request, fleet, provisioner))
-        if over_limit := queueing.limit_problem(builder, result.request, fleet, result.placed):
+        if over_limit := queueing.limit_problem(builder, result.request, fleet, result):
             return NoTarget(over_limit)
     placed = result.placed
     instance = instances.InstanceId(job.uid, builder.status.next_run_generation, builder.status.next_attempt)

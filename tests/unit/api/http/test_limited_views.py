@@ -20,7 +20,7 @@ from rmctl.resources.kinds.drain import DrainedJob
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
-from tests.support.builders import a_job_spec
+from tests.support.builders import a_job_spec, a_pool
 from tests.support.cli_runs import CliResult
 from tests.support.http_serving import API, ApiServer, a_document, serving
 
@@ -149,6 +149,13 @@ def test_top_counts_only_jobs_in_the_tokens_projects(rmctl):
     own, everything = (rmctl(token, "top", "--no-headers") for token in ("limited", "full"))
     assert (own.out.split()[-1], everything.out.split()[-1], everything.err) == ("2", "3", "")
     assert own.err.startswith("JOBS counts only the jobs in your projects")
+
+
+def test_top_projects_does_not_call_a_pool_idle_whose_other_users_it_hides(served, rmctl):
+    assert rmctl("limited", "top", "projects").err == "no pool has `queue`\n"
+    served.store.write(lambda tx: resources.create(tx, Ref("pool", "queued"), a_pool(queue={})))
+    assert rmctl("limited", "top", "projects").err.endswith("; other projects are not shown\n")
+    assert rmctl("limited", "top", "projects", "--since", "7d").err.startswith("no usage of pools with `queue` since")
 
 
 def test_describe_suggests_no_node_commands(rmctl):

@@ -18,9 +18,12 @@ from rmctl.cli.server.members import check_store
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.names import Ref, label_problem
 from rmctl.resources.owners import account_of, personal_project
+from rmctl.resources.records.daily_usage import DailyUsage
 from rmctl.resources.records.task_rows import TaskCounts, TaskRow
 from rmctl.store import resources, tasks
 from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.capacity import project_usage
+from rmctl.store.capacity.usage import day_of
 from rmctl.store.errors import Refused
 from tests.support.builders import a_bundle, a_job_entry, a_job_spec, a_pool
 from tests.support.http_serving import API, a_document, serving
@@ -120,7 +123,7 @@ ROUTES = {
         GET:/namespaces/{project}/jobs/{name}/tasks GET:/namespaces/{project}/{plural}
         GET:/namespaces/{project}/{plural}/{name} GET:/namespaces/{project}/{plural}/{name}/history
         GET:/namespaces/{project}/{plural}/{name}/why POST:/plan GET:/queue GET:/runs GET:/ui GET:/ui/
-        GET:/server/incidents GET:/namespaces/{project}/routes/{name}/log
+        GET:/server/incidents GET:/server/usage GET:/namespaces/{project}/routes/{name}/log
         GET:/ui/job/{name}/log GET:/ui/job/{name}/log/text GET:/ui/kinds GET:/ui/runs GET:/ui/runs/{run}
         GET:/ui/{kind}/{name} GET:/ui/{plural} GET:/undo/guards/{id} GET:/workload GET:/{plural}
     """,
@@ -282,6 +285,59 @@ def test_an_operator_oversees_a_personal_job_and_its_owner_keeps_what_was_grante
         ("operator", "DELETE", path, None, 200),
     ]
     assert [lab.send(*step[:4]).status_code for step in steps] == [step[4] for step in steps]
+
+
+@pytest.mark.parametrize(
+    ("change", "priority"),
+    [
+        (lambda entry: {"jobs": [entry | {"command": ["other"]}]}, 500),
+        (lambda entry: {"jobs": [entry | {"count": 1}]}, 500),
+        (lambda entry: {"jobs": [entry, a_job_entry("sweep", tasks=20)]}, 0),
+        (lambda entry: {"jobs": [entry | {"jobName": "other"}]}, 0),
+        (lambda entry: {"jobs": [entry | {"count": 3}]}, 0),
+        (lambda entry: {"jobs": [entry | {"schedule": {"cron": "* * * * *"}, "count": 1}]}, 0),
+        (lambda entry: {"jobs": [entry | {"exclusive": True}]}, 0),
+        (lambda entry: {"jobs": [entry | {"requirements": {"requiredGpuCapacity": 1}}]}, 0),
+        (lambda _entry: {"resiliencePolicy": {}}, 0),
+    ],
+)
+def test_a_granted_priority_lapses_when_its_owner_adds_work(lab, change, priority):
+    bundle = lab.create(spec=a_bundle(a_job_entry(count=2)))
+    path = f"{ANA}/bundles/{bundle.name}"
+    lab.send("operator", "PATCH", path, {"spec": {"priority": 500}})
+    response = lab.send("ana", "PATCH", path, {"spec": change(bundle.document["jobs"][0])})
+    assert (response.status_code, lab.stored("bundle", bundle.name).spec.priority) == (200, priority)
+    assert ("priority 500 was granted for other work" in response.headers.get("Warning", "")) == (priority == 0)
+
+
+@pytest.mark.parametrize(("before", "after"), [({}, {"count": 20}), ({"tasks": 2}, {"tasks": 20})])
+def test_a_granted_time_limit_does_not_spread_to_more_work(lab, before, after):
+    bundle = lab.create(spec=a_bundle(a_job_entry(**before)))
+    path, entry = f"{ANA}/bundles/{bundle.name}", bundle.document["jobs"][0] | {"timeLimitSeconds": 7200}
+    lab.send("operator", "PATCH", path, {"spec": {"jobs": [entry]}})
+    assert lab.send("ana", "PATCH", path, {"spec": {"jobs": [entry | after]}}).status_code == 403
+
+
+def test_an_exclusive_job_gets_no_default_memory_limit(lab):
+    entries = lab.create(spec=a_bundle(a_job_entry("a", exclusive=True), a_job_entry("b"))).spec.jobs
+    assert [bool(entry.requirements.required_memory_mib) for entry in entries] == [False, True]
+
+
+def test_a_member_sees_only_their_own_usage_history(fresh):
+    def add(tx):
+        today = day_of(tx.now)
+        days = [today - age * 86_400 for age in (0, 1, 9)]
+        rows = [DailyUsage(day, "local", f"user--{who}", 60, 90) for who in ("ana", "ben") for day in days]
+        project_usage.add(tx, rows, project_usage.Cursor(), project_usage.Cursor(tx.now, 0))
+
+    def read(who, **query):
+        return fresh.send(who, "GET", f"{API}/server/usage", **query)
+
+    fresh.served.store.write(add)
+    own = {"project": "user--ana", "pool": "local", "gpuSeconds": 120, "vcpuSeconds": 180}
+    assert read("ana", sinceSeconds=3 * 86_400).json()["items"] == [own]
+    assert [item["gpuSeconds"] for item in read("viewer").json()["items"]] == [180, 180]
+    assert read("ana", sinceTime="yesterday").status_code == 400
 
 
 @pytest.mark.parametrize(
