@@ -232,8 +232,7 @@ class Fleet:
                     self._revision = max(self._revision, resource.resource_version)
                     self._on_written(resource)
                     self.waiters.written(resource, before)
-                    if isinstance(resource, Job) and isinstance(before, Job) and became_victim(before, resource):
-                        self._offer_capacity(resource.spec.pool)
+                    self._offer_new_victim(resource, before)
                 case ResourceDeleted(resource=resource, revision=revision):
                     self._revision = max(self._revision, revision)
                     self._on_deleted(resource)
@@ -271,6 +270,8 @@ class Fleet:
                     self._add_usage(rows, first_day)
                 case JobOutranked(pool=pool, uid=uid):
                     self.backlog(pool).defer(uid)
+                case _:
+                    pass
         for allocation in released:  # last, so that it also applies to jobs that just became pending
             self.backlog(allocation.pool).unblock(allocation)
 
@@ -280,6 +281,10 @@ class Fleet:
             backlog.past = backlog.past.plus((row for row in rows if row.pool == pool), first_day)
             if backlog.policy is not None and backlog.policy.half_life_hours is not None:
                 self.touched.add(("pool", pool))
+
+    def _offer_new_victim(self, resource: object, before: object) -> None:
+        if isinstance(resource, Job) and isinstance(before, Job) and became_victim(before, resource):
+            self._offer_capacity(resource.spec.pool)
 
     def _offer_capacity(self, pool: str) -> None:
         """Let the pool's pending jobs, and its running jobs that need another node, try again."""

@@ -45,6 +45,7 @@ from rmctl.resources.records.proxies import CONFIG
 from rmctl.resources.records.task_report import SlotProgress
 from rmctl.resources.version import VERSION
 from tests.simulation import slots
+from tests.simulation.charge_mix import devices_of
 from tests.simulation.compose_features import PERMISSION
 from tests.simulation.environment import Simulated
 from tests.simulation.images import MISSING_IMAGE
@@ -81,6 +82,8 @@ class SimAgent:
         if world.profile.lab:
             drivers = (*world.mix.drivers_of(name), *(COPY_DRIVERS if world.groups else ()))
             self.inventory = replace(self.inventory, drivers=drivers)
+        if world.profile.charges:
+            self.inventory = replace(self.inventory, devices=devices_of(name))
         if world.profile.compose or world.profile.volumes:
             drivers = (*drivers, Driver("container-options"))
             self.inventory = replace(self.inventory, drivers=drivers, allowed=(PERMISSION,) if world.nodes else ())

@@ -124,6 +124,8 @@ class Profile:
     """Whether a `mixed` workload also has the features of traffic_mix.py."""
     lab: bool = False
     """Whether a `mixed` workload is replaced by that of lab_mix.py."""
+    charges: bool = False
+    """Whether the `lab` workload has the GPUs and exclusive jobs of charge_mix.py."""
     advice: bool = False
     """Whether a `mixed` workload is replaced by that of advice_mix.py."""
     improvement: bool = False
@@ -411,6 +413,15 @@ PROFILES = {
             settle_seconds=400.0,
             lab=True,
             emphasis={"drain": 3, "interrupt": 1, "lost_node": 0.7, "crash": 0.5},
+            **{**MIXED, "changes": 9, "pauses": (0.0, 0.3, 1.0, 3.0)},
+        ),
+        Profile(
+            "charges",
+            Rates(kills=1.2, cuts=0.4, agent_kills=0.6, reboots=0.3, crashes=0.4, torn=0.1, slow=0.02, refusals=0.03),
+            settle_seconds=400.0,
+            lab=True,
+            charges=True,
+            emphasis={"submit": 40, "drain": 3, "interrupt": 1, "lost_node": 0.7, "crash": 0.5},
             **{**MIXED, "changes": 9, "pauses": (0.0, 0.3, 1.0, 3.0)},
         ),
         Profile(

@@ -23,6 +23,7 @@ from tests.simulation.advice_mix import AdviceMix
 from tests.simulation.agent import SimAgent
 from tests.simulation.authority import MemorySecrets, SimAuthority
 from tests.simulation.batch_mix import LAWS, BatchMix
+from tests.simulation.charge_mix import ChargeLaws, ChargeMix
 from tests.simulation.cloud_mix import CloudMix
 from tests.simulation.cluster import Cluster
 from tests.simulation.compose_mix import COMPOSE_LAWS, ComposeMix
@@ -118,6 +119,7 @@ class World:
         mix = ComposeMix if self.profile.compose else AdviceMix if self.profile.advice else mix
         mix = VolumeMix if self.profile.volumes else TrafficMix if self.profile.traffic else mix
         mix = LabMix if self.profile.lab else mix
+        mix = ChargeMix if self.profile.charges else mix
         mix = ImprovementMix if self.profile.improvement else mix
         mix = PlannerMix if self.profile.planner_work else mix
         mix = mix_of(self.groups) if self.groups else mix
@@ -125,6 +127,7 @@ class World:
         feature_laws = LAWS if self.profile.batch else COMPOSE_LAWS if self.profile.compose else ()
         feature_laws = (FailoverLaws, TrafficLaws, RequestLaws) if self.profile.traffic else feature_laws
         feature_laws = LAB_LAWS if self.profile.lab else feature_laws
+        feature_laws = (*LAB_LAWS, ChargeLaws) if self.profile.charges else feature_laws
         feature_laws = (ImprovementLaws, EndTimeLaws) if self.profile.improvement else feature_laws
         feature_laws = groups.laws_of(self.groups) if self.groups else feature_laws
         self.readiness = ReadinessLaws(self)
