@@ -490,7 +490,8 @@ def test_a_new_database_has_the_same_schema_as_a_migrated_one() -> None:
         with open_engine(None).begin() as connection:
             build(connection)
             rows = connection.exec_driver_sql("SELECT name, coalesce(sql, '') FROM sqlite_master").all()
-        return {name: set(re.split(r" ?, | \( ?| \)", " ".join(sql.replace('"', "").split()))) for name, sql in rows}
+        separator = re.compile(r" ?, | \( ?| \)|\)$")  # an added column may directly precede the last parenthesis
+        return {name: set(separator.split(" ".join(sql.replace('"', "").split()))) for name, sql in rows}
 
     assert definitions(Schema().create) == definitions(Schema().migrate)
 
