@@ -13,6 +13,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.errors import ApiStatusError, CliError
 from rmctl.cli.slurm.allocation import INDEXES_NOTE, NAME_PREFIX, format_ranges, parse_ranges
+from rmctl.resources.labels import ID_LABEL
 from rmctl.resources.reasons import meaning_of
 
 Row = dict[str, Any]
@@ -28,6 +29,9 @@ STATES = {
     "NODE_FAIL": "NF",
     "PREEMPTED": "PR",
 }
+OTHER_STATES = """BF BOOT_FAIL CF CONFIGURING DL DEADLINE RD RESV_DEL_HOLD RF REQUEUE_FED RH REQUEUE_HOLD RQ REQUEUED RS
+    RESIZING RV REVOKED SI SIGNALING SE SPECIAL_EXIT SO STAGE_OUT ST STOPPED S SUSPENDED""".split()
+"""No job is ever in one of these, but a filter may name them."""
 ACTIVE_STATES = ("PENDING", "RUNNING", "COMPLETING")
 PHASE_STATES = {"starting": "RUNNING", "running": "RUNNING", "stopping": "COMPLETING", "completed": "COMPLETED"}
 FAILURE_STATES = {
@@ -59,11 +63,20 @@ class Job(NamedTuple):
     tasks: Mapping[int, int] = {}
     is_group: bool = False
     reason: str = "None"
+    ranks: Sequence[Row] = ()
+    """The rows of a gang, or the only row."""
+
+    @property
+    def bundle(self) -> str:
+        """Empty if the job is anonymous."""
+        return str(self.row["name"].partition(".")[0])
 
     @property
     def base_id(self) -> str:
-        """A job that `sbatch` has not submitted goes by its bundle's name."""
-        return str(self.row["id"] or self.row["name"].partition(".")[0] or "-")
+        """A job that `sbatch` has not submitted goes by its bundle's name, which must not pass for a number."""
+        if self.row["id"] or not self.bundle:
+            return str(self.row["id"] or "-")
+        return self.bundle if re.search("[a-z]", self.bundle) else f"bundle/{self.bundle}"
 
     @property
     def id(self) -> str:
@@ -108,7 +121,8 @@ def parse_references(text: str) -> list[Reference]:
     for word in re.findall(r"(?:\[[^\]]*\]|[^,\s])+", text):
         if not (
             match := re.fullmatch(
-                r"([0-9]{1,18}|[-a-z0-9]*[a-z][-a-z0-9]*)(?:_([0-9]+)|_\[([-0-9,:]+)(?:%[0-9]+)?\])?", word
+                r"([0-9]{1,18}|bundle/[-0-9]+|[-a-z0-9]*[a-z][-a-z0-9]*)(?:_([0-9]+)|_\[([-0-9,:]+)(?:%[0-9]+)?\])?",
+                word,
             )
         ):
             raise ValueError(f'invalid job ID "{word}": expected a number such as 7, 7_3 or 7_[4-5]')
@@ -118,7 +132,7 @@ def parse_references(text: str) -> list[Reference]:
 
 def parse_states(text: str) -> set[str]:
     names = {code: state for state, code in STATES.items()} | {state: state for state in STATES}
-    words = set(text.upper().split(","))
+    words = set(text.upper().split(",")).difference(OTHER_STATES)
     if unknown := words - names.keys() - {"ALL"}:
         raise ValueError(f"{min(unknown)} is not one of all, {', '.join(STATES)}")
     return set(STATES) if "ALL" in words else {names[word] for word in words}
@@ -131,7 +145,7 @@ def list_jobs(session: Session, query: Mapping[str, str]) -> list[Job]:
         entry = row["name"].removesuffix(f"-{row['rank'] + 1}") if row["rank"] else row["name"]
         key = (row["project"], entry or row["createdAt"]) if row["gangSize"] else position  # it may be anonymous
         gangs.setdefault(key, []).append(row)
-    return [job for rows in gangs.values() for job in _jobs_of(rows, response["now"])]
+    return [job._replace(ranks=rows) for rows in gangs.values() for job in _jobs_of(rows, response["now"])]
 
 
 def find_jobs(session: Session, references: Sequence[Reference]) -> list[list[Job]]:
@@ -156,6 +170,14 @@ def find_jobs(session: Session, references: Sequence[Reference]) -> list[list[Jo
     return [_in_one_project(session, list(_select(jobs, reference))) for reference in references]
 
 
+def get_jobs(session: Session, ids: str) -> list[Job]:
+    """Raises CliError unless each of the IDs exists."""
+    matches = find_jobs(session, parse_references(ids))
+    if not (matches and all(matches)):
+        raise CliError(f"Invalid job id specified: {ids}")
+    return [job for jobs in matches for job in jobs]
+
+
 def _in_one_project(session: Session, jobs: list[Job]) -> list[Job]:
     """Unlike a number, a name can exist in several projects."""
     jobs = [job for job in jobs if job.row["project"] == session.project] or jobs
@@ -170,7 +192,7 @@ def _is_submitted(session: Session, number: int) -> bool:
         bundle = session.client.get(paths.item(Target(BUNDLE, f"{NAME_PREFIX}{number}"), session.project))
     except ApiStatusError:
         return False
-    return not bundle["metadata"].get("deletionTimestamp")
+    return ID_LABEL in bundle["metadata"].get("labels", {}) and not bundle["metadata"].get("deletionTimestamp")
 
 
 def _select(jobs: Sequence[Job], reference: Reference) -> Iterator[Job]:
@@ -213,11 +235,16 @@ def _jobs_of(rows: list[Row], now: float) -> Iterator[Job]:
 
 def _reason_of(row: Row) -> str:
     """Return Slurm's name for the job's reason. One that Slurm does not have is shown unchanged."""
-    if row["phase"] == "dormant":
+    if _is_held(row):
         return "JobHeldUser"
     if row["reason"] == NODE_UNAVAILABLE:
         return "ReqNodeNotAvail"
     return meaning_of("job", row["reason"]).slurm or row["reason"] or "None"
+
+
+def _is_held(row: Row) -> bool:
+    """An array is not dormant until its running tasks have ended."""
+    return row["phase"] == "dormant" or not (row.get("details") or {}).get("active", True)
 
 
 def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[Job]:
@@ -238,7 +265,7 @@ def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[J
         elapsed = now - started_at if state == "RUNNING" and started_at else task["ranSeconds"] or 0
         tasks = {ids[index - indexes[0]]: index}
         yield Job(row, state, [task["node"] or ""], started_at, elapsed, task["attempt"], task["exit"], tasks)
-    if array["running"] and reason != "ProjectLimit":
+    if array["running"] and reason != "ProjectLimit" and not _is_held(row):
         reason = "JobArrayTaskLimit" if array["running"] >= (array["concurrency"] or len(indexes)) else "Resources"
     for state in sorted(set(unstarted.values())):
         tasks = {ids[index - indexes[0]]: index for index in sorted(unstarted) if unstarted[index] == state}

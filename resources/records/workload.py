@@ -38,6 +38,20 @@ class WorkloadTasks(TypedDict):
     items: NotRequired[list[WorkloadTask]]
 
 
+class WorkloadDetails(TypedDict):
+    """What only a caller with access to the job's project may know."""
+
+    active: bool
+    priority: int
+    preemptible: bool
+    expectedStartAt: float | None
+    """From the job's nomination or its `startDateTime`."""
+    expectedNodes: list[str]
+    cpuSeconds: float
+    """The total of the instances that have exited. For an array, that covers all of its tasks."""
+    peakMemoryBytes: int
+
+
 class WorkloadRow(TypedDict):
     """One job. Times are in Unix seconds, and requests are per job or per task.
 
@@ -74,3 +88,4 @@ class WorkloadRow(TypedDict):
     gangSize: int | None
     rank: int
     tasks: WorkloadTasks | None
+    details: WorkloadDetails | None

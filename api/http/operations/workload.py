@@ -28,12 +28,13 @@ from rmctl.resources.records.workload import (
     NOTE_PREFIX,
     TITLE_ANNOTATION,
     Exit,
+    WorkloadDetails,
     WorkloadRow,
     WorkloadTask,
     WorkloadTasks,
 )
 from rmctl.resources.resource import USER_ANNOTATION
-from rmctl.store import listing, resources, tasks
+from rmctl.store import job_usage, listing, resources, tasks
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import RESOURCES
 
@@ -56,6 +57,7 @@ class Submitter(NamedTuple):
 
     id: int | None
     annotations: Mapping[str, str] | None
+    is_accessible: bool
 
 
 class WorkloadRoutes(RouteGroup):
@@ -109,7 +111,9 @@ def _submitter(bundle: Any, caller: Caller) -> Submitter:
     labels = listing.labels_of(bundle)
     is_anonymous = caller.is_member and PERSONAL_LABEL not in labels
     number = int(labels[ID_LABEL]) if ID_LABEL in labels else None
-    return Submitter(number, None if is_anonymous else json.loads(bundle.annotations))
+    return Submitter(
+        number, None if is_anonymous else json.loads(bundle.annotations), caller.can_access(bundle.project)
+    )
 
 
 def _matches(submitter: Submitter, filters: Filters) -> bool:
@@ -154,6 +158,22 @@ def _row(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> WorkloadRo
         "gangSize": spec.gang_size,
         "rank": spec.rank,
         "tasks": _tasks(tx, job, filters),
+        "details": _details(tx, job) if submitter.is_accessible else None,
+    }
+
+
+def _details(tx: Tx, job: Job) -> WorkloadDetails:
+    nomination = None if job.status.queue is None else job.status.queue.nomination
+    expected_at = job.spec.start_date_time if job.status.phase == "scheduled" else None
+    consumption = job_usage.get_consumption(tx, job.uid)
+    return {
+        "active": job.spec.active,
+        "priority": job.spec.priority,
+        "preemptible": job.spec.preemptible,
+        "expectedStartAt": expected_at if nomination is None else nomination.start,
+        "expectedNodes": [] if nomination is None else [held.node for held in nomination.nodes],
+        "cpuSeconds": consumption.cpu_seconds,
+        "peakMemoryBytes": consumption.peak_memory_bytes,
     }
 
 

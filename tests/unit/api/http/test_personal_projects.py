@@ -15,12 +15,13 @@ from hypothesis import strategies as st
 from rmctl.api.http.projects import redact
 from rmctl.api.http.services import Caller, Members
 from rmctl.cli.server.members import check_store
-from rmctl.resources.kinds.pool_queue import QueueStatus
+from rmctl.resources.kinds.pool_queue import NominatedNode, Nomination, QueueStatus
 from rmctl.resources.names import Ref, label_problem
 from rmctl.resources.owners import account_of, personal_project
 from rmctl.resources.records.daily_usage import DailyUsage
+from rmctl.resources.records.resource_usage import Consumption
 from rmctl.resources.records.task_rows import TaskCounts, TaskRow
-from rmctl.store import resources, tasks
+from rmctl.store import job_usage, resources, tasks
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.capacity import project_usage
 from rmctl.store.capacity.usage import day_of
@@ -438,6 +439,22 @@ def test_the_workload_says_that_a_job_is_waiting_for_its_projects_limit(lab):
 
     (row,) = lab.send("ben", "GET", f"{API}/workload", id=bundle.labels["rmctl/id"]).json()["items"]
     assert (row["reason"], row["finite"]) == ("ProjectLimit", False)
+
+
+def test_only_a_jobs_own_project_sees_its_expected_start_and_usage_in_the_workload(lab):
+    bundle = lab.create(generateName="job-")
+    job = lab.stored("job", f"{bundle.name}.primary.web")
+    nomination = Nomination(since=1, amounts={}, nodes=(NominatedNode(node="n2"),), start=500)
+    status = job.status.model_copy(update={"queue": QueueStatus(nomination=nomination)})
+    lab.served.store.write(lambda tx: resources.replace_status(tx, job, status))
+    lab.served.store.write(lambda tx: job_usage.add_consumption(tx, job.uid, Consumption(1.5, 4096)))
+
+    def details(who):
+        return lab.send(who, "GET", f"{API}/workload", id=bundle.labels["rmctl/id"]).json()["items"][0]["details"]
+
+    expected = {"active": True, "priority": 0, "preemptible": False, "expectedStartAt": 500, "expectedNodes": ["n2"]}
+    expected |= {"cpuSeconds": 1.5, "peakMemoryBytes": 4096}
+    assert [details(who) for who in ("ana", "viewer", "ben")] == [expected, expected, None]
 
 
 def test_a_member_sees_closed_nodes_and_their_own_limits_but_no_other_tenant():
