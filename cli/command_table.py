@@ -22,14 +22,29 @@ SLURM = {
         ("sbatch", "sbatch", "submit a Slurm batch script"),
         ("srun", "srun", "run tasks in the current job, or in a new one"),
         ("salloc", "salloc", "hold an allocation for a shell or a command"),
-        ("squeue", "reports", "list pending and running jobs"),
-        ("scancel", "control", "cancel or signal jobs"),
-        ("sinfo", "reports", "list partitions and their nodes"),
-        ("sacct", "reports", "list jobs and their results"),
-        ("scontrol", "control", "show, requeue or extend a job"),
+        ("squeue", "squeue", "list pending and running jobs"),
+        ("scancel", "scancel", "cancel or signal jobs"),
+        ("sinfo", "sinfo", "list partitions and their nodes"),
+        ("sacct", "sacct", "list jobs and their results"),
+        ("scontrol", "scontrol", "show jobs and nodes; hold, requeue or change a job"),
     )
 }
 """These parse their options as Slurm does, without Typer, and also run through a link with their name."""
+SLURM_ABSENT = {
+    "seff": "use `sacct -j {id} -o JobID,State,Elapsed,AllocCPUS,TotalCPU,ReqMem,MaxRSS`",
+    "sstat": "`rmctl top jobs` shows what your running jobs use",
+    "sshare": "`rmctl top projects` shows shares and limits, and with `--since 30d`, past usage",
+    "sreport": "`rmctl top projects --since 30d` shows past usage",
+    "sacctmgr": "limits are in the pool's `queue`, and `rmctl top projects` shows yours",
+    "sprio": "`rmctl why job-{number}` shows a job's position in the queue",
+    "sattach": "follow the job's output file, or enter the job with `srun --jobid {id} --overlap --pty bash`",
+    "sbcast": "copy the file to each node with `srun --ntasks-per-node=1 cp FILE DESTINATION`",
+    "scrontab": "give a job a `schedule`; see `rmctl explain bundle.spec.jobs.schedule`",
+    "strigger": "an alert reports failed jobs and nodes; see `rmctl explain alert`",
+    "sdiag": "use `rmctl server status`",
+    "sview": "`rmctl open` opens the web UI",
+}
+"""These are not verbs, but their links print this advice."""
 GROUPS: dict[str, dict[str, Verb]] = {
     "daily": {
         "apply": Verb("rmctl.cli.commands.apply", "apply", "create or update resources from files"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from rmctl.cli.command_table import VERBS
+from rmctl.cli.command_table import SLURM_ABSENT, VERBS
 from rmctl.cli.errors import UsageError
 
 LONG = {
@@ -42,7 +42,7 @@ def split(args: Sequence[str]) -> tuple[Flags, str | None, list[str]]:
             return flags, verb, [*rest, word, *queue]
         if verb is None and not word.startswith("-"):
             verb = word
-            if verb in VERBS and VERBS[verb].own_flags:
+            if verb in SLURM_ABSENT or (verb in VERBS and VERBS[verb].own_flags):
                 return flags, verb, [*rest, *queue]
             continue
         field, value = _parse_global_flag(word)

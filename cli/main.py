@@ -51,10 +51,10 @@ def _main(words: Sequence[str] | None) -> int:
 
         return bridge.main()
     if words is None:
-        from rmctl.cli.command_table import SLURM
+        from rmctl.cli.command_table import SLURM, SLURM_ABSENT
 
         program = sys.argv[0].rpartition("/")[2]
-        args[:0] = [program] if program in SLURM else []
+        args[:0] = [program] if program in SLURM or program in SLURM_ABSENT else []
     threshold = gc.get_threshold()
     gc.set_threshold(GC_THRESHOLD, *threshold[1:])
     try:
@@ -150,8 +150,12 @@ def _expand_aliases(session: Session, verb: str, args: list[str]) -> tuple[str, 
 
 
 def _dispatch(session: Session, verb: str, args: list[str]) -> int:
-    from rmctl.cli.command_table import SLURM, VERBS
+    from rmctl.cli.command_table import SLURM, SLURM_ABSENT, VERBS
 
+    if verb in SLURM_ABSENT:
+        from rmctl.cli.slurm import absent
+
+        return absent.explain(verb, args)
     if verb not in VERBS:
         raise _unknown_verb(session, verb, args)
     if verb in SLURM:

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     class Plan(TypedDict):
         """The contents of `PLAN_FILE`. `tasks` has one count per node, and `cpus` is 0 for whole nodes."""
 
+        script: str
         arguments: list[str]
         directory: str
         umask: int

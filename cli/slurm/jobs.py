@@ -46,6 +46,7 @@ NO_PATH = "NoPath"
 """The verdict, and the reason shown, if no node has the job's directory or can write its output."""
 NODE_UNAVAILABLE = "NodeUnavailable"
 """What the server reports, in place of the Ready reason, for a job that is pinned to an unschedulable node."""
+REFERENCE = r"([0-9]{1,18}|bundle/[-0-9]+|[-a-z0-9]*[a-z][-a-z0-9]*)(?:_([0-9]+)|_\[([-0-9,:]+)(?:%[0-9]+)?\])?"
 CREATION_SECONDS = 10.0
 POLL_SECONDS = 0.1
 
@@ -99,6 +100,12 @@ class Job(NamedTuple):
         return f"{end.get('code') or 0}:{end.get('signal') or 0}"
 
     @property
+    def wait_status(self) -> int:
+        """The exit code as wait(2) encodes it."""
+        code, signal = map(int, self.exit_code.split(":"))
+        return code << 8 | signal
+
+    @property
     def ended_at(self) -> float | None:
         if self.state in ACTIVE_STATES:
             return None
@@ -119,12 +126,7 @@ class Reference(NamedTuple):
 def parse_references(text: str) -> list[Reference]:
     references = []
     for word in re.findall(r"(?:\[[^\]]*\]|[^,\s])+", text):
-        if not (
-            match := re.fullmatch(
-                r"([0-9]{1,18}|bundle/[-0-9]+|[-a-z0-9]*[a-z][-a-z0-9]*)(?:_([0-9]+)|_\[([-0-9,:]+)(?:%[0-9]+)?\])?",
-                word,
-            )
-        ):
+        if not (match := re.fullmatch(REFERENCE, word)):
             raise ValueError(f'invalid job ID "{word}": expected a number such as 7, 7_3 or 7_[4-5]')
         references.append(Reference(match[1], parse_ranges(tasks) if (tasks := match[2] or match[3]) else ()))
     return references

@@ -19,10 +19,11 @@ from rmctl.cli.errors import ApiStatusError, CliError
 from rmctl.cli.manifests.one_off import BATCH_KEEP_SECONDS, Array, Document, OneOff, Resolved, bundle_of
 from rmctl.cli.output.terminal import out, print_info
 from rmctl.cli.slurm import allocation, dependencies, directives
-from rmctl.cli.slurm.options import Options
+from rmctl.cli.slurm.options import Option, Options
 from rmctl.cli.slurm.partitions import choose_partition, fetch_partitions, fit, longest_time
 from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, NODE_LISTS, Request, merge, read_request
 from rmctl.cli.slurm.table.sbatch import SBATCH
+from rmctl.cli.slurm.values import PREEMPTIBLE_PRIORITY
 from rmctl.resources.records.workload import NOTE_PREFIX, TITLE_ANNOTATION
 
 if TYPE_CHECKING:
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
 PORTS = range(61000, 62000)
 MAX_SECRET_BYTES = 64 * 1024
 MAX_PRIORITY = 1000
-PREEMPTIBLE_PRIORITY = -100
 PER_TASK = ("ntasks-per-node", "ntasks-per-gpu")
 
 
@@ -47,6 +47,7 @@ def sbatch(session: Session, words: Sequence[str]) -> int:
     options = merge(in_script, list(directives.read_variables(os.environ)), flags)
     SBATCH.warn_of_ignored(options.values())
     title = options.value("job-name") or Path(file).name
+    options["script"] = Option("script", file, str(Path(file).absolute()) if arguments else "")
     if "srun" in script:
         from rmctl.cli.slurm.step_check import find_refusals
 
@@ -183,6 +184,7 @@ def _plan(options: Options, request: Request, arguments: list[str], variables: d
         bounds = {"MIN": array.ids[0], "MAX": array.ids[-1], "STEP": array.step, "COUNT": len(array.ids)}
         variables |= {f"ARRAY_TASK_{name}": value for name, value in bounds.items()}
     return {
+        "script": options.value("script", ""),
         "arguments": arguments,
         "directory": str(directory),
         "umask": umask,

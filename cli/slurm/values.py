@@ -14,6 +14,7 @@ from rmctl.cli.slurm.allocation import MAX_TASKS, SIGNALS, format_ranges, parse_
 MAX_TIME_SECONDS = 365 * 86400
 MAX_CONCURRENCY = 10_000
 MAX_HOSTS = 100_000
+PREEMPTIBLE_PRIORITY = -100
 GOALS = {"afterany": "ended", "afterok": "completed"}
 OTHER_DEPENDENCIES = {
     "afternotok": "use afterany, and end the script early if `sacct -nXP -o State -j ID` prints COMPLETED",
@@ -105,10 +106,13 @@ def time_limit(text: str) -> int:
 
 
 def instant(text: str) -> float:
+    """Parse a bound of `sacct`'s period, which may also be any ISO 8601 time."""
     try:
-        return time.time() if text == "now" else datetime.fromisoformat(text).timestamp()
+        return datetime.fromisoformat(text).timestamp()
     except ValueError:
-        raise ValueError("expected YYYY-MM-DD[THH:MM[:SS]] or now") from None
+        from rmctl.cli.slurm.times import start_time
+
+        return start_time(text, time.time(), is_past=True)
 
 
 def signal_name(text: str) -> str:

@@ -77,6 +77,7 @@ PartitionName={PARTITION} Nodes=ALL Default=YES
 ACCOUNTING = """\
 AccountingStorageType=accounting_storage/slurmdbd
 AccountingStoreFlags=job_comment
+AccountingStorageTRES=gres/gpu
 """
 DATABASE = """\
 DbdHost=head

@@ -1,7 +1,7 @@
 """The intended differences between Slurm and rmctl.
 
 Three more are left out of the cases: error messages, the order of `squeue`'s running tasks, and the layout and most
-fields of `scontrol show job`, which shows only what every member may see.
+fields of `scontrol show`.
 """
 
 from __future__ import annotations

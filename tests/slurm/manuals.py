@@ -15,8 +15,8 @@ from tests.slurm import debian
 COMMANDS = ("sbatch", "srun", "salloc", "squeue", "sinfo", "sacct", "scancel", "scontrol")
 NAME = "manuals"
 """Selects this check, as if it were a case."""
-NOT_FIELDS = ("size", "suffix", "sufix")
-"""The manuals list these parts of a field's syntax like fields."""
+NOT_FIELDS = ("size", "suffix", "sufix", "All")
+"""The manuals list these parts of a format's syntax like fields."""
 
 
 def find_omissions() -> Iterator[str]:
@@ -33,7 +33,7 @@ def find_omissions() -> Iterator[str]:
             elif letter and letter not in {each.letter for each in syntax.entries.values()}:
                 yield f"{command} -{letter}"
         for group, field in _fields(command, headings):
-            entries = syntax.fields.get(group, {}).values()
+            entries = syntax.fields.get(group.lower(), {}).values()
             fold = str if field.startswith("%") else str.lower
             if fold(field) not in {fold(name) for entry in entries for name in (entry.name, *entry.aliases)}:
                 yield f"{command} {group}={field}"
