@@ -53,9 +53,9 @@ try scontrol show hostlistsorted n7,n2,n1,n3
 scontrol ping | grep -o 'is UP'
 
 ### accounting
-# Without --begin, Slurm may record a job as never eligible, and then omits it from any period.
-submit --begin=now+1 -J acct-bad -w n1 -t 5 --gres=gpu:1 --mem=1536 --wrap 'exit 3'; bad=$id; finish
-submit --begin=now+1 -J acct-good -w n2 -t 9 -c2 --mem=1G --wrap true; finish
+submit -J acct-bad -w n1 -t 5 --gres=gpu:1 --mem=1536 --wrap 'exit 3'; bad=$id; finish
+submit -J acct-good -w n2 -t 9 -c2 --mem=1G --wrap true; finish
+sleep 2  # Slurm leaves out a job that became eligible in the current second
 mine() { try sacct -X --name acct-bad,acct-good "$@"; }
 mine -S now-1day -o JobID,AllocTRES%50,ReqTRES%50,ReqMem,NCPUS,ReqCPUS,AllocNodes,Submit,TimelimitRaw%12,UID,Group,QOS
 mine -S now-1hour -E now --state=F,TO,DL -b
