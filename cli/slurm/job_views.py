@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from functools import cached_property
 
-from rmctl.cli.client.fetching import fetch
+from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
@@ -35,7 +35,7 @@ class Reader:
         """Return an empty document if the resource has just been deleted."""
         if target not in self._documents:
             try:
-                self._documents[target] = fetch(self._session, target)
+                self._documents[target] = self._session.client.get(paths.item(target, target.project))
             except ApiStatusError as error:
                 if error.code != 404:
                     raise

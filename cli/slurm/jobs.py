@@ -13,7 +13,6 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.errors import ApiStatusError, CliError
 from rmctl.cli.slurm.allocation import INDEXES_NOTE, NAME_PREFIX, format_ranges, parse_ranges
-from rmctl.resources.labels import ID_LABEL
 from rmctl.resources.reasons import meaning_of
 
 Row = dict[str, Any]
@@ -194,6 +193,8 @@ def _is_submitted(session: Session, number: int) -> bool:
         bundle = session.client.get(paths.item(Target(BUNDLE, f"{NAME_PREFIX}{number}"), session.project))
     except ApiStatusError:
         return False
+    from rmctl.resources.labels import ID_LABEL  # only now, because it would slow down every listing
+
     return ID_LABEL in bundle["metadata"].get("labels", {}) and not bundle["metadata"].get("deletionTimestamp")
 
 

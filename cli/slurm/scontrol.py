@@ -102,7 +102,8 @@ def _update(session: Session, words: Sequence[str]) -> None:
         raise CliError(f"JobId={number}: expected one whole job or array, such as JobId={job.base_id}")
     seconds = _read_time_limit(job, settings.pop("TimeLimit")) if "TimeLimit" in settings else None
     if settings and others:
-        raise CliError(f"JobId={number}: the bundle has several jobs; use `rmctl edit bundle/{job.bundle}`")
+        advice = session.command("edit", Target(BUNDLE, job.bundle, job.row["project"]))
+        raise CliError(f"JobId={number}: the bundle has several jobs; use `{advice}`")
     with naming_the_owner(session, job):
         if settings:
             path = paths.item(Target(BUNDLE, job.bundle), job.row["project"])

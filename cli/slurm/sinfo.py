@@ -1,4 +1,4 @@
-"""`sinfo`: lists partitions and their nodes. A row is a group of nodes that agree in the fields that are shown."""
+"""`sinfo`: lists partitions, with one row for each group of nodes that agree in the fields that are shown."""
 
 from __future__ import annotations
 

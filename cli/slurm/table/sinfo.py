@@ -53,7 +53,7 @@ SINFO = Syntax(
             honored("Features|%f features_act|%b", str, "the node's capabilities"),
             honored("Version|%v", str, "the agent's version"),
             honored("Sockets|%X Cores|%Y Threads|%Z SocketCoreThread|%z", str, "each CPU counts as a socket"),
-            ignored("FreeMem|%e CPUsLoad|%O", "it is N/A here; `rmctl top nodes` shows the usage"),
+            ignored("FreeMem|%e CPUsLoad|%O", "it is N/A here; `AllocMem` and `CPUsState` show what is allocated"),
             ignored(
                 """MaxCPUsPerNode|%B Size|%s Disk|%d Groups|%g AllocNodes|%S OverSubscribe|%h Root|%r PreemptMode|%M
                 PriorityJobFactor|%I PriorityTier|Priority|%p Weight|%w User|%u UserLong|%U Cluster|%V Comment Extra

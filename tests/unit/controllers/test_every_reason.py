@@ -41,7 +41,7 @@ OF_A_ROLLOUT = {"Protected", "RunningToCompletion", "LastReady", "UpdateBlocked"
 OF_A_ROLLOUT |= {"ReplacementFailed", "DependencyFailed"}
 """The job keeps its old instance, and the rollout reports why."""
 NEVER_ALERTED = {"Queued", "Protected"}
-IN_SLURM = {"WaitingForJob": "Dependency", "NoFit": "Resources", "Queued": "Resources"}
+IN_SLURM = {"WaitingForJob": "Dependency", "NoFit": "Resources", "Queued": "Resources", "Scheduled": "BeginTime"}
 
 
 def bundle_whose_job_is(reason, *, stalled):
