@@ -20,6 +20,7 @@ HARMLESS = {"spot", "several_types", "cheaper_type", "subnets", "labels", "overl
 """The traits that rarely keep a job from moving."""
 TRAITS = [trait for trait in improvement_mix.TRAITS if trait.name in HARMLESS]
 ACTIONS = [action for action in improvement_mix.ACTIONS if action.apply.__module__ == improvement_mix.__name__]
+ACTIONS = [action for action in ACTIONS if action.name != "end"]  # it would often end the jobs that are meant to move
 
 
 class PlannerMix(ImprovementMix):
