@@ -123,9 +123,17 @@ class Cluster:
         self.store.write(_forget_deleted_nodes)
 
     def announced_addresses(self) -> dict[str, str]:
-        """Return the ID of the server at each address, for agents. It is empty if that server is not running."""
-        members = sorted(self.membership.members, key=lambda member: member.state == "running")
-        return {member.address: member.id if member.state == "running" else "" for member in members}
+        """Return the ID of the server at each address, for agents. It is empty if that server is not running.
+
+        If an older server has the same address, the key is the ID, so that agents still count the server.
+        """
+        announced: dict[str, str] = {}
+        for member in self.membership.members:
+            if member.state == "running":
+                announced[member.id if announced.get(member.address) else member.address] = member.id
+            else:
+                announced.setdefault(member.address, "")
+        return announced
 
     async def check_peers(self, relay: Relay) -> None:
         """Keep the roster informed of the running servers that this one cannot reach, until cancelled."""

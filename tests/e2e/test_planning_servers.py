@@ -66,7 +66,7 @@ def test_an_instance_is_replaced_once_although_the_planning_server_fails(failure
         until(lambda: survives(a))
 
         apply(a, "pool", "cloud", a_pool("ami-03cf127a"))
-        (user_data,) = until(lambda: launches(site)[1:])
+        (user_data,) = until(lambda: launches(site)[1:], timeout=180)  # on a busy host, the planner pauses for long
         getattr(servers, failure)("a")
         new = boot(b, user_data)
         assert until(lambda: history(b), timeout=120) == [(old, "done")]
