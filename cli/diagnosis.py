@@ -15,6 +15,7 @@ from rmctl.cli.client.contexts import contexts_file
 from rmctl.cli.client.session import Session
 from rmctl.cli.messages import LOOPBACK_ONLY
 from rmctl.cli.views.wire import parse_timestamp
+from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.messages import abridged
@@ -87,7 +88,7 @@ def _servers(members: list[dict[str, Any]]) -> Finding:
     if stopped:
         parts.append(f"stopped: {', '.join(stopped)}")
     if lost:
-        parts.append(f"lost: {', '.join(lost)}; see `rmctl why server {quote(lost[0])}`")
+        parts.append(f"lost: {', '.join(lost)}; see {quoted('why server', quote(lost[0]))}")
     return Finding("warn" if lost else "ok", "servers", "; ".join(parts))
 
 

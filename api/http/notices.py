@@ -1,16 +1,20 @@
-"""Notices that tell users the server is paused, or that a resource is waiting in the work queue.
+"""Notices that the server is paused or cannot reach another, or that a resource is waiting in the work queue.
 
 They appear in Warning response headers, in `rmctl why` and in the web UI.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from rmctl.api.http.envelope import printable
 from rmctl.api.http.summary import counted
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.store import pauses, queue
+from rmctl.store.cluster import roster, streams
 from rmctl.store.db.transaction import Tx
 
 RESUME = "rmctl resume server"
@@ -69,3 +73,15 @@ def list_warnings(tx: Tx, kind: str, project: str | None) -> tuple[str, ...]:
         return ()
     notice = "a large apply is in progress: bundles shown as Unknown are still queued"
     return (f"{notice}; run `rmctl reconcile bundle/NAME` to start one now",)
+
+
+def unreachable_server_warnings(tx: Tx, silent_nodes: Sequence[str]) -> list[str]:
+    """Name the nodes that have not responded because this server cannot reach theirs."""
+    running = {member.id: member for member in roster.list_running(tx)}
+    unreachable = running[tx.server].unreachable if tx.server in running else {}
+    peers = ((node, running.get(streams.find_server(tx, node) or "")) for node in silent_nodes if unreachable)
+    return [
+        f"{node} is connected to server {printable(peer.name)}, which this server cannot reach; see `rmctl doctor`"
+        for node, peer in peers
+        if peer is not None and peer.id in unreachable
+    ]

@@ -1,4 +1,4 @@
-"""Recognizes and fetches the servers that share a database. They are named like resources, but are not resources."""
+"""Recognizes and fetches the servers that share a database, which are named like resources without being any."""
 
 from __future__ import annotations
 

@@ -17,6 +17,7 @@ from rmctl.api.http.problems import conflict, not_found
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import ServerInfo
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.store import nodes
@@ -74,7 +75,7 @@ def _document(member: Member, members: Sequence[Member], renewed_at: float, conn
 
 
 def _removal(member: Member) -> str:
-    return f"rmctl delete server {quote(member.name)}"
+    return command("delete server", quote(member.name))
 
 
 def _remove(tx: Tx, name: str, own: ServerInfo, by: str) -> None:
@@ -118,15 +119,3 @@ def _group_by_value(members: Sequence[Member], setting: str) -> list[Document]:
     for member in sorted(members, key=lambda member: member.name):
         names[member.settings.get(setting)].append(member.name)
     return [{"servers": group, "isSet": digest is not None} for digest, group in names.items()]
-
-
-def describe_unreachable_servers(tx: Tx, silent_nodes: Sequence[str]) -> list[str]:
-    """Name the nodes that have not responded because this server cannot reach theirs."""
-    running = {member.id: member for member in roster.list_running(tx)}
-    unreachable = running[tx.server].unreachable if tx.server in running else {}
-    peers = ((node, running.get(streams.find_server(tx, node) or "")) for node in silent_nodes if unreachable)
-    return [
-        f"{node} is connected to server {printable(peer.name)}, which this server cannot reach; see `rmctl doctor`"
-        for node, peer in peers
-        if peer is not None and peer.id in unreachable
-    ]

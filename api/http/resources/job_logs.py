@@ -16,7 +16,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import keepalive, messages, projects, queries
-from rmctl.api.http.operations.members import describe_unreachable_servers
+from rmctl.api.http.notices import unreachable_server_warnings
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources import log_cursors
 from rmctl.api.http.resources.agent_log_reader import NodeOutput, OutputReader, OutputUnavailable, Source, gap
@@ -133,7 +133,7 @@ class LogRoutes:
         sources, missing = await self._output.find(command, queried_nodes)
         selected = select_sources(sources, options.attempt, job_info.running)
         if missing:
-            warnings += await self._threads.read(lambda tx: describe_unreachable_servers(tx, missing))
+            warnings += await self._threads.read(lambda tx: unreachable_server_warnings(tx, missing))
         if not selected and isinstance(options.attempt, int) and not missing:
             attempts = ", ".join(str(source.attempt) for source in sources) or "none"
             raise Problem(404, "NotFound", f"{ref}: no output for attempt {options.attempt}; available: {attempts}")
