@@ -174,7 +174,7 @@ RouteReason = (
 PoolReason = (
     Annotated[Literal["HasCapacity"], HEALTHY]
     | Annotated[Literal["NodesUnavailable"], BLOCKED]
-    | Annotated[Literal["NoNodes"], NEEDS_OPERATOR]
+    | Annotated[Literal["NoNodes", "RolloutFailed", "UpdateBlocked"], NEEDS_OPERATOR]
 )
 SparePoolReason = (
     Annotated[Literal["AtTarget"], HEALTHY]

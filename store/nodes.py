@@ -71,6 +71,13 @@ _update_many_facts = prepared(update(node_facts).where(node_facts.c.node.in_([bi
 _ordered = select(instances).order_by(instances.c.uid, instances.c.attempt, instances.c.id)
 _instances = prepared(_ordered)
 _instances_on = prepared(_ordered.where(instances.c.node == bindparam("n")))
+_failed = prepared(
+    _ordered.where(
+        instances.c.state == "exited",
+        instances.c.at > bindparam("since"),
+        instances.c.code.is_distinct_from(0) | (instances.c.reason != ""),
+    )
+)
 _early_exits = prepared(
     _ordered.where(
         instances.c.node == bindparam("n"),
@@ -208,6 +215,11 @@ def list_instances(tx: Tx, *, uid: str | None = None, node: str | None = None) -
 def find_instance(tx: Tx, uid: str, instance: str) -> Instance | None:
     """Look up an instance by bisection, because an array may have thousands."""
     return INSTANCES.search(INSTANCES.list(tx, uid), instance)
+
+
+def list_failed(tx: Tx, since: float) -> tuple[Instance, ...]:
+    """Return the instances that have ended since a Unix time, other than by a plain exit with code 0."""
+    return tuple(map(_read_instance, tx.execute(_failed, {"since": since})))
 
 
 def list_early_exits(tx: Tx, node: str, since: float, within: float) -> tuple[Instance, ...]:

@@ -15,7 +15,7 @@ from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit_all
 from rmctl.cli.output.terminal import out, print_info
 
-PROMOTABLE = ("bundle", "node-service")
+PROMOTABLE = ("bundle", "node-service", "pool")
 
 
 def promote(
@@ -23,7 +23,7 @@ def promote(
     what: Annotated[
         list[str],
         typer.Argument(
-            metavar="KIND NAME...", help="bundles or node services, as KIND NAME or KIND/NAME, or a single BUNDLE"
+            metavar="KIND NAME...", help="bundles, node services or pools, as KIND NAME, KIND/NAME or BUNDLE"
         ),
     ],
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="wait until the rollout is complete")] = False,
@@ -40,7 +40,7 @@ def promote(
     targets = bundle_or_targets(session, what)
     for target in targets:
         if target.kind.name not in PROMOTABLE:
-            raise UsageError(f"{target}: only bundles and node services can be promoted")
+            raise UsageError(f"{target}: only bundles, node services and pools can be promoted")
     results = []
     for target in targets:
         result = session.client.send("POST", f"{paths.item(target, target.project or session.project)}/promote", {})

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from pydantic.alias_generators import to_camel
-
 from rmctl.controllers.cloud.instance_description import describe
 from rmctl.controllers.cloud.instance_types import is_declared
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.node import InstanceDescription, Node
-from rmctl.resources.kinds.pool import Machine, PoolSpec
+from rmctl.resources.kinds.pool import PoolSpec, Tier
 from rmctl.resources.type_patterns import matches
 
-NOT_COMPARED = ("stock_image", "subnets", "tags")
+NOT_COMPARED = {"stock_image", "subnets", "tags"}
 """The resolved image and the instance's own subnet are compared instead. Tags do not affect an instance."""
 
 
@@ -28,18 +26,23 @@ def find_difference(node: Node, pool: PoolSpec, supply: Supply, now: float) -> s
     if spec.instance is None or supply.obstacle(tier):
         return ""
     wanted, name = describe(tier, spec.instance.shape, supply.catalog(tier)), spec.instance.shape.instance_type
-    if not is_declared(tier, name) and not matches(name, tier.instance_types):
+    if not has_type(tier, name):
         return f"its tier no longer has the type {name}"
     places = (("region", spec.region, tier.region and (tier.region,)), ("subnet", spec.subnet, wanted.machine.subnets))
     for noun, place, allowed in (*places, ("zone", spec.zone, () if tier.launch_subnets else tier.zones)):
         if place and allowed and place not in allowed:
             return f"its tier no longer has the {noun} {place}"
-    old, new = _settings(spec.instance), _settings(wanted)
+    old, new = settings_of(spec.instance), settings_of(wanted)
     return next((f"its tier's {field} has changed" for field in new if old[field] != new[field]), "")
 
 
-def _settings(instance: InstanceDescription) -> dict[str, object]:
+def has_type(tier: Tier, name: str) -> bool:
+    return is_declared(tier, name) or matches(name, tier.instance_types)
+
+
+def settings_of(instance: InstanceDescription) -> dict[str, object]:
     """The order of a list does not matter."""
-    values = ((name, getattr(instance.machine, name)) for name in Machine.model_fields if name not in NOT_COMPARED)
-    machine = {f"machine.{to_camel(name)}": set(value) if isinstance(value, tuple) else value for name, value in values}
-    return {**machine, "launchMode": instance.launch_mode, "rootVolume": instance.root_volume}
+    values = instance.machine.model_dump(mode="json", by_alias=True, exclude=NOT_COMPARED).items()
+    machine = {f"machine.{name}": sorted(set(value)) if isinstance(value, list) else value for name, value in values}
+    volume = instance.root_volume and instance.root_volume.model_dump(mode="json")
+    return {**machine, "launchMode": instance.launch_mode, "rootVolume": volume}

@@ -207,7 +207,7 @@ class Unblock:
 
 @dataclass(frozen=True)
 class TagSpare:
-    """Update fields in a node's `spec.spare`, or turn the spare into a regular node if `fields` is None."""
+    """Set fields in a node's `spec.spare`, or turn the spare into a regular node if `fields` is None."""
 
     node: str
     fields: Document | None

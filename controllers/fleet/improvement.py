@@ -7,8 +7,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from rmctl.controllers.fleet.changes import AddNode, RequestDrain
+from rmctl.controllers.fleet.changes import AddNode, Block, CancelDrain, RequestDrain, TagSpare, Unblock
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.tier_rollouts import progress, report
+from rmctl.controllers.fleet.tier_rollouts import view as rollout_view
+from rmctl.controllers.fleet.tier_rollouts.rescue import rescue
+from rmctl.controllers.fleet.tier_rollouts.view import RolloutView
 from rmctl.controllers.runtime.decision import Apply, Change, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.scheduling.provisioner import Provisioner
@@ -16,6 +20,7 @@ from rmctl.controllers.workloads.disruption import Request, find_own_wait, is_av
 from rmctl.controllers.workloads.stop_time import longest_stop
 from rmctl.placement import NodeView, Provision
 from rmctl.resources.durations import HOUR
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import DRAIN_TIMEOUT_MS, Drain
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, Migration
@@ -29,10 +34,12 @@ from rmctl.resources.kinds.pool_improvement import (
     PlannedLaunch,
     PlannedMove,
 )
+from rmctl.resources.kinds.tier_rollout import TierRollout
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_ref
+from rmctl.resources.records.allocation import BEING_REPLACED
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.machine import LaunchRequest
+from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, LaunchBackoff, LaunchRequest
 from rmctl.resources.records.messages import NOT_READY
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -54,6 +61,19 @@ class ImprovementView:
     provisioner: Provisioner | None = None
     drain: Drain | None = None
     migrations: Sequence[Migration | None] = ()
+    rollouts: RolloutView = field(default_factory=RolloutView)
+    source: Node | None = None
+
+
+class Outcome(NamedTuple):
+    """What `disruption.improve` adds to a pool's decision. `checks` holds delays, in seconds."""
+
+    status: ImprovementStatus | None
+    changes: tuple[Change, ...] = ()
+    children: tuple[Apply, ...] = ()
+    events: tuple[Event, ...] = ()
+    enqueue: tuple[Ref, ...] = ()
+    checks: tuple[float, ...] = ()
 
 
 class Step(NamedTuple):
@@ -76,6 +96,7 @@ def _pool_of_migration(_tx: Tx, migration: Migration) -> list[Ref]:
 WATCHES: tuple[Watches[Any], ...] = (
     Watches(Drain, _pool_of_drain, when=lambda _, drain: not drain.is_active),
     Watches(Migration, _pool_of_migration, when=lambda _, migration: migration.status.is_finished),
+    rollout_view.WATCH,
 )
 
 
@@ -84,8 +105,9 @@ def observe(pool: Pool, reader: FleetReader) -> ImprovementView:
     findings, action = () if proposal is None else proposal.findings, None if state is None else state.current
     if action is None and proposal and 0 <= reader.now - (proposal.rehearsed_at or 0.0) < MAX_PROPOSAL_AGE_SECONDS:
         action = next((finding.action for finding in findings if finding.is_ready), None)
+    rollouts = rollout_view.observe(pool, reader)
     if action is None:
-        return ImprovementView(findings)
+        return ImprovementView(findings, rollouts=rollouts)
     jobs = {move: reader.find(job_ref(move.job, move.project)) for move in action.moves}
     migrations = [_migration_ref(pool, move) for move in action.moves if action.reason == "separate"]
     return ImprovementView(
@@ -97,17 +119,65 @@ def observe(pool: Pool, reader: FleetReader) -> ImprovementView:
         provisioner=reader.provisioner(pool) if action.launch else None,
         drain=reader.by_name(Drain, action.node),
         migrations=[reader.by_name(Migration, ref.name, ref.project) for ref in migrations],
+        rollouts=rollouts,
+        source=reader.by_name(Node, action.node),
     )
 
 
-def advance(pool: Pool, view: ImprovementView, facts: Facts) -> Step:
+def decide(pool: Pool, view: ImprovementView, facts: Facts) -> Outcome:
+    """The rollouts go first, so that a halt stops the action in the same commit."""
+    now, before = whole_milliseconds(facts.now), pool.status.improvement or ImprovementStatus()
+    rollouts = progress.advance(pool, view.rollouts, now)
+    step = _advance(pool, view, rollouts, facts)
+    state, events = _record(pool, view, step.action, now)
+    previous = {rollout.tier: rollout for rollout in before.rollouts}
+    rescues = [
+        rescue(previous.get(rollout.tier), _follow_planner(rollout, before, step, view, now), view.rollouts, now)
+        for rollout in rollouts
+    ]
+    rollouts = tuple(each.rollout for each in rescues)
+    cordoned = {name for each in rescues for name in each.cordoned}
+    if (action := step.action) and action.phase == "launching" and action.terminates and action.moves:
+        cordoned.add(action.node)
+    blocks = [Block(name, BEING_REPLACED, str(pool.ref)) for name in sorted(cordoned.difference(before.cordoned))]
+    unblocks = [Unblock(name, BEING_REPLACED, str(pool.ref)) for name in before.cordoned if name not in cordoned]
+    return Outcome(
+        state and updated(state, rollouts=rollouts, cordoned=tuple(sorted(cordoned))),
+        changes=(*blocks, *unblocks, *step.changes, *(requeue for each in rescues for requeue in each.requeues)),
+        children=step.children,
+        events=(*events, *report.events(before.rollouts, rollouts)),
+        enqueue=tuple(Ref("node", name) for name in sorted(cordoned.symmetric_difference(before.cordoned))),
+        checks=tuple(report.next_checks(rollouts, view.rollouts, now)),
+    )
+
+
+def _follow_planner(
+    rollout: TierRollout, before: ImprovementStatus, step: Step, view: ImprovementView, now: float
+) -> TierRollout:
+    """An obstacle outlasts the retry of a refused launch, so that a lasting shortage counts as one stall."""
+    finding = next((finding for finding in view.findings if finding.reason == "outdated"), None)
+    if finding is not None and rollout.tier in view.rollouts.versions:
+        last = next((past for past in before.history if past.tier == rollout.tier), None)
+        obstacle = finding.blocked_tiers.get(rollout.tier, "")
+        if obstacle or last is None or not last.is_refused or (last.since or 0.0) < rollout.since:
+            rollout = progress.with_obstacle(rollout, obstacle, now)
+    if step.action is None or step.action == before.current:
+        return rollout
+    return progress.after_action(rollout, step.action, list(view.jobs.values()), view.rollouts, now)
+
+
+def _advance(pool: Pool, view: ImprovementView, rollouts: Sequence[TierRollout], facts: Facts) -> Step:
     """A proposal that no longer holds is ignored, and the planner replaces it."""
     action = view.action
     if action is None:
         return Step(None)
+    held = progress.find_hold(rollouts, action)
     if action.phase == "moving":
-        return _follow_moves(action, view)
-    problem = _find_change(pool, action, view)
+        step = _follow_moves(action, view)
+        if step.action == action and held is not None and held.halt is not None and action.reason != "separate":
+            return Step(action, (CancelDrain(action.node, report.describe_hold(held)),))
+        return step
+    problem = _find_change(pool, action, view) if held is None else report.describe_hold(held)
     if action.phase == "launching":
         return _follow_launch(pool, action, view, problem)
     if problem or facts.excluded:
@@ -136,7 +206,7 @@ def _find_change(pool: Pool, action: Action, view: ImprovementView) -> str:
         return "the pool has changed"
     for name, node in view.nodes.items():
         is_new = action.launch is not None and name == action.launch.node
-        is_unusable = not is_new if node is None else bool(node.no_schedule)
+        is_unusable = not is_new if node is None else bool(set(node.no_schedule) - {BEING_REPLACED})
         if is_unusable:
             return f"{name} is no longer schedulable"
     for move in action.moves:
@@ -145,6 +215,13 @@ def _find_change(pool: Pool, action: Action, view: ImprovementView) -> str:
         if job is None or not is_same or job.deleting or job.status.move or find_own_wait(job, Request("move")):
             return f"a job on {action.node} has changed"
     source = view.nodes[action.node]
+    is_cordoned = action.phase == "launching" and action.terminates and action.moves
+    if is_cordoned and source is not None and BEING_REPLACED not in source.no_schedule:
+        return f"{action.node} was uncordoned"
+    if action.launch is not None and action.launch.is_spare:
+        is_taken = view.launched is not None and bool(view.launched.status.jobs)
+        if is_taken or view.source is None or not view.source.is_spare:
+            return "the spare or its replacement has received a job"
     if action.terminates and source is not None and len(source.owners) > len(action.moves):
         return f"{action.node} has received another job"
     return ""
@@ -154,11 +231,27 @@ def _follow_launch(pool: Pool, action: Action, view: ImprovementView, problem: s
     node = view.launched
     failure = "its node was removed" if node is None else node.status.machine and node.status.machine.problem
     if node is None or failure:
-        phase = "cancelled" if node is not None and node.deleting else "failed"
-        return Step(updated(action, phase=phase, message=f"the new instance did not start: {failure}"))
+        if node is not None and node.deleting and node.status.phase != "terminated":
+            return Step(updated(action, phase="cancelled", message=f"the new instance did not start: {failure}"))
+        backoff = _find_backoff(action, view)
+        is_refused = backoff is None or backoff.code != BOOT_TIMEOUT or backoff.reason != failure
+        trouble = node and node.status.machine and node.status.machine.trouble
+        error = trouble.message if trouble else backoff.reason if node is None and backoff else failure
+        message = f"the new instance did not start: {error}"
+        return Step(updated(action, phase="failed", message=message, is_refused=is_refused))
     if problem:
         return _abandon(action, view, "cancelled", problem)
     return _move(pool, action, view) if node.status.phase == "running" else Step(action)
+
+
+def _find_backoff(action: Action, view: ImprovementView) -> LaunchBackoff | None:
+    """A refused launch leaves no node, but its backoff has the provider's error."""
+    assert action.launch is not None
+    assert view.provisioner is not None
+    affected = {(action.launch.tier, action.launch.instance_type), (action.launch.tier, "")}
+    entries = (entry for entry in view.provisioner.supply.launch_backoffs if entry.code != SKIPPED)
+    own = (entry for entry in entries if (entry.tier, entry.instance_type) in affected)
+    return max(own, key=lambda entry: entry.until, default=None)
 
 
 def _move(pool: Pool, action: Action, view: ImprovementView) -> Step:
@@ -183,6 +276,10 @@ def _move(pool: Pool, action: Action, view: ImprovementView) -> Step:
         "whenEmpty": "terminate" if action.terminates else "keep",
         "timeoutMs": DRAIN_TIMEOUT_MS + stops_ms + len(action.moves) * pool.spec.migration.starting_target_ms,
     }
+    if action.launch is not None and action.launch.is_spare and view.source is not None:
+        return Step(
+            moving, (RequestDrain(action.node, spec), TagSpare(action.launch.node, view.source.document["spare"]))
+        )
     return Step(moving, (RequestDrain(action.node, spec),))
 
 
@@ -222,10 +319,10 @@ def _abandon(action: Action, view: ImprovementView, phase: str, message: str) ->
     return Step(updated(action, phase=phase, message=message), drains)
 
 
-def record(
+def _record(
     pool: Pool, view: ImprovementView, action: Action | None, now: float
 ) -> tuple[ImprovementStatus | None, tuple[Event, ...]]:
-    """Return the status after `advance` has returned this action, and the events to add."""
+    """Return the status after `_advance` has returned this action, and the events to add."""
     state = pool.status.improvement or ImprovementStatus()
     history = tuple(past for past in state.history if now < (past.since or 0.0) + HISTORY_SECONDS)
     if not (pool.spec.disruption.improve or action or state.started):
@@ -240,6 +337,8 @@ def record(
         started = () if state.current else (Event("ImprovementStarted", message),)
         return updated(state, current=action, started=state.started + len(started)), started
     count = {"done": 0, "failed": failures.get(action.reason, 0) + 1}.get(action.phase, failures.get(action.reason))
+    if action.is_refused or action.reason == "outdated":
+        count = None if action.reason == "outdated" else failures.get(action.reason)
     failures = {reason: number for reason, number in {**failures, action.reason: count}.items() if number}
     history = (updated(action, moves=()), *history)[:MAX_HISTORY]
     events = {

@@ -40,7 +40,7 @@ from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.records.task_rows import Slot, TaskCounts, TaskRow, TaskState
 from rmctl.resources.tier_catalog import TierCatalog
-from rmctl.store import effects, nodes, tasks
+from rmctl.store import effects, nodes, resources, tasks
 from rmctl.store.auth import certificates
 from rmctl.store.capacity import (
     device_bookings,
@@ -147,6 +147,13 @@ class FleetReader(Reader):
         `since` is the earliest exit time to include, and `within` is the upper bound on the run time, in seconds.
         """
         return nodes.list_early_exits(self._tx, node, since, within)
+
+    def failed_instances(self, since: float) -> Sequence[Instance]:
+        return nodes.list_failed(self._tx, since)
+
+    def job_by_uid(self, uid: str) -> Job | None:
+        job = resources.by_uid(self._tx, uid)
+        return job if isinstance(job, Job) else None
 
     def blocks(self, node: str) -> Sequence[NoSchedule]:
         """Return the reasons why the node is unschedulable."""

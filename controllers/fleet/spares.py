@@ -29,13 +29,13 @@ def check_unconsumed(tx: Tx, node: str) -> None:
 
 
 def tag(tx: Tx, node: str, fields: Document | None) -> None:
-    """Update fields in the node's `spec.spare`, or remove `spec.spare` entirely if `fields` is None."""
-    spare_node = _find(tx, node)
+    """Set fields in the node's `spec.spare`, or remove `spec.spare` entirely if `fields` is None."""
+    spare_node = resources.by_name(tx, Node, node)
     if spare_node is None or spare_node.deleting:
         return
     document = {name: value for name, value in spare_node.document.items() if name != "spare"}
     if fields is not None:
-        document["spare"] = {**spare_node.document["spare"], **fields}
+        document["spare"] = {**spare_node.document.get("spare", {}), **fields}
     resources.replace(tx, spare_node, document=document)
 
 

@@ -13,6 +13,7 @@ from rmctl.controllers.fleet import improvement, retained_volumes
 from rmctl.controllers.fleet.improvement import ImprovementView
 from rmctl.controllers.fleet.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.tier_rollouts.report import with_stall
 from rmctl.controllers.messages import counted, describe_nodes
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks
@@ -146,11 +147,11 @@ class PoolController:
             *catalog_conditions(resource, view.catalogs),
             *(() if resource.spec.survive is None else (_survives(view.survival),)),
         )
-        step = improvement.advance(resource, view.improvement, facts)
-        progress, events = improvement.record(resource, view.improvement, step.action, whole_milliseconds(facts.now))
+        outcome = improvement.decide(resource, view.improvement, facts)
+        rollouts = () if outcome.status is None else outcome.status.rollouts
         status = PoolStatus(
             observed_generation=resource.generation,
-            conditions=pool_conditions,
+            conditions=with_stall(pool_conditions, resource, rollouts, facts.now),
             node_count=len(view.nodes),
             unavailable_nodes=sum(not node.is_available for node in view.nodes),
             live_spares=0 if view.spares is None else view.spares.status.ready,
@@ -164,9 +165,10 @@ class PoolController:
             spend=_spend(resource, view),
             reclaims=reclaims,
             recommendations=recommendations,
-            improvement=progress,
+            improvement=outcome.status,
         )
-        checks = [reclaim.at + HOUR - facts.now for reclaim in reclaims]
+        checks = [*outcome.checks]
+        checks += [reclaim.at + HOUR - facts.now for reclaim in reclaims]
         checks += [recommendation.at + HOUR - facts.now for recommendation in recommendations]
         checks += [entry.until - facts.now for entry in view.launch_backoffs]
         checks += [_refused_at(tier.refused) + HOUR - facts.now for tier in tiers if tier.refused is not None]
@@ -175,10 +177,10 @@ class PoolController:
         wake = (view.spares.ref,) if view.spares is not None and changed else ()
         return Decision(
             status,
-            children=step.children,
-            changes=step.changes,
-            events=events,
-            enqueue=wake,
+            children=outcome.children,
+            changes=outcome.changes,
+            events=outcome.events,
+            enqueue=(*wake, *outcome.enqueue),
             requeue_after=min(checks, default=None),
         )
 

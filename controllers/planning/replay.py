@@ -61,6 +61,8 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
         return Replay(None, decided, {}, "it predates the placement log")
     if "unheard" in inputs:
         return Replay(None, decided, {}, "some agents had not connected since the server started")
+    if "lastGood" in inputs:
+        return Replay(None, decided, {}, "a tier's rollout had halted, so it was launching its last good settings")
     if "ordered" in inputs:
         return Replay(None, decided, {}, "an instance was being launched concurrently")
     try:

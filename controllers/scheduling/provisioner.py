@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
+from rmctl.controllers.cloud import last_good
 from rmctl.controllers.cloud.instance_description import describe, planned_devices, planned_shape
 from rmctl.controllers.cloud.launch_limits import closed_tiers
 from rmctl.controllers.cloud.supply import Supply
@@ -46,17 +47,25 @@ class Provisioner:
     closed: Mapping[str, str] = field(default_factory=dict)
     """The tiers that cannot launch instances for the current job, with the reason. Their nodes can still be used."""
     policy: PoolPolicy = field(init=False)
+    _launchable: tuple[Pool, Supply] = field(init=False)
+    """The pool and its supply, with the last good settings of any tier whose rollout has halted."""
 
     def __post_init__(self) -> None:
-        policy = policy_of(self.pool.spec, self.scheduling, archived=self.pool.deleting, supply=self.supply)
+        pool, supply = last_good.substitute(self.pool, self.supply)
+        object.__setattr__(self, "_launchable", (pool, supply))
+        policy = policy_of(pool.spec, self.scheduling, archived=pool.deleting, supply=supply)
         if self.closed:
             tiers = (replace(tier, closed=tier.closed or self.closed.get(tier.name, "")) for tier in policy.tiers)
             policy = replace(policy, tiers=tuple(tiers))
         object.__setattr__(self, "policy", policy)
 
+    @property
+    def uses_last_good(self) -> bool:
+        return self._launchable[0] is not self.pool
+
     def for_job(self, job: Job, status: JobStatus, now: float) -> Provisioner:
         """Return a copy that applies the launch limits resulting from this job's earlier instances."""
-        closed = closed_tiers(job, status, self.pool, self.supply, now)
+        closed = closed_tiers(job, status, *self._launchable, now)
         return self if closed == self.closed else replace(self, closed=closed)
 
     def without_launches(self, reason: str) -> Provisioner:
@@ -107,7 +116,8 @@ class Provisioner:
 
         The node name is derived from `identity`, so a repeated reconcile does not launch a second instance.
         """
-        tier, supply = self.pool.spec.tier(provision.tier), self.supply
+        pool, supply = self._launchable
+        tier = pool.spec.tier(provision.tier)
         assert tier is not None
         shape = next(
             shape
@@ -132,6 +142,7 @@ class Provisioner:
             price=shape.price_per_hour,
             max_nodes=tier.max_nodes,
             spend=self.pool.spec.limits.spend_per_hour,
+            is_last_good=tier is not self.pool.spec.tier(tier.name),
         )
 
     def _used_spares(self, request: Request, placed: Placed, fleet: FleetView) -> Iterator[str]:
@@ -152,10 +163,10 @@ class Provisioner:
 
 
 def node_name(tier: str, identity: str) -> str:
-    return f"{_name_prefix(tier)}{hashlib.sha256(identity.encode()).hexdigest()[:8]}"
+    return f"{name_prefix(tier)}{hashlib.sha256(identity.encode()).hexdigest()[:8]}"
 
 
-def _name_prefix(tier: str) -> str:
+def name_prefix(tier: str) -> str:
     """Return the prefix for node names. A stored tier's name may not be a valid DNS label."""
     prefix = re.sub(r"[^a-z0-9]+", "-", tier.lower()).strip("-") if label_problem(tier) else tier
     return f"{prefix[:54]}-" if prefix else ""

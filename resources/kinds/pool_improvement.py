@@ -6,6 +6,7 @@ from typing import Literal
 
 from pydantic import Field
 
+from rmctl.resources.kinds.tier_rollout import TierRollout
 from rmctl.resources.model import Frozen, Instant
 
 Reason = Literal["separate", "outdated", "makeRoom", "return", "consolidate"]
@@ -38,6 +39,8 @@ class PlannedLaunch(Frozen):
     """The instance type."""
     zone: str = ""
     """The zone to launch in. If empty, the tier chooses."""
+    is_spare: bool = False
+    """Whether the instance takes the place of a spare."""
 
 
 class Action(Frozen):
@@ -47,6 +50,8 @@ class Action(Frozen):
     """The entry of `disruption.improve` that the action serves."""
     node: str
     """The node that the jobs leave."""
+    tier: str = ""
+    """The tier of that node, if it is a cloud instance."""
     summary: str
     """What the action does, and what it gains."""
     moves: tuple[PlannedMove, ...] = ()
@@ -61,6 +66,8 @@ class Action(Frozen):
     """When the phase began."""
     message: str = ""
     """Why the action failed or was cancelled."""
+    is_refused: bool = False
+    """Whether the provider refused the launch. That is retried, and does not count as a failure."""
 
     @property
     def terminates(self) -> bool:
@@ -76,6 +83,8 @@ class Finding(Frozen):
     """The best action, if there is one."""
     obstacle: str = ""
     """Why there is no action, or why it cannot start now."""
+    blocked_tiers: dict[str, str] = Field(default_factory=dict)
+    """For `outdated`, what keeps each tier from replacing an instance, unless it is only waiting its turn."""
 
     @property
     def is_ready(self) -> bool:
@@ -99,4 +108,9 @@ class ImprovementStatus(Frozen):
     history: tuple[Action, ...] = ()
     """The actions of the last week, newest first, up to 50."""
     failures: dict[str, int] = Field(default_factory=dict)
-    """The consecutive failures per reason since the pool's spec last changed. A reason stops at two."""
+    """The consecutive failures per reason since the pool's spec last changed. A reason stops at two, except for
+    `outdated`, whose rollouts halt instead."""
+    rollouts: tuple[TierRollout, ...] = ()
+    """With `outdated`, the latest rollout of each tier."""
+    cordoned: tuple[str, ...] = ()
+    """The instances that accept no new jobs, because they are being replaced."""

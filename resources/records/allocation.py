@@ -12,6 +12,8 @@ from rmctl.resources.names import Ref
 
 DRAINING = "draining"
 """The NoSchedule reason for a node that is being drained. Only node services tolerate it."""
+BEING_REPLACED = "being replaced"
+"""The NoSchedule reason that a pool sets on an instance until a drain takes over, or its failing jobs have left."""
 UNREACHABLE = "unreachable"
 UNUSABLE = (UNREACHABLE, "no inventory", "terminating", "not ready")
 """NoSchedule reasons that rule out all work. Node services run on any other node, even a drained one."""

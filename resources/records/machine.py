@@ -39,9 +39,12 @@ class LaunchRequest:
     """The hourly price, if known."""
     max_nodes: int | None = None
     spend: float | None = None
+    is_last_good: bool = False
+    """The tier's rollout has halted, so the instance gets the tier's earlier settings."""
 
     def describe(self) -> str:
-        return f"a new {self.spec['instanceType']} in tier {self.tier}"
+        settings = " with its last good settings" if self.is_last_good else ""
+        return f"a new {self.spec['instanceType']} in tier {self.tier}{settings}"
 
 
 @dataclass(frozen=True)

@@ -401,7 +401,7 @@ def test_an_outdated_instance_is_replaced_before_it_is_drained(fleet: ElasticFle
     assert findings(fleet)[0].startswith(f"{old}: tier cloud cannot launch an instance: it has reached maxNodes")
     set_tier(fleet, machine=NEW_IMAGE)
     sweep(fleet)
-    assert (state(fleet).current.phase, cordoned(fleet)) == ("launching", [])
+    assert (state(fleet).current.phase, cordoned(fleet)) == ("launching", [old])
     fleet.restart_server()
     play(fleet, rounds=2)
     assert [instance.request.image for instance in fleet.cloud.live_instances] == [NEW_IMAGE["image"]]
@@ -445,7 +445,7 @@ def test_a_cancelled_action_does_not_advise_clearing_a_protection(fleet: Elastic
     assert fleet.condition(f"drain/{node}")[1] == "was cancelled: job/b/primary/web could not move: Protected"
 
 
-def test_an_image_that_cannot_boot_costs_two_launches_and_no_job(fleet: ElasticFleet) -> None:
+def test_an_image_that_cannot_boot_costs_one_launch_and_no_job(fleet: ElasticFleet) -> None:
     """Karpenter's issue 3979: a broken image took every node."""
     set_tier(fleet)
     for name in "abc":
@@ -459,11 +459,10 @@ def test_an_image_that_cannot_boot_costs_two_launches_and_no_job(fleet: ElasticF
         fleet.advance(1)
         fleet.advance(1200, step=300)
         fleet.advance(HOUR, step=HOUR)
-    assert (history(fleet), len(fleet.cloud.instances), len(instances(fleet))) == ([("outdated", "failed")] * 2, 5, 3)
+    assert (history(fleet), len(fleet.cloud.instances), len(instances(fleet))) == ([("outdated", "failed")], 4, 3)
     assert ([job.status.instance_id for job in fleet.list("job")], cordoned(fleet)) == (before, [])
-    assert findings(fleet)[0].endswith(
-        "the last 2 actions failed; fix the cause, and change the pool's spec to try again"
-    )
+    reason, message = fleet.condition(POOL, "Stalled")
+    assert (reason, "did not connect within 10m" in message) == ("RolloutFailed", True)
     set_tier(fleet, machine={**NEW_IMAGE, "image": "ami-1e749f67"})
     play(fleet)
     assert history(fleet)[0] == ("outdated", "done")

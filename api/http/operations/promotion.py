@@ -15,12 +15,17 @@ from rmctl.api.http.resources.plan import plan_document
 from rmctl.api.http.resources.writes import WriteResult
 from rmctl.api.http.roles import action_paths
 from rmctl.api.http.sandboxes import copy_fleet
+from rmctl.controllers.fleet.tier_rollouts import progress
+from rmctl.controllers.fleet.tier_rollouts.view import rollouts_of
 from rmctl.controllers.workloads.rollout import promoted
 from rmctl.controllers.workloads.template_progress import templates_to_enqueue
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
@@ -54,18 +59,38 @@ def promote(tx: Tx, ref: Ref, by: str) -> Document:
     The promotion is stored in the status, so it does not create a generation and applies only to the current rollout.
     """
     owner = resources.get(tx, ref)
-    if not isinstance(owner, Bundle | NodeService):
-        raise bad_request(f"{ref} cannot be promoted: only bundles and node services have rollouts")
+    if not isinstance(owner, Bundle | NodeService | Pool):
+        raise bad_request(f"{ref} cannot be promoted: only bundles, node services and pools have rollouts")
     if owner.status.observed_generation != owner.generation:
         raise conflict(ref, f"generation {owner.generation} has not been reconciled yet", hint=command("why", ref))
-    rollout = owner.status.rollout
-    is_pending = rollout.is_active and (rollout.halt is not None or not rollout.promoted)
+    is_pending = _promote_tiers(tx, owner) if isinstance(owner, Pool) else _promote_jobs(tx, owner)
     if is_pending:
-        conditions = tuple(c for c in owner.status.conditions if (c.type, c.reason) != ("Stalled", "RolloutFailed"))
-        status = owner.status.model_copy(update={"rollout": promoted(rollout), "conditions": conditions})
-        resources.replace_status(tx, owner, status)
-        for affected in (ref, *templates_to_enqueue(owner, status)):
-            queue.enqueue(tx, affected)
         audit.record(tx, ref, owner.uid, f"promoted generation {owner.generation}", by=by)
     outcome = "promoted" if is_pending else "unchanged"
     return {"kind": ref.kind, "name": ref.name, "project": ref.project, "outcome": outcome}
+
+
+def _promote_jobs(tx: Tx, owner: Bundle | NodeService) -> bool:
+    rollout = owner.status.rollout
+    if not rollout.is_active or (rollout.halt is None and rollout.promoted):
+        return False
+    conditions = tuple(c for c in owner.status.conditions if (c.type, c.reason) != ("Stalled", "RolloutFailed"))
+    status = owner.status.model_copy(update={"rollout": promoted(rollout), "conditions": conditions})
+    resources.replace_status(tx, owner, status)
+    for affected in (owner.ref, *templates_to_enqueue(owner, status)):
+        queue.enqueue(tx, affected)
+    return True
+
+
+def _promote_tiers(tx: Tx, pool: Pool) -> bool:
+    """If a tier has halted, the others keep their canaries, since the operator has not judged those."""
+    state, rollouts = pool.status.improvement, rollouts_of(pool)
+    chosen = [each for each in rollouts if each.halt] or [each for each in rollouts if each.phase == "canary"]
+    if state is None or not chosen:
+        return False
+    rollouts = tuple(
+        progress.promoted(each, whole_milliseconds(tx.now)) if each in chosen else each for each in rollouts
+    )
+    resources.replace_status(tx, pool, updated(pool.status, improvement=updated(state, rollouts=rollouts)))
+    queue.enqueue(tx, pool.ref)
+    return True

@@ -21,6 +21,7 @@ from rmctl.api.http.operations.undo_cause import (
     show_restarts,
     with_undone_restart,
 )
+from rmctl.api.http.operations.undo_tiers import find_last_good_tiers
 from rmctl.api.http.operations.undo_verdict import Wait, verdict_of
 from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflict, not_found
 from rmctl.api.http.queries import WriteOptions
@@ -53,6 +54,7 @@ from rmctl.resources.documents.differences import differences
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.rollout import Restart
 from rmctl.resources.merge import same
 from rmctl.resources.names import Ref, bundle_of, job_key
@@ -271,6 +273,8 @@ def _choose_steps(tx: Tx, request: UndoRequest, named: Collection[Ref]) -> list[
         if not hooks_of(ref.kind).revivable:
             raise being_deleted(ref, live.deletion_timestamp)
         return [UndoStep(ref, live, None, _current_generation(tx, live, history))]
+    if isinstance(live, Pool) and (good := find_last_good_tiers(live, history)) is not None:
+        return [UndoStep(ref, live, None, replace(good, owners=managed_fields.everything(tx, live.uid)))]
     reversals = find_reversals(tx, live, named, automatic=request.automatic)
     if reversals is None:
         return [UndoStep(ref, live, None, _newest_ready(live, history))]

@@ -9,6 +9,8 @@ from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
 from rmctl.api.http.presenters.job import JobPresenter
 from rmctl.api.http.presenters.report import Fact, Link, Row, Section
 from rmctl.controllers.fleet.improvement import HISTORY_SECONDS
+from rmctl.controllers.fleet.tier_rollouts.report import describe
+from rmctl.controllers.fleet.tier_rollouts.view import rollouts_of
 from rmctl.controllers.messages import counted
 from rmctl.controllers.scheduling.queue_messages import describe_use
 from rmctl.resources.commands import command
@@ -29,6 +31,8 @@ class PoolPresenter(Presenter[Pool]):
     charts = ("trends",)
 
     def has_subject(self) -> bool:
+        if self.is_stalled:
+            return True
         return self.ready.reason != "NoNodes" and (self.resource.status.node_count > 0 or self.ready.status != "True")
 
     def facts(self) -> Iterable[Fact]:
@@ -39,9 +43,13 @@ class PoolPresenter(Presenter[Pool]):
             half_life = f" with a half-life of {queue.half_life_hours:g}h" if queue.half_life_hours else ""
             features = joined("backfill" * queue.backfill, f"fair share{half_life}" * queue.fair_share)
             yield Fact("Queue", features or "by priority and age")
+        rollouts = [rollout for rollout in rollouts_of(self.resource) if rollout.is_active]
         statuses = {tier.name: tier for tier in status.tiers}
         for tier in spec.tiers:
             yield from _tier_facts(tier, statuses.get(tier.name))
+            yield from (Fact("Rollout", describe(each), wide=True) for each in rollouts if each.tier == tier.name)
+        for rollout in (each for each in rollouts if spec.tier(each.tier) is None):
+            yield Fact(f"Removed tier {rollout.tier}", describe(rollout), wide=True)
         if (spend := status.spend) is not None:
             yield Fact("Spend", format_spend(spend.per_hour, spend.ceiling, spend.unpriced), wide=True)
         if spec.disruption.improve:

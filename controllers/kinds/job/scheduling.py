@@ -110,6 +110,7 @@ def _fleet_inputs(builder: DecisionBuilder, provisioner: Provisioner, held: Sequ
         "soldOut": [entry.__dict__ for entry in view.supply.launch_backoffs],
         "spent": view.supply.spent,
         "closedTiers": provisioner.closed,
+        "lastGood": provisioner.uses_last_good,
         "ahead": [{**claim._asdict(), "amounts": [*claim.amounts, *claim.amounts.counted]} for claim in held],
     }
     required = {"version": VERSION, "seed": seed, "now": builder.now, **builder.facts.seen}

@@ -42,7 +42,7 @@ def launch_spares(
     fields = {"region": resource.spec.shape.region, "spare": tag}
     machines: list[LaunchRequest] = []
     for number in range(count):
-        result = _next_spare(provisioner, tier, resource.spec.shape.instance_type, nodes + number)
+        result = next_spare(provisioner, tier, resource.spec.shape.instance_type, nodes + number)
         if isinstance(result, LaunchObstacle):
             return tuple(machines), result
         if status.next_attempt_at is not None and now < status.next_attempt_at:
@@ -53,7 +53,7 @@ def launch_spares(
     return tuple(machines), None
 
 
-def _next_spare(provisioner: Provisioner, tier: Tier, instance_type: str, nodes: int) -> Provision | LaunchObstacle:
+def next_spare(provisioner: Provisioner, tier: Tier, instance_type: str, nodes: int) -> Provision | LaunchObstacle:
     """Apply the same policy that schedules jobs, and translate any rejection into spare pool terms."""
     pool, supply = provisioner.pool, provisioner.supply
     policy = next(policy for policy in provisioner.policy.tiers if policy.name == tier.name)

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial
 from itertools import islice
+from typing import NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.tier_rollouts import progress
+from rmctl.controllers.fleet.tier_rollouts.report import describe_hold
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.improvement.candidates import Blocked, list_candidates
+from rmctl.controllers.planning.improvement.spare_replacement import replace_spare
 from rmctl.controllers.planning.improvement.survey import Survey, moment
 from rmctl.controllers.planning.sandbox import OUT_OF_TIME, Sandbox
 from rmctl.controllers.planning.survival import Case, SurvivalCheck
@@ -17,12 +21,14 @@ from rmctl.controllers.scheduling.placement_requests import request_for
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.placement import Placed, place
 from rmctl.resources import conditions
+from rmctl.resources.commands import quoted
+from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_improvement import Action, Finding, Reason
 from rmctl.resources.model import updated
-from rmctl.resources.names import job_ref
+from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.store import pauses, resources
 from rmctl.store.capacity import proposals
@@ -30,6 +36,7 @@ from rmctl.store.db.transaction import Tx
 
 MAX_FAILURES = 2
 MAX_REHEARSALS = 5
+MAX_AWAITED = 50
 MAX_WAITING_JOBS_CHECKED = 200
 SAVING: tuple[Reason, ...] = ("return", "consolidate")
 NOTHING_TO_DO: dict[Reason, str] = {
@@ -41,6 +48,13 @@ NOTHING_TO_DO: dict[Reason, str] = {
 }
 
 
+class Hold(NamedTuple):
+    """Why an action cannot start now. A routine hold ends by itself, and does not stall a rollout."""
+
+    message: str
+    is_routine: bool = False
+
+
 class Planner:
     """Changes nothing. `fleet` must be a copy that matches `tx`."""
 
@@ -49,6 +63,18 @@ class Planner:
         self._survey = Survey(FleetReader(tx, fleet, 0.0), fleet, pool)
         self.rejected_at: dict[str, float] = {}
         """When each node's action last failed a rehearsal. A caller that keeps this gives the other nodes a turn."""
+
+    @property
+    def wake_at(self) -> float | None:
+        """When time alone may change the findings so far, as when a canary passes or a window opens."""
+        survey = self._survey
+        backoffs = (entry.until for entry in survey.provisioner.supply.launch_backoffs if survey.outdated)
+        return next_after(survey.now, (*survey.wake_times, *backoffs))
+
+    @property
+    def awaited(self) -> Sequence[Ref]:
+        """The resources whose next change may change the findings so far."""
+        return sorted(self._survey.awaited)[:MAX_AWAITED]
 
     def propose(self, reasons: Iterable[Reason]) -> Iterator[Finding]:
         """Yield the findings up to the first whose action can start."""
@@ -59,69 +85,150 @@ class Planner:
 
     def find(self, reason: Reason, node: str = "") -> Finding:
         """Return the best action, or what prevents one. `node` limits the search, and is left out of the obstacle."""
+        survey = self._survey
         if self._fleet.scheduling.plugins:
-            return Finding(reason=reason, obstacle="placement plugins do not run in the background")
-        candidates = list(list_candidates(self._survey, reason, node))
-        actions = [each for each in candidates if isinstance(each, Action)]
+            obstacle = "placement plugins do not run in the background"
+            tiers = dict.fromkeys(survey.rollouts if reason == "outdated" else (), obstacle)
+            return Finding(reason=reason, obstacle=obstacle, blocked_tiers=tiers)
+        candidates = self._list_candidates(reason, node)
+        actions = [updated(each, tier=self._tier_of(each.node)) for each in candidates if isinstance(each, Action)]
         if reason in SAVING:
             actions.sort(key=lambda action: -action.saving_per_hour / len(action.moves))
-        rejected, hold = [], self._find_hold(actions[0]) if actions else ""
-        for action in sorted(actions, key=lambda action: self.rejected_at.get(action.node, 0.0))[:MAX_REHEARSALS]:
+        options = [(action, self._find_hold(action)) for action in actions]
+        options.sort(key=lambda option: (option[1] is not None, self.rejected_at.get(option[0].node, 0.0)))
+        rejected: list[Blocked] = []
+        finding = Finding(reason=reason)
+        for action, hold in options[:MAX_REHEARSALS]:
             if not (problem := self._find_data(action) or ("" if hold else self._rehearse(action))):
-                return Finding(reason=reason, action=action, obstacle=hold)
+                finding = Finding(reason=reason, action=action, obstacle=hold.message if hold else "")
+                break
             rejected.append(Blocked(action.node, problem))
-        self.rejected_at.update((each.node, self._tx.now) for each in rejected)
+        else:
+            self.rejected_at.update((each.node, self._tx.now) for each in rejected)
         blocked = sorted(rejected) + [each for each in candidates if isinstance(each, Blocked)]
-        if not blocked:
-            return Finding(reason=reason, obstacle="" if node else NOTHING_TO_DO[reason])
-        first, others = blocked[0].node, len({each.node for each in blocked}) - 1
-        problems = "; ".join(islice(dict.fromkeys(each.problem for each in blocked if each.node == first), 2))
-        more = f" ({counted(others, 'other node')} also blocked)" if others else ""
-        return Finding(reason=reason, obstacle=problems if node else f"{first}: {problems}{more}")
+        if finding.action is None:
+            obstacle = _describe_blocked(blocked, is_named=not node) or ("" if node else NOTHING_TO_DO[reason])
+            finding = updated(finding, obstacle=obstacle)
+        if reason != "outdated":
+            return finding
+        failed = {each.node for each in rejected}
+        possible = [option for option in options if option[0] is finding.action or option[0].node not in failed]
+        obstacles = {tier: self._find_tier_obstacle(tier, possible, blocked) for tier in survey.rollouts}
+        return updated(finding, blocked_tiers={tier: text for tier, text in obstacles.items() if text})
+
+    def _list_candidates(self, reason: Reason, only: str) -> list[Action | Blocked]:
+        survey = self._survey
+        candidates = list(list_candidates(survey, reason, only))
+        if reason != "outdated":
+            return candidates
+        spares = [name for name in survey.outdated if survey.nodes[name].is_spare and only in ("", name)]
+        candidates = [each for each in candidates if each.node not in spares]
+        for name in spares:
+            option = self._check_canary(name) or replace_spare(survey, survey.nodes[name])
+            candidates.append(Blocked(name, option) if isinstance(option, str) else option)
+        order = {name: position for position, name in enumerate(survey.outdated)}
+        return sorted(
+            candidates, key=lambda each: (isinstance(each, Blocked) and each.node in spares, order[each.node])
+        )
+
+    def _check_canary(self, spare: str) -> str:
+        """Only jobs can prove new settings, so a spare waits for a canary as long as its tier could have one."""
+        survey, tier = self._survey, self._tier_of(spare)
+        rollout = survey.rollouts.get(tier)
+        if rollout is None or rollout.phase != "canary" or rollout.canary is not None:
+            return ""
+        if not any(survey.nodes[name].status.jobs for name in survey.outdated if self._tier_of(name) == tier):
+            return ""
+        return f"it is a spare, and waits for an instance with jobs, or for {quoted('promote', self._pool.ref)}"
+
+    def _tier_of(self, node: str) -> str:
+        return self._survey.nodes[node].spec.tier or ""
+
+    def _find_tier_obstacle(
+        self, tier: str, options: Sequence[tuple[Action, Hold | None]], blocked: Sequence[Blocked]
+    ) -> str:
+        """Return why none of the tier's instances will be replaced unless something changes, or an empty string."""
+        holds = [hold for action, hold in options if action.tier == tier]
+        own = [each for each in blocked if self._tier_of(each.node) == tier]
+        if any(hold is None or hold.is_routine for hold in holds) or self._survey.rollouts[tier].canary is not None:
+            return ""
+        if first := next(filter(None, holds), None):
+            return first.message
+        if not own or any(each.node in self._survey.resting for each in own):
+            return ""
+        return f"{_describe_blocked(own, is_named=True)}. See {quoted('why', Ref('node', own[0].node))}"
 
     def _find_data(self, action: Action) -> str:
         """This scans all jobs, so only the best actions are checked."""
         data = self._survey.reader.data_on(action.node) if action.terminates else ()
         return f"it holds {data[0].describe()}" if data else ""
 
-    def _find_hold(self, action: Action) -> str:
-        """Return why the pool should not start an action of this kind now, or an empty string."""
-        survey, pool = self._survey, self._pool
-        if survey.state.failures.get(action.reason, 0) >= MAX_FAILURES:
-            return f"the last {MAX_FAILURES} actions failed; fix the cause, and change the pool's spec to try again"
-        if self._general_hold:
+    def _find_hold(self, action: Action) -> Hold | None:
+        """Return why the pool should not start the action now."""
+        survey = self._survey
+        if survey.state.failures.get(action.reason, 0) >= MAX_FAILURES and action.reason != "outdated":
+            return Hold(
+                f"the last {MAX_FAILURES} actions failed; fix the cause, and change the pool's spec to try again"
+            )
+        if (rollout := progress.find_hold(list(survey.rollouts.values()), action)) is not None:
+            return Hold(describe_hold(rollout), is_routine=rollout.halt is None)
+        if self._general_hold is not None:
             return self._general_hold
-        degraded = conditions.find(pool.status.conditions, "ProviderDegraded")
-        if action.terminates and degraded is not None and degraded.status == "True":
-            return degraded.message
-        if action.reason not in SAVING:
+        if action.terminates and (problem := self._find_provider_problem(action)):
+            return Hold(problem)
+        return self._saving_hold if action.reason in SAVING else None
+
+    def _find_provider_problem(self, action: Action) -> str:
+        """A replacement heeds only its own tiers, since a shortage in another one may last for days."""
+        survey, tiers = self._survey, {action.tier, action.launch.tier if action.launch else ""}
+        drained = {past.node for past in survey.state.history}
+        nodes = [node for node in self._fleet.nodes.list_all(self._pool.name) if node.spec.tier in tiers]
+        for node in (node for node in nodes if node.name in drained and node.status.terminate is not None):
+            survey.awaited.add(node.ref)
+            if node.status.machine is None or (trouble := node.status.machine.trouble) is None:
+                return f"{node.name} is still being terminated"
+            remedy = "allow that at the provider, or terminate it there"
+            return f"{node.name} cannot be terminated: {trouble.message}; {remedy}"
+        degraded = conditions.find(self._pool.status.conditions, "ProviderDegraded")
+        if degraded is None or degraded.status != "True":
             return ""
+        is_troubled = any(node.status.machine and node.status.machine.trouble for node in nodes)
+        is_refusing = any(tier.backoff or tier.refused for tier in self._pool.status.tiers if tier.name in tiers)
+        return degraded.message if action.reason != "outdated" or is_troubled or is_refusing else ""
+
+    @cached_property
+    def _saving_hold(self) -> Hold | None:
+        survey = self._survey
         emptied, policy = survey.view.emptied(), survey.provisioner.policy
         for job in survey.waiting[:MAX_WAITING_JOBS_CHECKED]:
             if isinstance(place(request_for(job.ref, job.spec, (), emptied), emptied, policy).outcome, Placed):
-                return f"{job.ref} is waiting for capacity"
+                return Hold(f"{job.ref} is waiting for capacity")
         own = {past.launch.node for past in survey.state.history if past.launch}
         launched_at = max((node.created_at for node in survey.instances if node.name not in own), default=0.0)
-        until = launched_at + pool.spec.disruption.quiet_seconds
-        return f"an instance was launched recently, and quietSeconds lasts until {moment(until)}" * (survey.now < until)
+        if survey.now < (until := launched_at + self._pool.spec.disruption.quiet_seconds):
+            return Hold(f"an instance was launched recently, and quietSeconds lasts until {moment(until)}")
+        return None
 
     @cached_property
-    def _general_hold(self) -> str:
+    def _general_hold(self) -> Hold | None:
         survey, pool = self._survey, self._pool
         if survey.state.current is not None:
-            return "another action is in progress"
+            return Hold("another action is in progress", is_routine=True)
         if pauses.find_hold(self._tx) is not None or pauses.find_pause(self._tx, pool) is not None:
-            return "the server or the pool is paused"
+            return Hold("the server or the pool is paused", is_routine=True)
         braked = conditions.find(pool.status.conditions, "RemediationHeld")
         if braked is not None and braked.status == "True":
-            return "the pool's brake is engaged"
+            return Hold("the pool's brake is engaged")
         if self._fleet.unconnected_nodes(pool.name)[0]:
-            return "some agents have not connected since the server started"
+            return Hold("some agents have not connected since the server started")
         for node in (node for node in survey.view.pool(pool.name) if DRAINING in node.no_schedule):
             if (drain := survey.reader.by_name(Drain, node.name)) is not None and drain.is_active:
-                return f"{drain.ref} is in progress"
-        opening = survey.drain_terms(pool.name, pool).next_window
-        return "" if opening is None else f"the next maintenance window opens at {moment(opening)}"
+                survey.awaited.add(drain.ref)
+                return Hold(f"{drain.ref} is in progress", is_routine=True)
+        if (opening := survey.drain_terms(pool.name, pool).next_window) is None:
+            return None
+        survey.wake_times.add(opening)
+        return Hold(f"the next maintenance window opens at {moment(opening)}", is_routine=True)
 
     def _rehearse(self, action: Action) -> str:
         """Let the pool's own reconcile carry out the action in a sandbox. Return why it is rejected, if it is."""
@@ -175,3 +282,13 @@ class Planner:
                 subject = "the new instance" if action.launch and case.subject == action.launch.node else case.subject
                 return f"the pool would not survive losing {subject} afterwards, as `survive` requires"
         return ""
+
+
+def _describe_blocked(blocked: Sequence[Blocked], *, is_named: bool) -> str:
+    """Describe the first node's obstacles, and count the other nodes."""
+    if not blocked:
+        return ""
+    first, others = blocked[0].node, len({each.node for each in blocked}) - 1
+    problems = "; ".join(islice(dict.fromkeys(each.problem for each in blocked if each.node == first), 2))
+    more = f" ({counted(others, 'other node')} also blocked)" if others else ""
+    return f"{first}: {problems}{more}" if is_named else problems

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from rmctl.controllers.cloud.instance_description import GPU
 from rmctl.controllers.cloud.outdated import find_difference
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.tier_rollouts.progress import proven_at
 from rmctl.controllers.fleet.traffic import find_edge
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.drain.obstacles import DrainContext, find_obstacles
@@ -31,10 +32,15 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_improvement import ImprovementStatus
+from rmctl.resources.kinds.tier_rollout import TierRollout
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import BEING_REPLACED
 
 REST_SECONDS = HOUR
 """How long a job is left alone after a move, and a node after an action that did not complete."""
+RETRY_SECONDS = 60.0
+"""How long a node is left alone after a refused launch, which may leave no backoff."""
 
 
 class Score(NamedTuple):
@@ -57,11 +63,41 @@ class Survey:
         self.nodes = {node.name: node for node in fleet.nodes.list_all(pool.name) if node.status.terminate is None}
         self.instances = [node for node in self.nodes.values() if node.spec.provider != "agent"]
         self._bundles: dict[Ref, Sequence[Job]] = {}
+        self.wake_times: set[float] = set()
+        """When the obstacles that were met end by themselves."""
+        self.awaited: set[Ref] = set()
+        """The resources whose next change may remove an obstacle that was met."""
+        self.resting: set[str] = set()
+        """The nodes that are only waiting their turn, which is no reason to call a rollout stalled."""
+
+    @cached_property
+    def rollouts(self) -> dict[str, TierRollout]:
+        """The active rollouts by tier. A canary counts as passed on time, even if the pool has yet to record that."""
+        rollouts = {rollout.tier: rollout for rollout in self.state.rollouts if rollout.is_active}
+        for tier, rollout in rollouts.items():
+            if rollout.canary is not None and rollout.halt is None:
+                jobs = {job.uid: job for job in map(self.reader.job_by_uid, rollout.canary.jobs) if job is not None}
+                passes_at = proven_at(rollout, jobs)
+                if passes_at is not None and passes_at <= self.now:
+                    rollouts[tier] = updated(rollout, phase="rolling", canary=None)
+                elif passes_at is not None:
+                    self.wake_times.add(passes_at)
+        return rollouts
+
+    @cached_property
+    def abandoned(self) -> frozenset[str]:
+        return frozenset(name for rollout in self.rollouts.values() for name in rollout.abandoned)
 
     @cached_property
     def outdated(self) -> dict[str, str]:
-        """Why each outdated instance is outdated, oldest first."""
-        nodes, supply = sorted(self.instances, key=lambda node: node.created_at), self.provisioner.supply
+        """Why each outdated instance is outdated, in the order of replacement."""
+
+        def order(node: Node) -> tuple[bool, bool, bool, float]:
+            rollout = self.rollouts.get(node.spec.tier or "")
+            is_held = rollout is not None and (rollout.halt is not None or rollout.canary is not None)
+            return node.name not in self.abandoned, is_held, not node.is_spare, node.created_at
+
+        nodes, supply = sorted(self.instances, key=order), self.provisioner.supply
         return {node.name: why for node in nodes if (why := find_difference(node, self.pool.spec, supply, self.now))}
 
     @cached_property
@@ -122,17 +158,21 @@ class Survey:
             return f"it holds {address.ref}, whose open connections would break"
         return ""
 
-    def _check_source(self, name: str) -> str:
+    def check_source(self, name: str) -> str:
         """Return why no job may be moved off the node, or an empty string."""
         node, view = self.nodes.get(name), self.view.node(name)
         if node is None or view is None or node.status.phase != "running":
             return "it is not running"
-        if view.no_schedule:
-            return f"it is not schedulable ({', '.join(view.no_schedule)})"
-        if node.is_spare:
-            return "it is a spare"
-        for past in self.state.history:
-            if past.node == name and past.phase != "done" and self.now < (until := (past.since or 0) + REST_SECONDS):
+        if blocks := [reason for reason in view.no_schedule if reason != BEING_REPLACED]:
+            return f"it is not schedulable ({', '.join(blocks)})"
+        rollout = self.rollouts.get(node.spec.tier or "")
+        fresh_start = 0.0 if rollout is None else rollout.promoted_at or rollout.since
+        for past in (past for past in self.state.history if past.node == name and past.phase != "done"):
+            until = (past.since or 0.0) + (RETRY_SECONDS if past.is_refused else REST_SECONDS)
+            if self.now < until and (past.since or 0.0) > fresh_start:
+                self.wake_times.add(until)
+                if past.is_refused:
+                    return f"{past.message}; the launch will be retried"
                 rest = f"its last action did not complete, so it is left alone until {moment(until)}"
                 return f"{rest}, unless you run {quoted('drain', name)}"
         return ""
@@ -167,7 +207,9 @@ class Survey:
             return f"{job.belongs_to} is being updated"
         migrations = self.reader.migrations(job) if status.moves_made else ()
         moved_at = max((each.created_at for each in migrations), default=None)
-        if moved_at is not None and self.now < moved_at + REST_SECONDS:
+        if moved_at is not None and self.now < moved_at + REST_SECONDS and status.node not in self.abandoned:
+            self.wake_times.add(moved_at + REST_SECONDS)
+            self.resting.add(status.node or "")
             return f"{ref} was moved recently, and stays until {moment(moved_at + REST_SECONDS)}"
         return job
 
@@ -175,16 +217,21 @@ class Survey:
         self, node: str, refs: Sequence[Ref], *, may_restart: bool = False, quiet_seconds: float = 0
     ) -> list[Job] | str:
         """Return the jobs if all of them may leave the node now, and otherwise the first obstacle."""
-        if problem := self._check_source(node):
+        if problem := self.check_source(node):
             return problem
+        if self.nodes[node].is_spare:
+            return "it is a spare"
         jobs = []
         for ref in refs:
             if isinstance(job := self._check_job(ref, may_restart=may_restart), str):
+                self.awaited.update((ref,) if node in self.outdated else ())
                 return job
             if quiet_seconds and self.now < (until := (job.status.started_at or 0.0) + quiet_seconds):
                 return f"it received a job recently, and quietSeconds lasts until {moment(until)}"
             jobs.append(job)
         obstacles = find_obstacles(observe_jobs(refs, (), self.reader), self.drain_terms(node))
+        self.awaited.update(obstacles)
+        self.wake_times.update(job.status.protection.until for job in jobs if job.status.protection is not None)
         return next((f"{ref} {obstacle.predicate}" for ref, obstacle in obstacles.items()), jobs)
 
 

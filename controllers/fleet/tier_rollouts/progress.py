@@ -1,0 +1,256 @@
+"""Advances each tier's rollout: begins it, proves its canary, halts it and completes it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from rmctl.controllers.cloud import last_good
+from rmctl.controllers.cloud.outdated import find_difference, settings_of
+from rmctl.controllers.fleet.tier_rollouts.view import REMOVED, RolloutView, rollouts_of
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.resources import conditions
+from rmctl.resources.commands import quoted
+from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import InstanceDescription, Node
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.pool_improvement import Action
+from rmctl.resources.kinds.tier_rollout import PROVING_SECONDS, Canary, TierHalt, TierObstacle, TierRollout
+from rmctl.resources.model import updated
+from rmctl.resources.records.exits import exit_status
+from rmctl.resources.records.machine import BOOT_TIMEOUT
+
+READY_TIMEOUT_SECONDS = 600.0
+EARLIER_CRASH_SECONDS = 600.0
+"""A crash this long before a rollout still means that the job was already crashing."""
+
+
+def advance(pool: Pool, view: RolloutView, now: float) -> tuple[TierRollout, ...]:
+    """Return the rollouts as they stand before the pool's action takes its next step."""
+    if "outdated" not in pool.spec.disruption.improve:
+        return ()
+    previous = {rollout.tier: rollout for rollout in rollouts_of(pool)}
+    rollouts = []
+    for tier in sorted({*previous, *view.versions}):
+        rollout = previous.get(tier)
+        if tier in view.versions:
+            outdated = [
+                node for node in view.instances.values() if node.spec.tier == tier and node.name in view.outdated
+            ]
+            rollout = _follow(pool, _begin(pool, tier, rollout, outdated, view, now), len(outdated), view, now)
+        elif rollout is not None and (spec := pool.spec.tier(tier)) is not None:
+            rollout = with_obstacle(rollout, f"it cannot launch instances: {view.supply.obstacle(spec)}", now)
+        if rollout is not None and (rollout.is_active or rollout.version != REMOVED):
+            rollouts.append(rollout)
+    return tuple(rollouts)
+
+
+def _begin(
+    pool: Pool, tier: str, previous: TierRollout | None, outdated: Sequence[Node], view: RolloutView, now: float
+) -> TierRollout | None:
+    """Return the previous rollout, unless the tier has changed or its instances have aged since that one."""
+    version = view.versions[tier]
+    if previous is not None and previous.halt is not None and _is_still_current(previous.halt, view):
+        return updated(previous, version=version)
+    if previous is not None and previous.version == version:
+        if previous.is_active or not outdated:
+            return previous
+        return TierRollout(tier=tier, version=version, since=now, phase="rolling")
+    if previous is None and not outdated:
+        return None
+    spec, good = pool.spec.tier(tier), previous and previous.last_good
+    is_return = bool(good and spec and last_good.is_specified_by(good, spec, view.supply.catalog(spec).image))
+    abandoned = set(previous.abandoned if previous else ())
+    if is_return:
+        abandoned |= view.outdated
+    elif previous is not None and previous.halt is not None:
+        abandoned |= set(previous.instances)
+    changed = [node for node in outdated if find_difference(node, pool.spec, view.supply, node.created_at)]
+    if is_return:
+        good = None
+    elif previous is None or not previous.is_active or good is None:
+        good = last_good.capture([node for node in changed if node.name not in abandoned] or changed)
+    return TierRollout(
+        tier=tier,
+        version=version,
+        since=now,
+        phase="canary" if good is not None and changed else "rolling",
+        last_good=good,
+        abandoned=tuple(node.name for node in outdated if node.name in abandoned),
+    )
+
+
+def _is_still_current(halt: TierHalt, view: RolloutView) -> bool:
+    """Adding a type or a zone is no fix, since the tier would launch the same instance again."""
+    return halt.node in view.instances and halt.node not in view.outdated
+
+
+def _follow(
+    pool: Pool, rollout: TierRollout | None, outdated: int, view: RolloutView, now: float
+) -> TierRollout | None:
+    if rollout is None or not rollout.is_active:
+        return rollout
+    abandoned = tuple(name for name in rollout.abandoned if name in view.instances)
+    rollout = updated(rollout, outdated=outdated, abandoned=abandoned, instances=_new_instances(rollout, view))
+    if rollout.halt is not None:
+        return _follow_fallback(pool, rollout, view)
+    for step in (_follow_crashes, _follow_boots, _follow_canary):
+        if (rollout := step(rollout, view, now)).halt is not None:
+            return updated(rollout, obstacle=None)
+    if outdated or rollout.canary is not None:
+        return rollout
+    return updated(rollout, phase="idle", instances=(), ignored=(), retried=(), obstacle=None)
+
+
+def _new_instances(rollout: TierRollout, view: RolloutView) -> tuple[str, ...]:
+    """An instance of a type that the tier has kept is not new, and neither is one with settings known to be good."""
+    if rollout.last_good is None:
+        return ()
+    old = settings_of(InstanceDescription.model_validate(rollout.last_good.instance))
+
+    def is_new(node: Node) -> bool:
+        if node.spec.tier != rollout.tier or node.name in view.outdated or node.spec.instance is None:
+            return False
+        return node.created_at >= rollout.since or settings_of(node.spec.instance) != old
+
+    return tuple(sorted(name for name, node in view.instances.items() if name in rollout.instances or is_new(node)))
+
+
+def _follow_fallback(pool: Pool, rollout: TierRollout, view: RolloutView) -> TierRollout:
+    """Give up the last good settings once the provider rejects them, as it does a deleted image."""
+    known = {entry.until for tier in pool.status.tiers if tier.name == rollout.tier for entry in tier.backoff}
+    for entry in view.supply.launch_backoffs:
+        is_new = entry.tier == rollout.tier and whole_milliseconds(entry.until) not in known
+        if is_new and entry.code == "INVALID" and rollout.fallback is not None:
+            return updated(rollout, last_good=updated(rollout.fallback, problem=entry.reason))
+    return rollout
+
+
+def _follow_crashes(rollout: TierRollout, view: RolloutView, _now: float) -> TierRollout:
+    if rollout.last_good is None:
+        return rollout
+    ignored = set(rollout.ignored)
+    for job, last in view.crashes:
+        if last.at < rollout.since - EARLIER_CRASH_SECONDS or last.node in rollout.abandoned:
+            continue
+        if last.node not in rollout.instances:
+            ignored |= {_entry_of(job)} if last.node in view.outdated else set()
+        elif last.at <= (rollout.promoted_at or 0.0):
+            ignored.add(_entry_of(job))
+        elif last.at >= rollout.since and _entry_of(job) not in ignored:
+            error = last.reason or f"{exit_status(last.code, last.signal)} after {format_duration(last.ran_seconds)}"
+            logs = quoted("why", job.ref)
+            halt = TierHalt(
+                reason="Failed", node=last.node, message=f"{job.ref} crashed on {last.node}: {error} ({logs})"
+            )
+            return updated(rollout, halt=halt)
+    return updated(rollout, ignored=tuple(sorted(ignored)))
+
+
+def _entry_of(job: Job) -> str:
+    return f"{job.project}/{job.spec.bundle}/{job.spec.entry}"
+
+
+def _follow_boots(rollout: TierRollout, view: RolloutView, _now: float) -> TierRollout:
+    """A launch that the provider refuses or takes back says nothing about the settings, so only a timeout counts."""
+    timeouts = {entry.reason for entry in view.supply.launch_backoffs if entry.code == BOOT_TIMEOUT}
+    for node in (view.instances[name] for name in rollout.instances if name not in rollout.ignored):
+        machine = node.status.machine
+        if node.status.phase == "booting" and machine is not None and machine.problem in timeouts:
+            message = f"{node.name} did not start: {machine.problem}"
+            return updated(rollout, halt=TierHalt(reason="TimedOut", node=node.name, message=message))
+    return rollout
+
+
+def _follow_canary(rollout: TierRollout, view: RolloutView, now: float) -> TierRollout:
+    """A canary whose jobs have all left has proved nothing, so the next replacement takes its place."""
+    if rollout.canary is None:
+        return rollout
+    if not (jobs := _proving_jobs(rollout, view.jobs)):
+        return updated(rollout, canary=None)
+    for job in (job for job in jobs if not is_serving(job)):
+        ready = conditions.find(job.status.conditions, "Ready")
+        if ready is not None and now >= ready.last_transition_time + READY_TIMEOUT_SECONDS:
+            message = f"{job.ref} did not stay ready on {job.status.node}: it {ready.message}"
+            return updated(rollout, halt=TierHalt(reason="TimedOut", node=job.status.node or "", message=message))
+    passes_at = proven_at(rollout, view.jobs)
+    return updated(rollout, phase="rolling", canary=None) if passes_at is not None and now >= passes_at else rollout
+
+
+def _proving_jobs(rollout: TierRollout, jobs: Mapping[str, Job]) -> list[Job]:
+    canary = rollout.canary
+    if canary is None:
+        return []
+    found = (jobs[uid] for uid in canary.jobs if uid in jobs and _entry_of(jobs[uid]) not in rollout.ignored)
+    return [job for job in found if job.status.node in canary.nodes and job.spec.active and not job.deleting]
+
+
+def proven_at(rollout: TierRollout, jobs: Mapping[str, Job]) -> float | None:
+    """Return when the canary passes if its jobs stay ready, or None while one of them is not ready."""
+    proving = _proving_jobs(rollout, jobs)
+    if rollout.canary is None or not proving or not all(map(is_serving, proving)):
+        return None
+    ready = filter(None, (conditions.find(job.status.conditions, "Ready") for job in proving))
+    return max((rollout.canary.since, *(each.last_transition_time for each in ready))) + PROVING_SECONDS
+
+
+def with_obstacle(rollout: TierRollout, message: str, now: float) -> TierRollout:
+    if not message or not rollout.is_active or rollout.halt is not None:
+        return updated(rollout, obstacle=None)
+    since = now if rollout.obstacle is None else rollout.obstacle.since
+    return updated(rollout, obstacle=TierObstacle(message=message, since=since))
+
+
+def after_action(
+    rollout: TierRollout, action: Action, moved: Sequence[Job], view: RolloutView, now: float
+) -> TierRollout:
+    """Record an action that has just entered its phase. `moved` holds its jobs."""
+    is_own = action.reason == "outdated" and action.tier == rollout.tier
+    if not rollout.is_active:
+        return rollout
+    if action.phase == "launching":
+        launched = (action.launch.node,) if is_own and action.launch and rollout.version == REMOVED else ()
+        return updated(rollout, instances=(*rollout.instances, *launched))
+    if is_own and action.is_refused:
+        return with_obstacle(rollout, f"{action.message}; the launch will be retried", now)
+    if is_own and action.phase in ("moving", "done"):
+        rollout = updated(rollout, obstacle=None, replaced=rollout.replaced + (action.phase == "done"))
+    if action.phase == "moving" or rollout.halt is not None:
+        return rollout
+    if action.phase == "failed" and (target := next(_new_targets(rollout, action, view), None)):
+        return updated(rollout, halt=TierHalt(reason="Stuck", node=target, message=action.message), obstacle=None)
+    arrived = {job.uid: node for job in moved if (node := job.status.node or "") in rollout.instances}
+    if rollout.phase != "canary" or rollout.canary is not None or not arrived:
+        return rollout
+    canary = Canary(nodes=tuple(sorted(set(arrived.values()))), jobs=tuple(sorted(arrived)), since=now)
+    return updated(rollout, canary=canary)
+
+
+def _new_targets(rollout: TierRollout, action: Action, view: RolloutView) -> Iterator[str]:
+    """A move that fails because its target has gone silent or was reclaimed says nothing about the settings."""
+    for name in (move.node for move in action.moves if move.node in rollout.instances):
+        if (node := view.instances.get(name)) is not None and node.status.phase == "running":
+            yield name
+
+
+def find_hold(rollouts: Sequence[TierRollout], action: Action) -> TierRollout | None:
+    """Return the halted or proving rollout that the action would continue, or whose settings it would spread."""
+    targets = {move.node for move in action.moves}
+    for rollout in (each for each in rollouts if each.halt is not None or each.canary is not None):
+        is_own = action.reason == "outdated" and action.tier == rollout.tier
+        if is_own and not action.moves and action.launch is None and action.node in rollout.abandoned:
+            continue  # its failing jobs may need the headroom
+        if (
+            is_own
+            or (action.launch and action.launch.tier == rollout.tier)
+            or not targets.isdisjoint(rollout.instances)
+        ):
+            return rollout
+    return None
+
+
+def promoted(rollout: TierRollout, now: float) -> TierRollout:
+    """Skip the canary, and whatever has failed so far. Another job's crash halts the rollout again."""
+    ignored = tuple(sorted({*rollout.ignored, *rollout.instances}))
+    return updated(rollout, phase="rolling", canary=None, halt=None, obstacle=None, promoted_at=now, ignored=ignored)

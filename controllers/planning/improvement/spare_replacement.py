@@ -1,0 +1,34 @@
+"""Plans the replacement of an outdated spare, which stays available until its successor has joined."""
+
+from __future__ import annotations
+
+from rmctl.controllers.fleet.improvement import plan_launch
+from rmctl.controllers.kinds.spare_pool.refill import LaunchObstacle, next_spare
+from rmctl.controllers.planning.improvement.survey import Survey, price_of
+from rmctl.controllers.scheduling.provisioner import node_name
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool_improvement import Action, PlannedLaunch
+from rmctl.resources.kinds.spare_pool import SparePool
+from rmctl.resources.quantities import format_price
+
+
+def replace_spare(survey: Survey, node: Node) -> Action | str:
+    """Return the action, or why there is none. The successor has the spare pool's current type."""
+    pool, why = survey.pool, survey.outdated[node.name]
+    if problem := survey.check_source(node.name) or survey.check_edge(node.name, terminates=True):
+        return f"{why}, but {problem}"
+    if (tier := pool.spec.elastic_tier) is None:
+        return f"{why}, but the pool has no elastic tier for its spares"
+    spares = survey.reader.by_name(SparePool, pool.name)
+    instance_type = (node.spec.instance_type or "") if spares is None else spares.spec.shape.instance_type
+    size = sum(each.tier == tier.name for each in survey.view.pool(pool.name))
+    if isinstance(obstacle := next_spare(survey.provisioner, tier, instance_type, size), LaunchObstacle):
+        return f"the spare's replacement cannot be launched: {obstacle.message}"
+    name = node_name(tier.name, f"{pool.uid} {survey.state.started}")
+    launch = PlannedLaunch(node=name, tier=tier.name, instance_type=instance_type, is_spare=True)
+    machine = plan_launch(launch, survey.provisioner)
+    assert machine is not None
+    saving = round(price_of(node) - (machine.price or 0.0), 6)
+    gain = f", {'saves' if saving > 0 else 'adds'} {format_price(abs(saving))}" if saving else ""
+    summary = f"replace the spare {node.name} with {machine.describe()}{gain} ({why})"
+    return Action(reason="outdated", node=node.name, summary=summary, launch=launch, saving_per_hour=saving)

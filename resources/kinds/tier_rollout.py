@@ -1,0 +1,101 @@
+"""The progress of replacing a tier's outdated instances, as recorded in its pool's status."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from rmctl.resources.model import Frozen, Instant
+
+PROVING_SECONDS = 300.0
+
+
+class LastGoodSettings(Frozen):
+    """The settings of the instances that a rollout replaces."""
+
+    instance: dict[str, Any]
+    """The `spec.instance` of the newest of them."""
+    shapes: tuple[dict[str, Any], ...] = ()
+    """Their instance types."""
+    zones: tuple[str, ...] = ()
+    """Their zones."""
+    region: str | None = None
+    """Their region."""
+    problem: str = ""
+    """Why the provider no longer launches them."""
+
+
+class Canary(Frozen):
+    """The first jobs that have moved to an instance with the new settings."""
+
+    nodes: tuple[str, ...]
+    """The instances that they moved to."""
+    jobs: tuple[str, ...]
+    """The jobs' UIDs."""
+    since: Instant
+    """When they arrived."""
+
+
+class TierHalt(Frozen):
+    """Why a tier has stopped replacing its instances. It lasts until the tier changes, or until `rmctl promote`."""
+
+    reason: Literal["Failed", "Stuck", "TimedOut"]
+    """`Failed`: a job has crashed on a new instance. `Stuck`: a job could not move there. `TimedOut`: the instance did
+    not join, or a job did not stay ready."""
+    node: str
+    """The new instance."""
+    message: str
+    """What happened, with the job's or the provider's error."""
+
+
+class TierObstacle(Frozen):
+    """What keeps a tier from replacing its next instance."""
+
+    message: str
+    """The obstacle, and what would help."""
+    since: Instant
+    """When the rollout first met an obstacle after its last progress."""
+
+
+class TierRollout(Frozen):
+    """The latest rollout of one tier."""
+
+    tier: str
+    """The name of the tier."""
+    version: str
+    """A fingerprint of the launch settings that are being rolled out."""
+    since: Instant
+    """When the rollout began."""
+    phase: Literal["canary", "rolling", "idle"]
+    """`canary`: the new settings have yet to keep jobs ready for five minutes. `rolling`: the spares and the other
+    instances are being replaced. `idle`: the rollout is complete."""
+    outdated: int = 0
+    """The number of instances that remain to be replaced."""
+    replaced: int = 0
+    """The number of instances that have been replaced."""
+    last_good: LastGoodSettings | None = None
+    """The settings to launch while the rollout is halted. Unset if the current ones are known to be good."""
+    instances: tuple[str, ...] = ()
+    """The instances with the new settings, on which a crash halts the rollout."""
+    canary: Canary | None = None
+    """The jobs that are proving the new settings."""
+    halt: TierHalt | None = None
+    """Why the rollout has halted."""
+    obstacle: TierObstacle | None = None
+    """What the rollout is waiting for. After five minutes, the pool is `Stalled`."""
+    promoted_at: Instant | None = None
+    """When `rmctl promote` last continued the rollout."""
+    ignored: tuple[str, ...] = ()
+    """What cannot halt the rollout: entries that crashed on old instances, and whatever `rmctl promote` skipped."""
+    abandoned: tuple[str, ...] = ()
+    """The instances of an earlier rollout that was undone or had halted. They are replaced first."""
+    retried: tuple[str, ...] = ()
+    """The UIDs of the jobs that had failed on those instances, and were given another attempt."""
+
+    @property
+    def is_active(self) -> bool:
+        return self.phase != "idle"
+
+    @property
+    def fallback(self) -> LastGoodSettings | None:
+        """The settings that launches use instead of the tier's."""
+        return self.last_good if self.halt and self.last_good and not self.last_good.problem else None
