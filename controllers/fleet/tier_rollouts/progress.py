@@ -9,7 +9,6 @@ from rmctl.controllers.cloud.outdated import find_difference, settings_of
 from rmctl.controllers.fleet.tier_rollouts.view import REMOVED, RolloutView, rollouts_of
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.resources import conditions
-from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job
@@ -140,11 +139,8 @@ def _follow_crashes(rollout: TierRollout, view: RolloutView, _now: float) -> Tie
             ignored.add(_entry_of(job))
         elif last.at >= rollout.since and _entry_of(job) not in ignored:
             error = last.reason or f"{exit_status(last.code, last.signal)} after {format_duration(last.ran_seconds)}"
-            logs = quoted("why", job.ref)
-            halt = TierHalt(
-                reason="Failed", node=last.node, message=f"{job.ref} crashed on {last.node}: {error} ({logs})"
-            )
-            return updated(rollout, halt=halt)
+            message = f"{job.ref} crashed on {last.node}: {error}"
+            return updated(rollout, halt=TierHalt(reason="Failed", node=last.node, message=message))
     return updated(rollout, ignored=tuple(sorted(ignored)))
 
 

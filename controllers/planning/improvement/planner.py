@@ -156,7 +156,9 @@ class Planner:
             return first.message
         if not own or any(each.node in self._survey.resting for each in own):
             return ""
-        return f"{_describe_blocked(own, is_named=True)}. See {quoted('why', Ref('node', own[0].node))}"
+        node = own[0].node
+        drain = quoted("drain", node, "--move-volumes" if self._survey.reader.volumes_on(node) else "")
+        return f"{_describe_blocked(own, is_named=True)}. To replace it yourself, run {drain}"
 
     def _find_data(self, action: Action) -> str:
         """This scans all jobs, so only the best actions are checked."""

@@ -1,0 +1,359 @@
+"""The rollout of a tier's new settings, with all controllers, scripted agents and the local EC2 server."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.api.http.operations.promotion import promote
+from rmctl.api.http.operations.undo import UndoRequest, undo_all
+from rmctl.api.http.queries import WriteOptions
+from rmctl.api.http.services import Caller
+from rmctl.controllers.fleet import drains
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper
+from rmctl.resources.durations import HOUR
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.store import resources
+from rmctl.store.specs import generations
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.elastic_fleet import FIXED, SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet, ref_of
+
+POOL = "pool/local"
+GOOD, BAD, FIXED_IMAGE = "ami-12c6146b", "ami-03cf127a", "ami-1e749f67"
+LARGE = {**SMALL, "instanceType": "c6i.xlarge", "totalCapacity": 4, "totalCores": 4, "pricePerHour": 0.17}
+
+
+class Stage:
+    """A pool with `outdated`, whose planner runs at its own pace. Jobs crash wherever `lifetime` says so."""
+
+    def __init__(self, fleet: ElasticFleet) -> None:
+        self.fleet = fleet
+        self.lifetime: Callable[[str, str], float | None] = lambda image, _job: 30 if image == BAD else None
+        self.sweeper = ImprovementSweeper(fleet.store, fleet.clock, fleet.manager.fleet)
+        patient = {"silentSeconds": 1e6, "lostSeconds": 2e6}
+        fleet.apply(POOL, {"tiers": [FIXED], "disconnect": patient, "disruption": {"improve": ["outdated"]}})
+        self.set_tier(GOOD)
+
+    def apply(self, **fields: Any) -> None:
+        def write(tx: Any) -> None:
+            pool = resources.get(tx, ref_of(POOL))
+            generations.close(tx, pool)
+            generations.record(tx, resources.replace(tx, pool, document=pool.document | fields), "ana")
+
+        self.fleet.write(write)
+
+    def set_tier(self, image: str, **fields: Any) -> None:
+        self.apply(tiers=[FIXED, tier("cloud", image, **fields)])
+
+    def run(self, name: str, vcpu: float = 2, *, requirements: Any = None, **fields: Any) -> None:
+        requirements = {"requiredCapacity": vcpu, **(requirements or {})}
+        entry = a_job_entry(requirements=requirements, **{"migrationStrategy": "overlap", **fields})
+        self.fleet.apply(f"bundle/{name}", a_bundle(entry))
+        self.fleet.advance(12, step=11)
+
+    def play(self, seconds: float, step: float = 15, until: Callable[[], object] = lambda: False) -> None:
+        end = self.fleet.clock.time + seconds
+        while self.fleet.clock.time < end and not until():
+            self.sweeper.step()
+            self.fleet.advance(step, step=step)
+            self._crash()
+
+    def _crash(self) -> None:
+        for agent in [agent for agent in self.fleet.agents.values() if agent.machine is not None]:
+            for row in [row for row in agent.instances.values() if row.alive and row.started_at]:
+                ran, limit = self.fleet.clock.time - row.started_at, self.lifetime(agent.machine.request.image, row.job)
+                if limit is not None and ran >= limit:
+                    agent.report(row.id, state="exited", code=3, cause="exited", ran_seconds=limit)
+        self.fleet.write(lambda _tx: None)
+
+    def undo(self) -> None:
+        self.fleet.write(lambda tx: undo_all(tx, [UndoRequest(ref_of(POOL))], WriteOptions("rmctl"), Caller("ana")))
+
+    def promote(self) -> str:
+        outcome = self.fleet.store.write(lambda tx: promote(tx, ref_of(POOL), "ana"))["outcome"]
+        self.fleet.advance(1)
+        return outcome
+
+    def protect(self, bundle: str, seconds: float | None) -> None:
+        until = {} if seconds is None else {PROTECTED_UNTIL: rfc3339(int(self.fleet.clock.time + seconds))}
+        ref = ref_of(f"bundle/{bundle}")
+        self.fleet.write(lambda tx: resources.replace(tx, resources.get(tx, ref), annotations=until))
+
+    @property
+    def state(self) -> Any:
+        return self.fleet.get(POOL).status.improvement
+
+    @property
+    def stall(self) -> Any:
+        return self.fleet.condition(POOL, "Stalled")
+
+    @property
+    def images(self) -> list[str]:
+        images = (each.request.image for each in self.fleet.cloud.live_instances)
+        return sorted(images, key=[GOOD, BAD, FIXED_IMAGE].index)
+
+    def launches_of(self, image: str) -> int:
+        return sum(each.request.image == image for each in self.fleet.cloud.instances.values())
+
+    def is_complete(self) -> bool:
+        return all(rollout.phase == "idle" for rollout in self.state.rollouts) and self.fleet.is_running()
+
+    def halt(self, **entry: Any) -> None:
+        self.run("web", **{"count": 3, **entry})
+        self.set_tier(BAD)
+        self.play(200, until=lambda: self.stall)
+
+
+def tier(name: str, image: str, **fields: Any) -> Any:
+    return a_tier(name, machine={"image": image, "containers": True}, **fields)
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
+
+
+@pytest.fixture
+def stage(tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
+    with elastic_fleet(tmp_path, clouds) as fleet:
+        yield Stage(fleet)
+
+
+def test_the_first_instance_proves_itself_and_then_the_spare_and_the_rest_follow(stage: Stage) -> None:
+    shape = {"instanceType": "m5.large", "region": "eu-central-1"}
+    stage.run("web", count=2)
+    stage.fleet.apply("spare-pool/local", {"pool": "local", "targetCount": 1, "shape": shape})
+    stage.play(30)
+    stage.set_tier(FIXED_IMAGE)
+    stage.play(300, step=20)
+    assert (stage.images, stage.stall) == ([GOOD, GOOD, FIXED_IMAGE], None)
+    facts = {fact.label: fact.text for fact in stage.fleet.why(POOL).facts}
+    assert facts["Rollout"].startswith("1 of 3 instances replaced; waiting until the jobs on cloud-")
+    stage.play(200, until=lambda: stage.is_complete() or not stage.fleet.get("spare-pool/local").status.ready)
+    assert (stage.images, stage.launches_of(FIXED_IMAGE)) == ([FIXED_IMAGE] * 3, 3)
+    assert [action.summary.split()[0] for action in reversed(stage.state.history)] == ["drain", "replace", "drain"]
+    assert (stage.fleet.condition("spare-pool/local")[0], stage.promote()) == ("AtTarget", "unchanged")
+
+
+def test_a_crash_halts_the_rollout_alerts_and_makes_launches_use_the_last_good_image(stage: Stage) -> None:
+    stage.halt()
+    (node,) = stage.state.rollouts[0].instances
+    reason, message = stage.stall
+    assert (reason, stage.fleet.condition(POOL)[0]) == ("RolloutFailed", "RolloutFailed")
+    assert message.endswith(
+        f"crashed on {node}: exit 3 after 30s. New instances use its last good settings. Apply a fix, roll back with "
+        "`rmctl undo pool/local`, or continue anyway with `rmctl promote pool/local`"
+    )
+    with stage.fleet.store.read() as tx:
+        problems = FleetReader(tx, stage.fleet.manager.fleet, 0.0).problems(None)
+    assert ("pool/local", "Stalled") in [(str(problem.ref), problem.condition) for problem in problems]
+    stage.set_tier(BAD, candidateInstanceTypes=[SMALL, LARGE], maxNodes=9)
+    stage.fleet.restart_server()
+    stage.sweeper = ImprovementSweeper(stage.fleet.store, stage.fleet.clock, stage.fleet.manager.fleet)
+    stage.run("large", 4)
+    stage.play(600, step=100)
+    assert (stage.launches_of(BAD), stage.stall[0], stage.fleet.condition("bundle/large")[0]) == (
+        1,
+        "RolloutFailed",
+        "AllRunning",
+    )
+    stage.undo()
+    spec = stage.fleet.get(POOL).spec.tier("cloud")
+    assert (spec.machine.image, spec.max_nodes, stage.stall) == (GOOD, 9, None)
+
+
+def test_launches_use_the_current_image_if_the_last_good_one_is_rejected(stage: Stage) -> None:
+    stage.halt()
+    stage.lifetime = lambda _image, _job: None
+    stage.play(60)
+    stage.fleet.cloud.refused_types["eu-central-1", "m5.large"] = "INVALID"
+    stage.run("other", count=2)
+    stage.fleet.cloud.refused_types.clear()
+    stage.play(400, step=50, until=stage.fleet.is_running)
+    assert (stage.fleet.is_running(), stage.launches_of(BAD) > 1) == (True, True)
+    assert "New instances use its current settings, because the last good ones failed: " in stage.stall[1]
+
+
+@pytest.mark.parametrize("wait_seconds", [0, 2 * HOUR], ids=["at once", "after its instance is gone"])
+def test_an_undo_brings_back_a_job_that_was_dropped_on_the_bad_instance(stage: Stage, wait_seconds: float) -> None:
+    stage.halt(count=2, requirements={"maxRestartsPerHour": 0})
+    assert sorted(job.status.phase for job in stage.fleet.list("job")) == ["dropped", "running"]
+    stage.play(wait_seconds, step=HOUR / 2)
+    stage.undo()
+    stage.play(120, until=stage.is_complete)
+    assert (stage.fleet.is_running(), stage.images, stage.stall) == (True, [GOOD] * 2, None)
+
+
+def test_an_undo_moves_crashing_jobs_even_after_the_rollout_and_without_headroom(stage: Stage) -> None:
+    stage.lifetime = lambda _image, _job: None
+    stage.run("web")
+    stage.set_tier(BAD)
+    stage.play(400, step=40)
+    stage.set_tier(BAD, maxNodes=1)
+    stage.lifetime = lambda image, _job: 10 if image == BAD else None
+    stage.play(60)
+    assert (stage.images, stage.stall) == ([BAD], None)
+    stage.set_tier(GOOD, maxNodes=1)
+    stage.play(200, until=stage.is_complete)
+    assert (stage.fleet.is_running(), stage.images) == (True, [GOOD])
+
+
+def test_a_fix_that_crashes_too_halts_again_and_keeps_the_last_good_image(stage: Stage) -> None:
+    stage.lifetime = lambda image, _job: None if image == GOOD else 30
+    stage.halt()
+    stage.set_tier(FIXED_IMAGE)
+    assert stage.stall is None
+    stage.play(300, until=lambda: stage.stall)
+    assert stage.stall[0] == "RolloutFailed"
+    stage.undo()
+    stage.play(400, until=stage.is_complete)
+    assert (set(stage.images), stage.fleet.is_running()) == ({GOOD}, True)
+
+
+def test_promote_continues_a_halted_rollout(stage: Stage) -> None:
+    stage.halt(count=2)
+    stage.lifetime = lambda _image, _job: None
+    assert (stage.promote(), stage.stall) == ("promoted", None)
+    stage.play(300, until=stage.is_complete)
+    assert (set(stage.images), stage.stall) == ({BAD}, None)
+
+
+def test_a_job_that_was_already_crashing_and_a_failed_batch_job_halt_nothing(stage: Stage) -> None:
+    stage.lifetime = lambda _image, _job: None
+    stage.run("flaky", 1)
+    stage.run("steady", 0.5)
+    stage.fleet.exit("job/flaky/primary/web", 1)
+    stage.play(30)
+    stage.set_tier(BAD)
+    stage.play(100, until=lambda: stage.state.rollouts[0].canary)
+    stage.run("batch", 0.5, runToCompletion=True)
+    for job in ("flaky", "batch"):
+        assert stage.fleet.get(f"job/{job}/primary/web").status.node in stage.state.rollouts[0].instances
+        stage.fleet.exit(f"job/{job}/primary/web", 1)
+    assert stage.stall is None
+    stage.fleet.exit("job/steady/primary/web", 1)
+    assert stage.stall[0] == "RolloutFailed"
+
+
+def test_a_halt_in_one_tier_does_not_stop_another(stage: Stage) -> None:
+    other = {"candidateInstanceTypes": [LARGE], "zones": [ZONES[1]]}
+    stage.apply(tiers=[tier("a", GOOD), tier("b", GOOD, **other)])
+    stage.run("small", count=2)
+    stage.run("large", 4, count=2)
+    stage.apply(tiers=[tier("a", BAD), tier("b", FIXED_IMAGE, **other)])
+    stage.play(560, step=20)
+    assert [(each.tier, each.phase, bool(each.halt)) for each in stage.state.rollouts] == [
+        ("a", "canary", True),
+        ("b", "idle", False),
+    ]
+    stage.undo()
+    assert [each.machine.image for each in stage.fleet.get(POOL).spec.tiers] == [GOOD, FIXED_IMAGE]
+
+
+def test_a_shortage_is_reported_with_the_providers_error_and_retried(stage: Stage) -> None:
+    stage.run("web")
+    stage.fleet.cloud.full.add(ZONES[0])
+    stage.set_tier(FIXED_IMAGE)
+    stage.play(800, step=40)
+    assert (stage.stall[0], "InsufficientInstanceCapacity" in stage.stall[1]) == ("UpdateBlocked", True)
+    assert {"InsufficientInstanceCapacity" in action.message for action in stage.state.history} == {True}
+    assert len(stage.state.history) > 2
+    stage.fleet.cloud.full.clear()
+    stage.play(300, step=20, until=lambda: stage.images == [FIXED_IMAGE])
+    assert (stage.images, stage.stall) == ([FIXED_IMAGE], None)
+
+
+def test_a_short_job_does_not_cancel_a_replacement_but_an_uncordon_does(stage: Stage) -> None:
+    stage.run("web", 1)
+    (old,) = (node.name for node in stage.fleet.list("node"))
+    stage.set_tier(FIXED_IMAGE)
+    stage.sweeper.step()
+    assert stage.fleet.condition(f"node/{old}", "Schedulable")[1].endswith("being replaced (pool/local)")
+    stage.run("short", 0.5, runToCompletion=True)
+    stage.play(30)
+    assert ([action.phase for action in stage.state.history], stage.images) == (["done"], [FIXED_IMAGE])
+    stage.fleet.exit("job/short/primary/web", 0)
+    stage.play(HOUR, step=HOUR)
+    stage.set_tier(BAD)
+    stage.sweeper.step()
+    node = stage.state.current.node
+    stage.fleet.write(lambda tx: drains.reopen(tx, node, "uncordoned"))
+    assert (stage.state.history[0].message, stage.state.cordoned) == (f"{node} was uncordoned", ())
+
+
+def test_the_next_action_waits_for_a_refused_termination(stage: Stage) -> None:
+    stage.run("web", count=3)
+    stage.fleet.cloud.termination_refusal = "PROTECTED"
+    stage.set_tier(FIXED_IMAGE)
+    stage.promote()
+    stage.play(30, step=1, until=lambda: stage.state.history)
+    stage.sweeper.step()
+    stage.play(400, step=50)
+    assert (len(stage.state.history), "OperationNotPermitted" in stage.stall[1]) == (1, True)
+    stage.fleet.cloud.termination_refusal = None
+    stage.play(900, step=30, until=stage.is_complete)
+    assert (stage.images, stage.stall) == ([FIXED_IMAGE] * 3, None)
+
+
+def test_a_short_window_wakes_the_planner_and_is_no_stall(stage: Stage) -> None:
+    stage.run("web")
+    minute = (int(stage.fleet.clock.time) // 60 + 7) % 60
+    stage.apply(disruption={"improve": ["outdated"], "windows": [{"cron": f"{minute} * * * *", "durationSeconds": 90}]})
+    stage.set_tier(FIXED_IMAGE)
+    stage.play(345)
+    assert (stage.images, stage.stall) == ([GOOD], None)
+    stage.play(150)
+    assert stage.images == [FIXED_IMAGE]
+
+
+@pytest.mark.parametrize("is_cleared", [False, True])
+def test_a_protection_stalls_the_rollout_and_its_end_wakes_the_planner(stage: Stage, is_cleared: bool) -> None:
+    stage.run("web")
+    stage.protect("web", HOUR if is_cleared else 390)
+    stage.set_tier(FIXED_IMAGE)
+    stage.play(360, step=40)
+    assert (stage.stall[0], "`rmctl protect bundle/web --clear`" in stage.stall[1]) == ("UpdateBlocked", True)
+    if is_cleared:
+        stage.protect("web", None)
+    stage.play(90)
+    assert (stage.images, stage.stall) == ([FIXED_IMAGE], None)
+
+
+@pytest.mark.parametrize(
+    ("entry", "fields", "advice"),
+    [
+        ({}, {"maxNodes": 1}, "raise maxNodes to 2"),
+        ({"migrationStrategy": "stopThenStart"}, {}, "set `movable: true`"),
+        ({"image": "db:1", "container": {"volumes": {"/data": "data"}}}, {}, " --move-volumes`"),
+    ],
+    ids=["headroom", "not movable", "volume"],
+)
+def test_a_stall_says_what_would_help(stage: Stage, entry: Any, fields: Any, advice: str) -> None:
+    stage.run("web", **entry)
+    stage.set_tier(FIXED_IMAGE, **fields)
+    stage.play(200, step=100)
+    assert stage.stall is None
+    stage.play(200, step=100)
+    assert advice in stage.stall[1]
+    stage.apply(disruption={})
+    assert (stage.stall, stage.fleet.condition(POOL)[0]) == (None, "HasCapacity")
+
+
+def test_an_old_spare_is_replaced_and_one_of_a_removed_type_stalls(stage: Stage) -> None:
+    stage.set_tier(GOOD, maxAgeHours=24)
+    shape = {"instanceType": "m5.large", "region": "eu-central-1"}
+    stage.fleet.apply("spare-pool/local", {"pool": "local", "targetCount": 1, "shape": shape})
+    stage.play(30)
+    stage.play(25 * HOUR, step=25 * HOUR)
+    stage.play(60)
+    assert (stage.launches_of(GOOD), [node.is_spare for node in stage.fleet.list("node")]) == (2, [True])
+    stage.set_tier(GOOD, candidateInstanceTypes=[LARGE])
+    stage.play(400, step=100)
+    assert "tier cloud no longer offers m5.large: change shape.instanceType" in stage.stall[1]
