@@ -42,7 +42,7 @@ def is_specified_by(good: LastGoodSettings, tier: Tier, image: str = "") -> bool
     own = updated(instance, machine=machine, launch_mode=tier.launch_mode, root_volume=tier.root_volume)
     has_places = _has_zones(good, tier) and set(instance.machine.subnets) <= set(machine.subnets)
     has_types = all(has_type(tier, shape.instance_type) for shape in _shapes(good))
-    return settings_of(own) == settings_of(instance) and has_types and has_places and tier.region == good.region
+    return settings_of(own) == settings_of(instance) and has_types and has_places and tier.region in (None, good.region)
 
 
 def substitute(pool: Pool, supply: Supply) -> tuple[Pool, Supply]:

@@ -17,6 +17,7 @@ from rmctl.controllers.runtime.decision import Apply, Change, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.workloads.disruption import Request, find_own_wait, is_available
+from rmctl.controllers.workloads.maintenance_windows import next_opening
 from rmctl.controllers.workloads.stop_time import longest_stop
 from rmctl.placement import NodeView, Provision
 from rmctl.resources.durations import HOUR
@@ -82,6 +83,7 @@ class Step(NamedTuple):
     action: Action | None
     changes: tuple[Change, ...] = ()
     children: tuple[Apply, ...] = ()
+    checks: tuple[float, ...] = ()
 
 
 def _pool_of_drain(tx: Tx, drain: Drain) -> list[Ref]:
@@ -110,11 +112,12 @@ def observe(pool: Pool, reader: FleetReader) -> ImprovementView:
         return ImprovementView(findings, rollouts=rollouts)
     jobs = {move: reader.find(job_ref(move.job, move.project)) for move in action.moves}
     migrations = [_migration_ref(pool, move) for move in action.moves if action.reason == "separate"]
+    targets = [move.node for move in action.moves] + ([action.launch.node] if action.launch else [])
     return ImprovementView(
         findings,
         action,
         jobs={move: job for move, job in jobs.items() if isinstance(job, Job)},
-        nodes={name: reader.fleet().node(name) for name in (action.node, *(move.node for move in action.moves))},
+        nodes={name: reader.fleet().node(name) for name in (action.node, *targets)},
         launched=reader.by_name(Node, action.launch.node) if action.launch else None,
         provisioner=reader.provisioner(pool) if action.launch else None,
         drain=reader.by_name(Drain, action.node),
@@ -147,7 +150,7 @@ def decide(pool: Pool, view: ImprovementView, facts: Facts) -> Outcome:
         children=step.children,
         events=(*events, *report.events(before.rollouts, rollouts)),
         enqueue=tuple(Ref("node", name) for name in sorted(cordoned.symmetric_difference(before.cordoned))),
-        checks=tuple(report.next_checks(rollouts, view.rollouts, now)),
+        checks=(*step.checks, *report.next_checks(rollouts, view.rollouts, now)),
     )
 
 
@@ -179,7 +182,7 @@ def _advance(pool: Pool, view: ImprovementView, rollouts: Sequence[TierRollout],
         return step
     problem = _find_change(pool, action, view) if held is None else report.describe_hold(held)
     if action.phase == "launching":
-        return _follow_launch(pool, action, view, problem)
+        return _follow_launch(pool, action, view, problem, facts.now)
     if problem or facts.excluded:
         return Step(None)
     if action.launch is None or view.provisioner is None:
@@ -219,15 +222,15 @@ def _find_change(pool: Pool, action: Action, view: ImprovementView) -> str:
     if is_cordoned and source is not None and BEING_REPLACED not in source.no_schedule:
         return f"{action.node} was uncordoned"
     if action.launch is not None and action.launch.is_spare:
-        is_taken = view.launched is not None and bool(view.launched.status.jobs)
-        if is_taken or view.source is None or not view.source.is_spare:
+        successor = view.nodes.get(action.launch.node)
+        if (successor is not None and successor.in_use) or view.source is None or not view.source.is_spare:
             return "the spare or its replacement has received a job"
     if action.terminates and source is not None and len(source.owners) > len(action.moves):
         return f"{action.node} has received another job"
     return ""
 
 
-def _follow_launch(pool: Pool, action: Action, view: ImprovementView, problem: str) -> Step:
+def _follow_launch(pool: Pool, action: Action, view: ImprovementView, problem: str, now: float) -> Step:
     node = view.launched
     failure = "its node was removed" if node is None else node.status.machine and node.status.machine.problem
     if node is None or failure:
@@ -241,7 +244,12 @@ def _follow_launch(pool: Pool, action: Action, view: ImprovementView, problem: s
         return Step(updated(action, phase="failed", message=message, is_refused=is_refused))
     if problem:
         return _abandon(action, view, "cancelled", problem)
-    return _move(pool, action, view) if node.status.phase == "running" else Step(action)
+    if node.status.phase != "running":
+        return Step(action)
+    opening = next_opening(pool.spec.disruption.windows, now)
+    if opening is not None and opening <= now + pool.spec.lead_seconds:  # it was launched ahead of a short window
+        return Step(action, checks=(opening - now,))
+    return _move(pool, action, view)
 
 
 def _find_backoff(action: Action, view: ImprovementView) -> LaunchBackoff | None:

@@ -221,6 +221,7 @@ def test_promote_continues_a_halted_rollout(stage: Stage) -> None:
     stage.halt(count=2)
     stage.lifetime = lambda _image, _job: None
     assert (stage.promote(), stage.stall) == ("promoted", None)
+    stage.play(HOUR, step=HOUR)  # the job that has moved stays for an hour
     stage.play(300, until=stage.is_complete)
     assert (set(stage.images), stage.stall) == ({BAD}, None)
 
@@ -229,6 +230,7 @@ def test_a_job_that_was_already_crashing_and_a_failed_batch_job_halt_nothing(sta
     stage.lifetime = lambda _image, _job: None
     stage.run("flaky", 1)
     stage.run("steady", 0.5)
+    stage.set_tier(GOOD, maxNodes=1)
     stage.fleet.exit("job/flaky/primary/web", 1)
     stage.play(30)
     stage.set_tier(BAD)

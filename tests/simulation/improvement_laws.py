@@ -40,8 +40,8 @@ class ImprovementLaws(Laws):
         super().__init__(world)
         self._pool: Pool | None = None
         self._nodes: dict[str, Node] = {}
-        self._migrations: dict[str, Migration] = {}
-        self._is_load_constant = False
+        self.migrations: dict[str, Migration] = {}
+        self.is_load_constant = False
         self._unjudged: tuple[Action, tuple[float, ...]] | None = None
         """The latest action under constant load, and the score when it started."""
 
@@ -62,7 +62,7 @@ class ImprovementLaws(Laws):
                     self._unjudged = self._unjudged if self._state.history[0].phase == "done" else None
                 if self._state.started > before.started:
                     self._check_start(before)
-                if self._state.started > before.started and self._state.current and self._is_load_constant:
+                if self._state.started > before.started and self._state.current and self.is_load_constant:
                     self._judge_last_action()
                     self._unjudged = self._state.current, self._score(without=self._state.current)
             case ResourceWritten(resource=Job() as job, before=Job() as before):
@@ -75,7 +75,7 @@ class ImprovementLaws(Laws):
                 del self._nodes[node.name]
             case ResourceWritten(resource=Migration() as migration) if migration.spec.target_node_id:
                 is_planned = IMPROVES_LABEL in migration.labels or DRAIN_LABEL in migration.labels
-                if is_planned and self._migrations.setdefault(migration.name, migration) is migration:
+                if is_planned and self.migrations.setdefault(migration.name, migration) is migration:
                     self._check_move(self.world.watcher.jobs[migration.labels[JOB_UID_LABEL]], migration)
                 if is_planned and migration.status.target_node not in (None, migration.spec.target_node_id):
                     self.world.fail(f"{migration.ref} goes to {migration.status.target_node} instead of its target")
@@ -107,7 +107,7 @@ class ImprovementLaws(Laws):
         """A protection also holds off a move that was requested earlier, unless that has already begun."""
         permit, move = job.status.disruption, job.status.move
         is_new = before.status.disruption is None and permit is not None and permit.cause == "move"
-        if not is_new or move is None or move.migration not in self._migrations:
+        if not is_new or move is None or move.migration not in self.migrations:
             return
         if job.status.protection is not None and self.world.watcher.drains.forced_share_elapsed(move.source_node) < 0:
             self.world.fail(f"the planner disrupts {job.ref}, which is protected")
@@ -124,7 +124,7 @@ class ImprovementLaws(Laws):
         """Let one hour pass at a time, since a job moves at most once per hour, until an hour has no action."""
         world = self.world
         is_steady = not any(always_exits(job.spec) and job.status.phase != "completed" for job in self._jobs())
-        self._is_load_constant = is_steady
+        self.is_load_constant = is_steady
         for _ in range(MAX_HOURS):
             started, survived = self._state.started, self._survives()
             world.scheduler.offset += HOUR + 1

@@ -7,7 +7,7 @@ from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING
 
-from tests.simulation import improvement_mix
+from tests.simulation import improvement_mix, tier_rollout_laws
 from tests.simulation.features import register
 from tests.simulation.hardware import LARGE, SMALL
 from tests.simulation.improvement_mix import REASONS, ImprovementMix
@@ -37,6 +37,7 @@ class PlannerMix(ImprovementMix):
         self.pool["tiers"] += [tier for tier in self.tiers if tier not in self.pool["tiers"]]
         if "priced_change" in self.traits:
             self.finales.append(partial(_change_tiers, self))
+        tier_rollout_laws.draw(self)
 
 
 def _crowded_members(mix: PlannerMix) -> None:

@@ -97,7 +97,8 @@ def _follow(
     for step in (_follow_crashes, _follow_boots, _follow_canary):
         if (rollout := step(rollout, view, now)).halt is not None:
             return updated(rollout, obstacle=None)
-    if outdated or rollout.canary is not None:
+    action = pool.status.improvement and pool.status.improvement.current  # its jobs may yet become the canary
+    if outdated or rollout.canary is not None or (action and action.tier == rollout.tier):
         return rollout
     return updated(rollout, phase="idle", instances=(), ignored=(), retried=(), obstacle=None)
 

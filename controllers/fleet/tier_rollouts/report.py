@@ -79,5 +79,7 @@ def next_checks(rollouts: Sequence[TierRollout], view: RolloutView, now: float) 
     for rollout in rollouts:
         if rollout.canary is not None and rollout.halt is None:
             yield min((proven_at(rollout, view.jobs) or now + POLL_SECONDS) - now, POLL_SECONDS)
+        elif rollout.is_active and rollout.halt is None and not rollout.outdated:
+            yield 1.0  # it completes once its last action has ended
         if rollout.obstacle is not None and now < rollout.obstacle.since + STALL_SECONDS:
             yield rollout.obstacle.since + STALL_SECONDS - now

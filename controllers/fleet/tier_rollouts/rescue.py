@@ -56,8 +56,8 @@ def rescue(previous: TierRollout | None, rollout: TierRollout, view: RolloutView
         down += _dropped_on_terminated_instances(previous, movable, view)
     rollout = updated(rollout, retried=(*rollout.retried, *(job.uid for job in down)))
     failing = [job for job in movable if job in down or _is_failing(job, rollout, now)]
-    empty = [name for name in nodes if not view.instances[name].status.jobs]
-    if not failing or (any(map(is_unschedulable, failing)) and not empty):  # it would have no node at all
+    # A job without any other node may come back, unless an empty instance is about to make way for a new one.
+    if not failing or (any(map(is_unschedulable, failing)) and view.empty.isdisjoint(nodes)):
         nodes = []
     return Rescue(rollout, tuple(nodes), tuple(Requeue(job.ref, job.status.attempt) for job in down))
 

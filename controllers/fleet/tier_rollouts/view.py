@@ -45,6 +45,8 @@ class RolloutView:
     """By UID: the jobs that have crashed, and those that a rollout names. After a tier's change, all of the pool's."""
     pinned: frozenset[str] = frozenset()
     """The abandoned instances with a job that could run nowhere else."""
+    empty: frozenset[str] = frozenset()
+    """The abandoned instances without jobs."""
 
 
 def _pool_in_rollout(tx: Tx, job: Job) -> list[Ref]:
@@ -96,7 +98,8 @@ def observe(pool: Pool, reader: FleetReader) -> RolloutView:
     ]
     suspects = outdated if has_changed else {name for rollout in rollouts for name in rollout.abandoned if jobs}
     pinned = frozenset(name for name in sorted(suspects) if _has_pinned_job(name, reader))
-    return RolloutView(supply, instances, frozenset(outdated), versions, crashes, jobs, pinned)
+    empty = frozenset(name for name in suspects if all(each.service for each in reader.allocations(node=name)))
+    return RolloutView(supply, instances, frozenset(outdated), versions, crashes, jobs, pinned, empty)
 
 
 def _version_of(tier: Tier, supply: Supply) -> str:

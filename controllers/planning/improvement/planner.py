@@ -19,6 +19,7 @@ from rmctl.controllers.planning.sandbox import OUT_OF_TIME, Sandbox
 from rmctl.controllers.planning.survival import Case, SurvivalCheck
 from rmctl.controllers.scheduling.placement_requests import request_for
 from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.maintenance_windows import next_launch, next_opening
 from rmctl.placement import Placed, place
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
@@ -137,7 +138,7 @@ class Planner:
         rollout = survey.rollouts.get(tier)
         if rollout is None or rollout.phase != "canary" or rollout.canary is not None:
             return ""
-        if not any(survey.nodes[name].status.jobs for name in survey.outdated if self._tier_of(name) == tier):
+        if not any(survey.owners_on(name) for name in survey.outdated if self._tier_of(name) == tier):
             return ""
         return f"it is a spare, and waits for an instance with jobs, or for {quoted('promote', self._pool.ref)}"
 
@@ -174,8 +175,8 @@ class Planner:
             )
         if (rollout := progress.find_hold(list(survey.rollouts.values()), action)) is not None:
             return Hold(describe_hold(rollout), is_routine=rollout.halt is None)
-        if self._general_hold is not None:
-            return self._general_hold
+        if (hold := self._general_hold or self._find_window_hold(action)) is not None:
+            return hold
         if action.terminates and (problem := self._find_provider_problem(action)):
             return Hold(problem)
         return self._saving_hold if action.reason in SAVING else None
@@ -227,9 +228,15 @@ class Planner:
             if (drain := survey.reader.by_name(Drain, node.name)) is not None and drain.is_active:
                 survey.awaited.add(drain.ref)
                 return Hold(f"{drain.ref} is in progress", is_routine=True)
-        if (opening := survey.drain_terms(pool.name, pool).next_window) is None:
+        return None
+
+    def _find_window_hold(self, action: Action) -> Hold | None:
+        survey, spec = self._survey, self._pool.spec
+        boot_seconds = spec.lead_seconds if action.launch else 0.0
+        opening = next_opening(spec.disruption.windows, survey.now)
+        if opening is None or (start := next_launch(spec.disruption.windows, survey.now, boot_seconds)) is None:
             return None
-        survey.wake_times.add(opening)
+        survey.wake_times.add(start)
         return Hold(f"the next maintenance window opens at {moment(opening)}", is_routine=True)
 
     def _rehearse(self, action: Action) -> str:

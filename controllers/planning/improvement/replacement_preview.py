@@ -10,6 +10,7 @@ from rmctl.controllers.planning.improvement.planner import Planner
 from rmctl.controllers.planning.improvement.survey import REST_SECONDS, Survey
 from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
+from rmctl.controllers.workloads.maintenance_windows import next_launch
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
@@ -70,7 +71,9 @@ class ReplacementPreview:
         sandbox.skip_to(sandbox.clock.time + seconds)
         survey = self._survey()
         if seconds and (opening := survey.drain_terms(self._pool, survey.pool).next_window) is not None:
-            sandbox.skip_to(opening)
+            spec = survey.pool.spec
+            launch_at = next_launch(spec.disruption.windows, survey.now, spec.lead_seconds)
+            sandbox.skip_to(opening if launch_at is None else launch_at)
         sandbox.enqueue(sandbox.write(list_timed))
         sandbox.settle(until=sandbox.clock.time + 1 if seconds else math.inf)  # a short window must not pass
 
