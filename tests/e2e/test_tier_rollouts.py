@@ -221,7 +221,8 @@ def test_promote_continues_a_halted_rollout(stage: Stage) -> None:
     stage.halt(count=2)
     stage.lifetime = lambda _image, _job: None
     assert (stage.promote(), stage.stall) == ("promoted", None)
-    stage.play(HOUR, step=HOUR)  # the job that has moved stays for an hour
+    stage.play(60)
+    stage.play(HOUR, step=HOUR)  # the restarted job has taken the next replacement, so that one's source is resting
     stage.play(300, until=stage.is_complete)
     assert (set(stage.images), stage.stall) == ({BAD}, None)
 
@@ -310,7 +311,7 @@ def test_a_short_window_wakes_the_planner_and_is_no_stall(stage: Stage) -> None:
     stage.apply(disruption={"improve": ["outdated"], "windows": [{"cron": f"{minute} * * * *", "durationSeconds": 90}]})
     stage.set_tier(FIXED_IMAGE)
     stage.play(345)
-    assert (stage.images, stage.stall) == ([GOOD], None)
+    assert (stage.state.current.phase, stage.fleet.list("migration"), stage.stall) == ("launching", (), None)
     stage.play(150)
     assert stage.images == [FIXED_IMAGE]
 

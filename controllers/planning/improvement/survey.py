@@ -217,6 +217,8 @@ class Survey:
         self, node: str, refs: Sequence[Ref], *, may_restart: bool = False, quiet_seconds: float = 0
     ) -> list[Job] | str:
         """Return the jobs if all of them may leave the node now, and otherwise the first obstacle."""
+        if node in self.abandoned:  # a failing job leaves by itself, which may empty the node
+            self.awaited.update(refs)
         if problem := self.check_source(node):
             return problem
         if self.nodes[node].is_spare:
