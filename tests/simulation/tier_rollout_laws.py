@@ -42,11 +42,16 @@ def draw(mix: ImprovementMix) -> None:
 @register(TRAITS, 0.4)
 def bad_image(mix: ImprovementMix) -> None:
     """Every job crashes on the new image, some time after it has become ready. Then the change is reverted."""
-    world, good, lifetime = mix.world, _pool(mix).document["tiers"], mix.pick(8.0, 25.0)
+    world, good, lifetime = mix.world, _pool(mix).document["tiers"], mix.pick(8.0, 40.0, 40.0)
     mix.laws.is_load_constant = False
+    for _ in range(2):  # each needs an instance of its own, so free capacity cannot hide a second replacement
+        mix.add_bundle(mix.late, 3, migrationStrategy="overlap")
+        mix.apply_manifest(*list(mix.late.items())[-1])
+    world.disturb(IDLE_SECONDS)
+    world.scheduler.sleep(IDLE_SECONDS)
     _set_images(mix, BAD)
     given: dict[str, set[str]] = defaultdict(set)
-    for _ in range(int(lifetime) + 25):
+    for _ in range(int(lifetime) + 20):
         world.disturb()
         world.scheduler.sleep(1.0)
         bad = {each.tags[NODE_TAG] for each in mix.cloud.live_instances if each.request.image.startswith(BAD)}
