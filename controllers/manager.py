@@ -18,7 +18,7 @@ from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.reconcile_loop import MAX_RECONCILES_PER_TX, ReconcileLoop
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
-from rmctl.store import effects, nodes, pauses, queue
+from rmctl.store import effects, nodes, pauses, queue, resources
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.capacity import unheard
 from rmctl.store.cluster import servers
@@ -122,6 +122,7 @@ class Manager:
 
 def _take_over(tx: Tx, *, dry: bool) -> None:
     """Expire old claims and await every node's agent afresh, unless other servers are running."""
+    resources.ensure_indexed(tx)
     servers.expire_overdue(tx)
     if all(server.id == tx.server for server in servers.list_live(tx)):
         queue.expire_all(tx)

@@ -38,13 +38,8 @@ def context_of(request: Request, fleet: FleetView, tier: TierPolicy, plugins: Se
             group_reason = f"the job must run with {spoken(owner)} on {nodes[0]}"
         group.update(nodes)
     peers = request.peers - {request.owner} if request.same_zone != "off" else ()
-    zones = []
-    for owner in sorted(peers):
-        peer_nodes = (fleet.node(name) for name in fleet.nodes_of(owner))
-        peer_zones = frozenset(node.zone for node in peer_nodes if node is not None)
-        if peer_zones:
-            zones.append((owner, peer_zones))
-    near = frozenset(zone for _, peer_zones in zones for zone in peer_zones if zone)
+    zones = [(owner, peer_zones) for owner in sorted(peers) if (peer_zones := fleet.zones_of(owner))]
+    near = frozenset({zone for _, peer_zones in zones for zone in peer_zones if zone})
     return PlanContext(
         tier,
         frozenset(group) if group_reason else None,

@@ -162,6 +162,11 @@ class FleetView:
         """Return the sorted names of the nodes on which this owner has a claim."""
         return tuple(sorted(self._owners.get(owner, _NO_NODES)))
 
+    def zones_of(self, owner: str) -> frozenset[str]:
+        """Return the zones of the nodes on which this owner has a claim."""
+        nodes = filter(None, map(self.node, self._owners.get(owner, _NO_NODES)))
+        return frozenset({node.zone for node in nodes})
+
     def claims_of(self, owner: str) -> list[Claim]:
         """Return the owner's claims, by node."""
         held = (self._claims_by_node.get(name, _NO_CLAIMS) for name in self.nodes_of(owner))

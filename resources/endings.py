@@ -29,6 +29,8 @@ def ending_of(job: Job | Mapping[str, Any]) -> Ending | None:
 
     A job that is still stopping after a cancellation has not ended, and neither has a cron job between two runs.
     """
+    if not isinstance(job, Mapping) and job.status.phase not in ENDED_PHASES:
+        return None
     facts = _read_document(job) if isinstance(job, Mapping) else _read_model(job)
     if facts.phase not in ENDED_PHASES:
         return None

@@ -41,12 +41,14 @@ def whole_milliseconds(seconds: float) -> float:
 
 def earliest(times: Iterable[float | None]) -> float | None:
     """Return the earliest time, ignoring None values, or None if there are no times."""
-    return min((at for at in times if at is not None), default=None)
+    known = [at for at in times if at is not None]
+    return min(known) if known else None
 
 
 def latest(times: Iterable[float | None]) -> float | None:
     """Return the latest time, ignoring None values, or None if there are no times."""
-    return max((at for at in times if at is not None), default=None)
+    known = [at for at in times if at is not None]
+    return max(known) if known else None
 
 
 def next_after(now: float, times: Iterable[float | None]) -> float | None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache, cached_property
+from functools import cache, cached_property, partial, update_wrapper
 from operator import is_
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, Generic, TypeVar, TypeVarTuple
 
 T = TypeVar("T")
+V = TypeVar("V")
 Arguments = TypeVarTuple("Arguments")
 
 
@@ -30,6 +32,28 @@ def _is_plain(cls: type) -> bool:
     members = [member for base in cls.__mro__ for member in vars(base).values()]
     derives = hasattr(cls, "__post_init__") or any(isinstance(member, cached_property) for member in members)
     return not derives and "__slots__" not in vars(cls)
+
+
+class IdentityCache(Generic[V, T]):
+    """Memoizes a pure function of one frozen value, for as long as that value exists. Use it as a decorator.
+
+    The value need not be hashable. The result must not refer to it, or neither is ever freed.
+    """
+
+    def __init__(self, function: Callable[[V], T]) -> None:
+        self._function = function
+        self._entries: dict[int, tuple[T, weakref.ref[V]]] = {}
+        update_wrapper(self, function)
+
+    def __call__(self, value: V) -> T:
+        entry = self._entries.get(id(value))
+        return self.put(value, self._function(value)) if entry is None else entry[0]
+
+    def put(self, value: V, result: T) -> T:
+        """Store a result that the caller already knows."""
+        key = id(value)
+        self._entries[key] = result, weakref.ref(value, partial(self._entries.pop, key))
+        return result
 
 
 def cache_last(function: Callable[[*Arguments], T]) -> Callable[[*Arguments], T]:

@@ -58,7 +58,10 @@ def append(tx: Tx, type_: ChangeType, ref: Ref, uid: str, document: Document | s
             "document": document if isinstance(document, str) else canonical(document),
         },
     )
-    tx.notify(RevisionAdded(revision))
+    if (announced := tx.scratch.get(RevisionAdded)) is None:
+        tx.notify(tx.scratch.setdefault(RevisionAdded, RevisionAdded(revision)))
+    else:
+        announced.revision = revision  # listeners need only the newest, and none has seen this one yet
     return revision
 
 

@@ -104,7 +104,7 @@ def add(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
     Raises TooLarge for a payload over 64 KiB.
     """
     titles = TITLES.peek(tx, uid)
-    if titles is not None and all(title[1:] != (event.type, event.message) for title in titles):
+    if titles is not None and event.message not in [title.message for title in titles if title.type == event.type]:
         return add_new(tx, ref, uid, event)
     values = {"u": uid, "t": event.type, "s": event.severity, "m": event.message, "keep": _retention_limit(event)}
     summary = tx.execute(_summary_audit if event.type == AUDIT else _summary, values).first()
@@ -151,7 +151,7 @@ def add_new(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
         "revision": revision,
     }
     if event.message.isprintable():  # the database may alter unprintable characters
-        TITLES.put(tx, _insert, values, Title(number, event.type, event.message), _tags(event))
+        TITLES.append(tx, _insert, values, Title(number, event.type, event.message), _tags(event))
     else:
         tx.defer(_insert, values, _tags(event))
     tx.notify(EventRecorded(ref, event.type))

@@ -47,8 +47,8 @@ def find_pause(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, str] | None:
     """If the resource, its owner or its group is paused, return the paused resource and the reason."""
     if PAUSED in resource.annotations:
         return resource.ref, resource.annotations[PAUSED]
-    groups = (Ref(kind, name) for kind in GROUPS if isinstance(name := getattr(resource.spec, kind, None), str))
-    keys: list[Ref | str] = [*groups] if resource.owner is None else [resource.owner, *groups]
+    keys: list[Ref | str] = [] if resource.owner is None else [resource.owner]
+    keys += [Ref(kind, name) for kind in GROUPS if isinstance(name := getattr(resource.spec, kind, None), str)]
     for key in keys:
         annotated = _annotations_of(tx, key)
         if annotated is not None and PAUSED in annotated[1]:

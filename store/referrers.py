@@ -1,11 +1,7 @@
-"""Finds the resources whose specs refer to a given resource, as declared by `Kind.references`.
-
-One request may write thousands of referenced resources, so each project is scanned only once per write function.
-"""
+"""Finds the resources whose specs refer to a given resource, as declared by `Kind.references`."""
 
 from __future__ import annotations
 
-import json
 from collections import defaultdict
 from dataclasses import dataclass, field
 
@@ -13,44 +9,56 @@ from sqlalchemy import bindparam, or_, select
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
-from rmctl.resources.registry import KINDS
 from rmctl.store.db.statements import prepared
-from rmctl.store.db.tables import resources as table
+from rmctl.store.db.tables import labels, resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.resource_rows import verified
+from rmctl.store.spec_index import REFERENCE_PREFIX, REFERENCES, referring_to, target_of
 
-REFERENCES = {kind.name: kind.references for kind in KINDS if kind.references is not None}
-_candidates = prepared(
-    select(table).where(
-        or_(*(table.c.kind == kind for kind in REFERENCES)),
-        or_(table.c.project == bindparam("p"), table.c.project == ""),
+MAX_LOOKUPS = 8
+"""A write function that asks about more targets reads all of a project's references, since it may ask thousands."""
+ALL_KEYS = REFERENCE_PREFIX, f"{REFERENCE_PREFIX}\U0010ffff"
+_references = prepared(
+    select(resources.c.kind, resources.c.name, resources.c.project, labels.c.key, labels.c.value)
+    .join(labels, labels.c.uid == resources.c.uid)
+    .where(
+        or_(*(labels.c.kind == kind for kind in REFERENCES)),
+        labels.c.key.between(bindparam("first"), bindparam("last")),
+        or_(labels.c.value == bindparam("project"), labels.c.value == ""),
     )
 )
 
 
 @dataclass
-class _Index:
+class _Known:
+    """The references that a write function has read or written. A draft's writes are not in the database."""
+
     referrers: defaultdict[Ref, set[Ref]] = field(default_factory=lambda: defaultdict(set))
-    scanned_projects: set[str] = field(default_factory=set)
+    targets: set[Ref] = field(default_factory=set)
+    projects: set[str] = field(default_factory=set)
 
 
 def find(tx: Tx, target: Ref) -> list[Ref]:
     """Return the referrers, sorted. May include resources that the caller has since removed or pointed elsewhere."""
-    index = _index(tx)
-    if target.project not in index.scanned_projects:
-        index.scanned_projects.add(target.project)
-        for row in tx.execute(_candidates, {"p": target.project}).all():
-            record(tx, Ref(row.kind, row.name, row.project), json.loads(verified(row).spec))
-    return sorted({*index.referrers.get(target, ()), *index.referrers.get(Ref(target.kind, target.name), ())})
+    known = _known(tx)
+    if target not in known.targets and target.project not in known.projects:
+        if len(known.targets) < MAX_LOOKUPS:
+            known.targets.add(target)
+            first = last = referring_to(target)[0]
+        else:
+            known.projects.add(target.project)
+            first, last = ALL_KEYS
+        for row in tx.execute(_references, {"first": first, "last": last, "project": target.project}).all():
+            known.referrers[target_of((row.key, row.value))].add(Ref(row.kind, row.name, row.project))
+    return sorted({*known.referrers.get(target, ()), *known.referrers.get(Ref(target.kind, target.name), ())})
 
 
 def record(tx: Tx, ref: Ref, spec: Document) -> None:
-    """Index a resource's references. Call this after every spec change."""
+    """Note a resource's references. Call this after every spec change."""
     if ref.kind in REFERENCES:
         for target in REFERENCES[ref.kind](ref, spec):
-            _index(tx).referrers[target].add(ref)
+            _known(tx).referrers[target].add(ref)
 
 
-def _index(tx: Tx) -> _Index:
-    index: _Index = tx.scratch.get(_Index) or tx.scratch.setdefault(_Index, _Index())
-    return index
+def _known(tx: Tx) -> _Known:
+    known: _Known = tx.scratch.get(_Known) or tx.scratch.setdefault(_Known, _Known())
+    return known

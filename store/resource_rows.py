@@ -24,6 +24,7 @@ from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import changes, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt, TooLarge
+from rmctl.store.spec_index import hidden_labels
 from rmctl.store.specs.texts import document_in_log, spec_for_log
 
 MAX_DOCUMENT_BYTES = 1024 * 1024
@@ -182,7 +183,7 @@ def resource_of(row: Any, earlier: AnyResource | None = None) -> AnyResource:
     )
 
 
-RESOURCES = CachedResources(parse=resource_of, serialize=row_of)
+RESOURCES = CachedResources(parse=resource_of, serialize=row_of, hidden_labels=hidden_labels)
 
 
 def cached(parse: Callable[[Any, str], T]) -> Callable[[Any, str], T]:

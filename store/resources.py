@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
-from sqlalchemy import bindparam, exists, func, or_, select
+from sqlalchemy import bindparam, exists, func, select
 
 from rmctl.resources import conditions, registry
 from rmctl.resources.canonical_json import Document, canonical
@@ -14,7 +14,9 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.resource import KEY_ANNOTATION, Spec, Status, Unchanged
 from rmctl.resources.values import changed
-from rmctl.store import changes, effects, events, queue, referrers
+from rmctl.store import changes, effects, events, queue, referrers, spec_index
+from rmctl.store.db import meta
+from rmctl.store.db.cached_resources import BY_LABEL
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.tables import workflow_runs as runs_table
@@ -40,7 +42,7 @@ R = TypeVar("R", bound=AnyResource)
 _all = select(table).where(table.c.kind == bindparam("k")).order_by(table.c.project, table.c.name)
 _all_of_kind = prepared(_all, key=["kind"])
 _all_in_project = prepared(_all.where(table.c.project == bindparam("p")))
-_with_fields = prepared(_all.where(or_(table.c.spec.like(bindparam("a")), table.c.spec.like(bindparam("b")))))
+_with_field = prepared(_all.where(table.c.spec.like(bindparam("pattern"))))
 _pending = prepared(
     _all.where(
         func.json_extract(table.c.status, "$.phase") == "pending",
@@ -54,6 +56,7 @@ _version = prepared(select(table.c.resource_version).where(table.c.uid == bindpa
 _has_active_runs = prepared(
     select(exists().where(runs_table.c.uid == bindparam("u"), runs_table.c.completed_at.is_(None)))
 )
+INDEX_VERSION = "specIndex"
 KEY_PREFIX = "x-"
 """The name prefix for resources whose key is not a valid name."""
 
@@ -64,6 +67,7 @@ preload = RESOURCES.preload
 assume_missing = RESOURCES.assume_missing
 children = RESOURCES.children
 stored_kinds = RESOURCES.kinds
+is_label_unused = RESOURCES.is_label_unused
 
 
 def get(tx: Tx, ref: Ref) -> AnyResource:
@@ -89,9 +93,9 @@ def list_all(tx: Tx, kind: str, project: str | None = None) -> tuple[AnyResource
     return with_drafted(tx, kind, stored, lambda resource: project in (None, resource.project))
 
 
-def list_with_fields(tx: Tx, kind: str, first: str, second: str) -> tuple[AnyResource, ...]:
-    """Return at least the resources whose spec has one of two fields at any depth, without loading most others."""
-    rows = tx.execute(_with_fields, {"k": kind, "a": f'%"{first}":%', "b": f'%"{second}":%'})
+def list_with_field(tx: Tx, kind: str, field: str) -> tuple[AnyResource, ...]:
+    """Return at least the resources whose spec has a field at any depth, without loading most others."""
+    rows = tx.execute(_with_field, {"k": kind, "pattern": f'%"{field}":%'})
     return with_drafted(tx, kind, RESOURCES.load_all(tx, rows), lambda _: True)
 
 
@@ -107,6 +111,25 @@ def labelled(tx: Tx, kind: str, key: str, value: str, project: str | None = None
         return ()
     matches = with_drafted(tx, kind, matches, lambda resource: resource.labels.get(key) == value)
     return tuple(r for r in matches if project is None or r.project == project)
+
+
+def indexed(tx: Tx, kind: str, label: spec_index.Label) -> tuple[AnyResource, ...]:
+    """Return the resources of a kind that have this hidden label, ordered by name."""
+    key, value = label
+    rows = tx.execute(BY_LABEL, {"k": kind, "l": key, "v": value}) if RESOURCES.may_have_kind(tx, kind) else ()
+    stored = RESOURCES.load_all(tx, rows)
+    return with_drafted(tx, kind, stored, lambda resource: spec_index.hidden_labels(resource).get(key) == value)
+
+
+def ensure_indexed(tx: Tx) -> None:
+    """Write the hidden labels of the resources that an earlier release has stored. Corrupt rows are skipped."""
+    if meta.find(tx, INDEX_VERSION) != spec_index.VERSION:
+        tx.corrupt_rows, outer = {}, tx.corrupt_rows
+        stored = [resource for kind in spec_index.INDEXED_KINDS for resource in list_all(tx, kind)]
+        tx.corrupt_rows = outer
+        for resource in stored:
+            RESOURCES.rewrite_labels(tx, resource)
+        meta.put(tx, INDEX_VERSION, spec_index.VERSION)
 
 
 def create(
@@ -231,7 +254,8 @@ def replace_status(
 
 def _stamped(tx: Tx, resource: AnyResource, status: Status | Unchanged | None) -> Status:
     status = status_to_store(resource, status)
-    reported = [conditions.within_project(each, resource.project) for each in status.conditions]
+    project = resource.project
+    reported = [conditions.within_project(each, project) if each.cause else each for each in status.conditions]
     merged = conditions.merge(resource.status.conditions, reported, generation=resource.generation, now=tx.now)
     return status.model_copy(update={"observed_generation": resource.generation, "conditions": merged})
 
@@ -248,8 +272,8 @@ def status_to_store(resource: AnyResource, status: Status | Unchanged | None) ->
 
 
 def _allowed_finalizers(resource: AnyResource, finalizers: tuple[str, ...]) -> tuple[str, ...]:
-    names = dict.fromkeys(finalizers)
-    return tuple(name for name in names if not resource.deleting or name in resource.finalizers)
+    names = tuple(dict.fromkeys(finalizers))
+    return tuple(filter(resource.finalizers.__contains__, names)) if resource.deleting else names
 
 
 def check(tx: Tx, resource: AnyResource) -> None:

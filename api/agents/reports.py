@@ -23,6 +23,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.route import HTTP
+from rmctl.resources.kinds.template import Template
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, LogTail
 from rmctl.resources.records.copies import CopyReport
@@ -93,6 +94,9 @@ class AgentFacts:
         self._unresponsive: set[str] = set()
         self._old_nodes: set[str] = set()
         """The nodes that must not be told to forget a job that may have had volumes."""
+        self._needed_images = frozenset[str]()
+        self._image_changes = 0
+        """Counts the writes after which an image may no longer be needed."""
         self._strays: dict[str, tuple[Instance, ...]] = {}
         self._samples: deque[tuple[str, bytes]] = deque()
         self.watched = WatchedNodes(store)
@@ -203,16 +207,16 @@ class AgentFacts:
     def find_unneeded_images(self, references: tuple[str, ...]) -> tuple[str, ...]:
         """Return the references and bare digests that no job or template uses.
 
-        Templates are included because their images are pre-pulled on spare nodes.
+        Nodes keep offering the images that jobs elsewhere need, so the last scan may say that an image is needed.
+        That it is not needed is always read from the store.
         """
+        if not _without_needed(references, self._needed_images):
+            return ()
+        changes = self._image_changes
         with self._store.read() as tx:
-            needed = {image for template in resources.list_all(tx, "template") for image in template.spec.all_images}
-            for job in resources.list_all(tx, "job"):
-                images = (job.spec.image, *job.spec.images)
-                needed |= {short_reference(image) for image in images if image} | {job.status.image_digest}
-        return tuple(
-            reference for reference in references if not needed & {reference, digest_of(reference) or reference}
-        )
+            needed = _list_needed_images(tx)
+        self._needed_images = needed if changes == self._image_changes else frozenset()
+        return _without_needed(references, needed)
 
     def find_stale_directories(self, node: str, directories: Sequence[JobDirectory]) -> tuple[JobDirectory, ...]:
         """Return the directories that belong to deleted jobs."""
@@ -233,18 +237,45 @@ class AgentFacts:
         for written in notifications_of(notifications, ResourceWritten):
             if isinstance(written.resource, Node):
                 self._track_unresponsive(written.resource)
+            elif written.before is not None and not _images_of(written.before) <= _images_of(written.resource):
+                self._forget_needed_images()
         for deleted in notifications_of(notifications, ResourceDeleted):
             ref = deleted.resource.ref
+            if _images_of(deleted.resource):
+                self._forget_needed_images()
             for node in self._job_directories.remove(deleted.resource.uid):
                 had_volumes = isinstance(deleted.resource, Job) and deleted.resource.status.volumes
                 if not (had_volumes and node in self._old_nodes):
                     self._forget(node, JobDirectory(ref.project, ref.name, deleted.resource.uid))
+
+    def _forget_needed_images(self) -> None:
+        self._image_changes += 1
+        self._needed_images = frozenset()
 
     def _track_unresponsive(self, node: Resource[Any, Any]) -> None:
         if node.status.phase in UNRESPONSIVE_PHASES:
             self._unresponsive.add(node.name)
         else:
             self._unresponsive.discard(node.name)
+
+
+def _list_needed_images(tx: Tx) -> frozenset[str]:
+    users = (*resources.list_all(tx, "template"), *resources.list_all(tx, "job"))
+    return frozenset[str]().union(*map(_images_of, users))
+
+
+def _images_of(resource: Resource[Any, Any]) -> set[str]:
+    """Templates are included because their images are pre-pulled on spare nodes."""
+    if isinstance(resource, Template):
+        return set(resource.spec.all_images)
+    if not isinstance(resource, Job) or not (resource.spec.image or resource.spec.images):
+        return set()
+    references = filter(None, (resource.spec.image, *resource.spec.images))
+    return {*map(short_reference, references), *filter(None, [resource.status.image_digest])}
+
+
+def _without_needed(references: Sequence[str], needed: frozenset[str]) -> tuple[str, ...]:
+    return tuple(each for each in references if needed.isdisjoint((each, digest_of(each) or each)))
 
 
 def _retry_effects(tx: Tx, node: str) -> None:

@@ -157,8 +157,19 @@ class TakeSlot:
 
 
 @dataclass(frozen=True)
+class PassTurn:
+    """Enqueue the next job in the queue for a move slot, if fewer than `limit` jobs are moving."""
+
+    slot: MoveSlot
+    limit: int
+
+    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+        move_slots.pass_turn(tx, self.slot, self.limit)
+
+
+@dataclass(frozen=True)
 class FreeSlot:
-    """Release a job's move slot and enqueue the jobs that are waiting for one. Idempotent."""
+    """Release a job's move slot and enqueue the first job that is waiting for one. Idempotent."""
 
     uid: str
 

@@ -23,6 +23,8 @@ from rmctl.store.store import Store
 
 MIN_CHECK_SECONDS, MAX_CHECK_SECONDS = 0.05, 1.0
 
+RESOURCE_CHANGES = (ResourceWritten, ResourceDeleted)
+
 
 class WatchedNodes:
     """The jobs with failover on each node, kept up to date from the store's commits. Safe to read from any thread."""
@@ -41,7 +43,7 @@ class WatchedNodes:
 
     def _on_commit(self, notifications: Sequence[object]) -> None:
         for each in notifications:
-            if isinstance(each, ResourceWritten | ResourceDeleted) and FAILOVER_LABEL in each.resource.labels:
+            if isinstance(each, RESOURCE_CHANGES) and FAILOVER_LABEL in each.resource.labels:
                 self._put(each.resource, exists=isinstance(each, ResourceWritten))
 
     def _put(self, job: object, *, exists: bool) -> None:

@@ -224,8 +224,8 @@ class FleetReader(Reader):
         return sorted(unbooked, key=lambda reservation: reservation.name)
 
     def move_slots(self, job: Job) -> Sequence[MoveSlot]:
-        """Return the move slots that jobs in this job's pool or bundle are holding or waiting for."""
-        return move_slots.list_related(self._tx, job.spec.pool, job.project, job.spec.bundle)
+        """Return the move slots that are taken in the job's pool, and its own place in their queue."""
+        return move_slots.list_taken_or_own(self._tx, job.spec.pool, job.uid)
 
     def preempting(self, pool: str) -> Sequence[Reservation]:
         """Return the pool's reservations that are preempting others, oldest first."""

@@ -18,7 +18,7 @@ from rmctl.resources.names import Ref, job_ref, to_wire_name
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.floating import Rank, unit_name
 from rmctl.resources.records.messages import abridged
-from rmctl.store import listing, queue, resources
+from rmctl.store import listing, queue, resources, spec_index
 from rmctl.store.db.transaction import Tx
 
 MAX_NAMED_NODES = 5
@@ -27,14 +27,14 @@ CHALLENGES = "acme"
 """The key under which a proxy confirms the thumbprint that it answers challenges with."""
 
 
-def list_claiming_bundles(tx: Tx) -> dict[Ref, BundleSpec]:
-    """Return the bundles that may have a route or an address. This scans the stored specs."""
-    bundles = resources.list_with_fields(tx, "bundle", "routes", "address")
+def list_claiming_bundles(tx: Tx, label: spec_index.Label = spec_index.HAS_CLAIMS) -> dict[Ref, BundleSpec]:
+    """Return the bundles that have a route or an address, ordered by project and name."""
+    bundles = sorted(resources.indexed(tx, "bundle", label), key=lambda bundle: (bundle.project, bundle.name))
     return {bundle.ref: bundle.spec for bundle in bundles if isinstance(bundle, Bundle) and not bundle.deleting}
 
 
-def list_claims(tx: Tx) -> Mapping[Claim, Sequence[Ref]]:
-    return claims_of(list_claiming_bundles(tx))
+def list_claimants(tx: Tx, claim: Claim) -> list[Ref]:
+    return list(list_claiming_bundles(tx, spec_index.claiming(claim)))
 
 
 def claims_of(bundles: Mapping[Ref, BundleSpec]) -> Mapping[Claim, Sequence[Ref]]:
@@ -56,10 +56,14 @@ def enqueue_addresses(tx: Tx, ranks: Iterable[Rank]) -> None:
             queue.enqueue(tx, user)
 
 
-def enqueue_routes(tx: Tx, hosts: Collection[str]) -> None:
-    for route in listing.list_refs(tx, "route") if hosts else ():
-        if route.name in hosts:
-            queue.enqueue(tx, route)
+def enqueue_routes(tx: Tx, names: Collection[str]) -> None:
+    for route in routes_named(tx, names):
+        queue.enqueue(tx, route)
+
+
+def routes_named(tx: Tx, names: Collection[str]) -> list[Ref]:
+    """Return the routes of all projects that have one of these names, including corrupt ones."""
+    return [ref for name in sorted(names) for ref in listing.list_refs(tx, "route", spec_index.named(name))]
 
 
 def find_edge(reader: Reader) -> Edge | None:
@@ -219,7 +223,5 @@ def revisions_in(table: Document) -> dict[str, str]:
 
 def secret_changed(tx: Tx, project: str, name: str) -> None:
     """Enqueue the routes that take their certificate or their users from this secret."""
-    for route in resources.list_all(tx, "route"):
-        sources = filter(None, (route.spec.certificate, route.spec.basic_auth))
-        if route.project == project and any(source.secret == name for source in sources):
-            queue.enqueue(tx, route.ref)
+    for route in listing.list_refs(tx, "route", spec_index.using_secret(project, name)):
+        queue.enqueue(tx, route)

@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar, get_args
 from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
-from rmctl.store import listing, queue, referrers
+from rmctl.store import listing, queue, referrers, resources
 from rmctl.store.db.transaction import Tx, Write
 from rmctl.store.maintenance import removal
 
@@ -36,6 +36,10 @@ class Watches(Generic[R]):
     on: tuple[Write, ...] = get_args(Write)
     when: Callable[[R, R], bool] | None = None
     """Filters updates, given the resource before and after. Creations and removals always pass."""
+    needs_label: str | None = None
+    """A label that every affected job has, with the value `true`. Until one has it, the watch costs almost nothing."""
+    narrowed: Callable[[Tx, R, R], Iterable[Ref]] | None = None
+    """Replaces `keys` for updates, if the resource before and after shows that only some of them are affected."""
     debounce_seconds: Callable[[Tx, Ref], float] = lambda _tx, _key: 0.0
     """How long a key may wait, so that one reconcile covers several writes."""
 
@@ -101,8 +105,14 @@ class ControllerWatches:
         elif isinstance(resource, Defined) and resource.deleting and before is not None and not before.deleting:
             removal.cancel_runs(tx, resource)
         for watcher, watch in self._watches.get((type(resource), write), ()):
+            if watch.needs_label is not None and resources.is_label_unused(tx, "job", watch.needs_label, "true"):
+                continue
             if watch.when is None or before is None or watch.when(before, resource):
-                for ref in listing.list_refs(tx, watcher) if watch.keys is None else watch.keys(tx, resource):
+                if watch.narrowed is not None and before is not None:
+                    keys = watch.narrowed(tx, before, resource)
+                else:
+                    keys = listing.list_refs(tx, watcher) if watch.keys is None else watch.keys(tx, resource)
+                for ref in keys:
                     queue.enqueue(tx, ref, tx.now + watch.debounce_seconds(tx, ref))
 
     def finalizers(self, tx: Tx, resource: AnyResource) -> tuple[str, ...]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from typing import NamedTuple
+from dataclasses import dataclass, replace
+from functools import cached_property
 
 from rmctl.controllers.cloud.instance_description import GPU, planned_shape
 from rmctl.controllers.cloud.instance_types import is_declared
@@ -57,7 +57,8 @@ PRICE_TOLERANCE = 1e-6
 SPARES: Mapping[str, SparePreference] = {"preferSpare": "prefer", "avoidSpare": "avoid", "drop": "any"}
 
 
-class SiblingSpec(NamedTuple):
+@dataclass(frozen=True)
+class SiblingSpec:
     """Another job in the same bundle."""
 
     ref: Ref
@@ -70,9 +71,13 @@ class SiblingSpec(NamedTuple):
         has_completed = job.status.phase == "completed" and job.status.run_fingerprint == run_fingerprint(job.spec)
         return cls(job.ref, job.spec, has_completed)
 
-    @property
+    @cached_property
     def owner(self) -> str:
         return owner_of(self.ref)
+
+    @cached_property
+    def entry(self) -> str:
+        return self.spec.entry
 
 
 def owner_of(ref: Ref) -> str:
@@ -152,10 +157,10 @@ def request_for(
         exclusive=exclusive(spec, group),
         together=_owners(ref, spec, spec.co_locate_with),
         separate=_owners(ref, spec, spec.separate_from),
-        members=frozenset(sibling.owner for sibling in replica if sibling.spec.entry == entry),
+        members=frozenset({sibling.owner for sibling in replica if sibling.entry == entry}),
         forbid=_forbid(spec, siblings, fleet),
         same_zone=spec.same_az,
-        peers=frozenset(sibling.owner for sibling in replica),
+        peers=frozenset({sibling.owner for sibling in replica}),
         images=frozenset(map(short_reference, spec.images)),
         template=spec.template,
         override_reservation=spec.override_reservation,

@@ -150,7 +150,7 @@ def may_disrupt(
 def first_wait(verdicts: Iterable[Proceed | Wait]) -> Wait | None:
     """Return the wait that speaks for a group. `Active` comes last, because it makes the bundle switch."""
     waits = [verdict for verdict in verdicts if isinstance(verdict, Wait)]
-    return min(waits, key=lambda wait: (wait.is_brief, wait.reason == "Active"), default=None)
+    return min(waits, key=lambda wait: (wait.is_brief, wait.reason == "Active")) if waits else None
 
 
 def waived_rules(job: Job, request: Request, budget: Budget) -> frozenset[Rule]:
@@ -197,7 +197,7 @@ def may_preempt(job: Job, priority: int) -> bool:
 def protection_in_force(job: Job, budget: Budget, now: float) -> Protection | None:
     """Return the job's or its bundle's protection, whichever ends later."""
     current = [each for each in (protection_of(job), budget.protection) if each is not None and each.until > now]
-    return max(current, key=lambda protection: protection.until, default=None)
+    return max(current, key=lambda protection: protection.until) if current else None
 
 
 def _is_ahead(member: Job, job: Job) -> bool:

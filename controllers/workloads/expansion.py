@@ -45,6 +45,7 @@ from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.ports import find_overlap
 from rmctl.resources.substitution import OWN_PORT, reference_names
 from rmctl.resources.validation import FieldError, Invalid, parse
+from rmctl.resources.values import IdentityCache
 
 INSTANCE_FINALIZER = "rmctl/instance"
 """Remains on a job until none of its instances can still be running."""
@@ -57,10 +58,6 @@ RUN_KEEP_MIB = 2048
 ENTRY_ONLY_FIELDS = JobEntry.keys_where(lambda use: not use.copied)
 PROCESS_FIELDS = JobSpec.attributes_where(lambda use: use.change == "restart")
 PROCESS_REQUIREMENTS = Requirements.attributes_where(lambda use: use.change == "restart")
-
-MAX_FINGERPRINTS = 4096
-_fingerprints: dict[int, tuple[JobSpec, str]] = {}
-"""Caches run fingerprints by `id(spec)`. Each entry references its frozen spec, so the id cannot be reused."""
 
 
 @dataclass(frozen=True)
@@ -87,7 +84,7 @@ class ExpectedJob:
         if without(document, "historyGeneration") != self.document:
             return None
         spec = self.spec.model_copy(update={"history_generation": document["historyGeneration"]})
-        _cache_fingerprint(spec, run_fingerprint(self.spec))
+        run_fingerprint.put(spec, run_fingerprint(self.spec))
         return spec
 
     @cached_property
@@ -581,16 +578,14 @@ def _chain(spec: BundleSpec, sharing: Sequence[str], start: str, end: str) -> li
     return [start, end]
 
 
+@IdentityCache
 def run_fingerprint(spec: JobSpec) -> str:
     """Return a fingerprint of the fields that restart the instance when they change.
 
     Default values are omitted, so that setting a field to its default, or upgrading to a release that adds a field,
     does not cause a restart.
     """
-    cached = _fingerprints.get(id(spec))
-    if cached is not None and cached[0] is spec:
-        return cached[1]
-    digest = fingerprint(
+    return fingerprint(
         {
             **spec.model_dump(mode="json", include=PROCESS_FIELDS, exclude_defaults=True),
             **({"files": files} if (files := _files_of_run(spec)) else {}),
@@ -599,14 +594,6 @@ def run_fingerprint(spec: JobSpec) -> str:
             ),
         }
     )
-    _cache_fingerprint(spec, digest)
-    return digest
-
-
-def _cache_fingerprint(spec: JobSpec, digest: str) -> None:
-    if len(_fingerprints) >= MAX_FINGERPRINTS:
-        _fingerprints.clear()
-    _fingerprints[id(spec)] = (spec, digest)
 
 
 def _files_of_run(spec: JobSpec) -> Document:

@@ -67,7 +67,7 @@ def find_final_failure(failed: Sequence[Job], jobs: Sequence[Job]) -> Job | None
 
     A job that will be tried again does not, since it may depend on one of them. Neither do the jobs that follow it.
     """
-    may_recover = any(job.is_retried for job in jobs)
+    may_recover = bool(failed) and any(job.is_retried for job in jobs)
     for job in failed:
         is_derived = job.status.verdict is not None and job.status.verdict.reason in DERIVED_VERDICTS
         if not (job.is_retried or (is_derived and may_recover)):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Literal
 
 from rmctl.controllers.workloads.expansion import template_names
@@ -27,7 +27,7 @@ def stage_of(user: Bundle | NodeService, template: Template) -> Stage:
 
 
 def templates_to_enqueue(
-    user: Bundle | NodeService, status: BundleStatus | NodeServiceStatus, templates: Iterable[Template] = ()
+    user: Bundle | NodeService, status: BundleStatus | NodeServiceStatus, templates: Sequence[Template] = ()
 ) -> tuple[Ref, ...]:
     """Return the templates to enqueue when a bundle's or node service's status is replaced by `status`.
 
@@ -35,6 +35,8 @@ def templates_to_enqueue(
     enqueued only by the user that it is waiting for.
     """
     before, project = user.status, user.project or PROJECT
+    if not (before.templates or status.templates or templates):
+        return ()
     stages = {_stage(before), _stage(status)}
     names = {name for name in before.templates if user.deleting or name not in status.templates}
     if len(stages) > 1 or before.templates != status.templates or protection_wait(before) != protection_wait(status):

@@ -70,7 +70,7 @@ def ranked_classes(request: Request, context: PlanContext, ranking: Ranking, ind
         request.images,
         request.forbid[1:],
         request.same_zone,
-        frozenset(zones for _, zones in context.zones),
+        frozenset({zones for _, zones in context.zones}),
         request.want is not None,
         request.lease,
     )

@@ -111,7 +111,7 @@ class RejectionCounter:
         search, exclusion = self.search, self.search.buckets.exclusion
         allies = (name for owner in search.request.allies for name in search.fleet.nodes_of(owner))
         skip = frozenset[str]() if exclusion is None else exclusion.skip
-        special = skip.union(allies, search.context.group or ())
+        special = (skip - search.crowded).union(allies, search.context.group or ())
         choice = self.cascade.special_choice
         return special if choice is None else special.union((choice.node,))
 

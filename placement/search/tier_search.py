@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import merge
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING
 
+from rmctl.placement.amounts import SCALE
 from rmctl.placement.context import PlanContext, context_of
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.index.buckets import ExclusionCheck
 from rmctl.placement.index.pool_index import PoolIndex
 from rmctl.placement.planner import UNKNOWN_TIER, Seed, choose_node, find_nodes, rank_nodes, sort_key
-from rmctl.placement.policy import PoolPolicy, TierPolicy
+from rmctl.placement.policy import LEXICOGRAPHIC, PoolPolicy, TierPolicy
 from rmctl.placement.provisioning import NewMachine, machine_for
 from rmctl.placement.request import Request
 from rmctl.placement.result import Ranked
@@ -39,9 +40,14 @@ class TierSearch:
         self.context = context_of(request, fleet, UNKNOWN_TIER, policy.plugins)
         self.searched: dict[str, PlanContext] = {}
         """The tiers searched so far."""
-        self._ranked: dict[str, list[Ranked]] = {}
+        self._ranked: dict[tuple[str, frozenset[str]], list[Ranked]] = {}
         bucket_index = self.index.bucket_index(request)
         self.special = _special_nodes(request, fleet, self.index)
+        with_siblings = frozenset(chain.from_iterable(map(fleet.nodes_of, request.members)))
+        if not _siblings_only_lower_the_rank(request, policy, self.context):
+            self.special |= with_siblings
+        self.crowded = with_siblings - self.special
+        """The nodes that differ from their bucket only by having a sibling. They are ranked only when needed."""
         requested: tuple[int, ...] = request.asked
         self.booked: WindowQuery | None = None
         """None if no bookings are relevant to the request."""
@@ -53,7 +59,7 @@ class TierSearch:
                 self.special |= bucket_index.calendar.irregular
                 self.booked = WindowQuery(bucket_index.calendar, request)
         ports = () if bucket_index.ports else request.asked_ports
-        exclusion = _exclusion(request, fleet, self.index, self.special, ports, self.context)
+        exclusion = _exclusion(request, fleet, self.index, self.special | self.crowded, ports, self.context)
         self.buckets = BucketSearch(bucket_index, requested, exclusion)
 
     def best(self, tier: TierPolicy, *, compliant: bool) -> Ranked | None:
@@ -82,7 +88,8 @@ class TierSearch:
 
         Setting `only_best` is faster, but the caller may then use only the first node, since others may be missing.
         """
-        special = [entry for entry in self._rank_special(context) if not (compliant and entry.violated)]
+        individual = self.special if context.group is None else context.group
+        special = [entry for entry in self._rank(individual, context) if not (compliant and entry.violated)]
         if context.group is not None:
             return iter(special)
         classes = ranked_classes(self.request, context, self.policy.ranking, self.index)
@@ -92,23 +99,41 @@ class TierSearch:
             streams.append(iter(special))
         if self.booked is not None:
             streams.append(self.booked.ranked(classes, self.buckets, context.tier, compliant=compliant))
-        return merge(*streams, key=sort_key) if len(streams) > 1 else streams[0]
+        ranked = merge(*streams, key=sort_key) if len(streams) > 1 else streams[0]
+        return self._with_crowded(ranked, context, compliant=compliant) if self.crowded else ranked
 
-    def _rank_special(self, context: PlanContext) -> list[Ranked]:
-        """Rank the tier's feasible nodes among those that are checked individually."""
-        names, tier = self.special if context.group is None else context.group, context.tier
-        if names and tier.name not in self._ranked:
-            nodes = find_nodes(names, self.fleet, self.request.pool, tier)
-            self._ranked[tier.name] = rank_nodes(self.request, nodes, context, self.policy.ranking, compliant=False)
-        return self._ranked.get(tier.name, [])
+    def _with_crowded(self, ranked: Iterator[Ranked], context: PlanContext, *, compliant: bool) -> Iterator[Ranked]:
+        """A node with a sibling loses to every node that has the full score for resilience."""
+        full_score = SCALE * sum(weight for _, weight in self.policy.ranking.levels[0])
+        others: Iterator[Ranked] = iter(())
+        for entry in ranked:
+            if entry.key[0] < full_score:
+                others = chain((entry,), ranked)
+                break
+            yield entry
+        crowded = [entry for entry in self._rank(self.crowded, context) if not (compliant and entry.violated)]
+        yield from merge(others, crowded, key=sort_key)
+
+    def _rank(self, names: frozenset[str], context: PlanContext) -> list[Ranked]:
+        """Rank the tier's feasible nodes among these, by checking each of them."""
+        key = context.tier.name, names
+        if names and key not in self._ranked:
+            nodes = find_nodes(names, self.fleet, self.request.pool, context.tier)
+            self._ranked[key] = rank_nodes(self.request, nodes, context, self.policy.ranking, compliant=False)
+        return self._ranked.get(key, [])
 
 
 def _special_nodes(request: Request, fleet: FleetView, index: PoolIndex) -> frozenset[str]:
     """Return the nodes that must be checked individually, because their bucket does not determine the result."""
     time_dependent = index.timed if request.exclusive or request.lease else index.irregular
-    sibling_nodes = (name for owner in request.members for name in fleet.nodes_of(owner))
     ending = () if request.at_once else index.ending
-    return request.forbid.nodes.union(fleet.nodes_of(request.owner), time_dependent, ending, sibling_nodes)
+    return request.forbid.nodes.union(fleet.nodes_of(request.owner), time_dependent, ending)
+
+
+def _siblings_only_lower_the_rank(request: Request, policy: PoolPolicy, context: PlanContext) -> bool:
+    """Return True if resilience is compared first, and a node with a sibling needs no check that its bucket lacks."""
+    is_plain = request.want is None and context.plugins is None and not (request.excluded or request.separate)
+    return is_plain and policy.ranking.levels[:1] == LEXICOGRAPHIC.levels[:1]
 
 
 def _exclusion(

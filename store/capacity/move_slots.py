@@ -2,31 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
-from sqlalchemy import bindparam, delete, func, or_, select
+from sqlalchemy import bindparam, delete, func, or_, select, tuple_
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.names import Ref
 from rmctl.resources.records.move_slot import MoveSlot
-from rmctl.store import queue
+from rmctl.store import pauses, queue, resources
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import move_slots as table
 from rmctl.store.db.transaction import Tx
-from rmctl.store.errors import SlotTaken
+from rmctl.store.errors import Corrupt, SlotTaken
 
-_in_pool_or_bundle = (
-    select(table)
-    .where(
-        or_(
-            table.c.pool == bindparam("pool"),
-            (table.c.project == bindparam("project")) & (table.c.bundle == bindparam("bundle")),
-        )
-    )
-    .order_by(table.c.since, table.c.uid)
-)
-_related = prepared(_in_pool_or_bundle)
-_waiting = prepared(_in_pool_or_bundle.where(table.c.taken == 0))
+FALLBACK_SECONDS = 30.0
+_in_pool = select(table).where(table.c.pool == bindparam("pool")).order_by(table.c.since, table.c.uid)
+_taken_or_own = prepared(_in_pool.where(or_(table.c.taken == 1, table.c.uid == bindparam("uid"))))
+_is_behind = tuple_(table.c.since, table.c.uid) > tuple_(bindparam("since"), bindparam("uid"))
+_next_in_queue = prepared(_in_pool.where(table.c.taken == 0, _is_behind).limit(1))
 _put = insert(table)
 _upsert = prepared(
     _put.on_conflict_do_update(
@@ -44,10 +38,9 @@ _by_uid = prepared(select(table).where(table.c.uid == bindparam("uid")))
 _any = prepared(select(table.c.uid).limit(1))
 
 
-def list_related(tx: Tx, pool: str, project: str, bundle: str) -> tuple[MoveSlot, ...]:
-    """Return the slots that belong to the pool or to the bundle, oldest request first."""
-    values = {"pool": pool, "project": project, "bundle": bundle}
-    return tuple(map(_slot_of, tx.execute(_related, values)))
+def list_taken_or_own(tx: Tx, pool: str, uid: str) -> tuple[MoveSlot, ...]:
+    """Return the pool's taken slots, and this job's place in the queue for one, oldest request first."""
+    return tuple(map(_slot_of, tx.execute(_taken_or_own, {"pool": pool, "uid": uid})))
 
 
 def wait(tx: Tx, slot: MoveSlot) -> None:
@@ -64,14 +57,42 @@ def take(tx: Tx, slot: MoveSlot, max_moving: int) -> None:
 
 
 def free(tx: Tx, uid: str) -> None:
-    """Release a job's slot, and enqueue the jobs that may be waiting for it."""
+    """Release a job's slot, and enqueue the first job in the queue, which takes the slot or passes its turn on."""
     has_slots = tx.execute(_any).first() is not None  # unlike a lookup per job, this is usually cached
     slot = tx.execute(_by_uid, {"uid": uid}).first() if has_slots else None
     if slot is None:
         return
     tx.write(_remove, {"uid": uid})
-    for other in tx.execute(_waiting, {"pool": slot.pool, "project": slot.project, "bundle": slot.bundle}).all():
-        queue.enqueue(tx, _slot_of(other).job)
+    _enqueue_next(tx, slot.pool, since=0.0, uid="")
+
+
+def pass_turn(tx: Tx, slot: MoveSlot, max_moving: int) -> None:
+    """Enqueue the job behind this one in the queue, if a slot is still free."""
+    if tx.execute(_moving, {"pool": slot.pool, "uid": ""}).scalar_one() < max_moving:
+        _enqueue_next(tx, slot.pool, slot.since, slot.uid)
+
+
+def _enqueue_next(tx: Tx, pool: str, since: float, uid: str) -> None:
+    """Enqueue the first job that can use its turn, and the second in case the first is paused or fails just now."""
+    waiters = (job for job in _list_queued(tx, pool, since, uid) if _is_being_reconciled(tx, job))
+    for delay, job in zip((0.0, FALLBACK_SECONDS), waiters, strict=False):
+        queue.enqueue(tx, job, tx.now + delay)
+
+
+def _list_queued(tx: Tx, pool: str, since: float, uid: str) -> Iterator[Ref]:
+    while row := tx.execute(_next_in_queue, {"pool": pool, "since": since, "uid": uid}).first():
+        yield _slot_of(row).job
+        since, uid = row.since, row.uid
+
+
+def _is_being_reconciled(tx: Tx, ref: Ref) -> bool:
+    if (key := queue.find(tx, ref)) is not None and key.errors:
+        return False
+    try:
+        job = resources.find(tx, ref)
+    except Corrupt:
+        return False
+    return job is not None and pauses.find_pause(tx, job) is None
 
 
 def _row(slot: MoveSlot, *, taken: bool, since: float) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from functools import cache
+from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,7 +21,7 @@ def encode(batch: Sequence[object]) -> str:
     texts: dict[str, int] = {}
     entries: list[tuple[str, Any]] = []
     revisions = [notification for notification in batch if isinstance(notification, RevisionAdded)]
-    for notification in (*filter(_should_broadcast, batch), *revisions[-1:]):
+    for notification in (*filter(_should_broadcast, batch), *sorted(revisions, key=attrgetter("revision"))[-1:]):
         match notification:
             case ResourceWritten(resource=resource, before=before):
                 value: Any = [_row(resource, texts), None if before is None else _row(before, texts)]

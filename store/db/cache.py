@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
 from rmctl.resources.names import Ref
@@ -52,6 +52,16 @@ class Cache:
         if resource is not None:
             self._resources.move_to_end(ref)
         return resource
+
+    def find_all(self, refs: Sequence[Ref]) -> tuple[AnyResource, ...] | None:
+        """Return the resources, or None unless all of them are cached."""
+        resources = self._resources
+        try:
+            for ref in refs:
+                resources.move_to_end(ref)
+        except KeyError:
+            return None
+        return tuple(map(resources.__getitem__, refs))
 
     def by_uid(self, uid: str) -> AnyResource | None:
         ref = self._refs.get(uid)

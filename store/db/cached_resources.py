@@ -59,12 +59,13 @@ class CachedResources:
         self,
         parse: Callable[[Any, AnyResource | None], AnyResource],
         serialize: Callable[[AnyResource], dict[str, Any]],
+        hidden_labels: Callable[[AnyResource], dict[str, str]],
     ) -> None:
         """`parse` takes a row and an earlier version of the resource, whose unchanged parts it may reuse.
 
-        `serialize` returns the values of the mutable columns.
+        `serialize` returns the values of the mutable columns. `hidden_labels` must depend only on the spec.
         """
-        self._parse, self._serialize = parse, serialize
+        self._parse, self._serialize, self._hidden_labels = parse, serialize, hidden_labels
 
     def find(self, tx: Tx, ref: Ref) -> AnyResource | None:
         resource = tx.cache.find(ref)
@@ -171,9 +172,14 @@ class CachedResources:
         refs: tuple[Ref, ...] | None = tx.cache.find_list(LABELLED, (kind, key, value)) if has_kind else ()
         return refs
 
+    def is_label_unused(self, tx: Tx, kind: str, key: str, value: str) -> bool:
+        """Return True if the cache knows that no resource has this label. Any call of `labelled` lets it know."""
+        refs: tuple[Ref, ...] | None = tx.cache.find_list(LABELLED, (kind, key, value))
+        return refs == ()
+
     def may_have_kind(self, tx: Tx, kind: str) -> bool:
         """Return False only if no resource of this kind exists. `find` then needs no query for that kind."""
-        return tx.cache.may_have_kind(kind, partial(self.kinds, tx))
+        return tx.cache.may_have_kind(kind, lambda: self.kinds(tx))
 
     def kinds(self, tx: Tx) -> tuple[str, ...]:
         """Return the distinct kinds of all stored resources, sorted by name."""
@@ -195,7 +201,7 @@ class CachedResources:
 
     def insert(self, tx: Tx, new: AnyResource) -> None:
         tx.defer(_insert, {**self._serialize(new), **_identity(new), "created_at": new.created_at})
-        _write_labels(tx, new, {})
+        _insert_labels(tx, new, self._stored_labels(new))
         self.adopt(tx, new, None)
 
     def update(self, tx: Tx, old: AnyResource, new: AnyResource) -> bool:
@@ -203,10 +209,19 @@ class CachedResources:
         values = {**self._serialize(new), "u": old.uid, "v": old.resource_version}
         if not tx.defer(_update, values, _identity(old), certain=tx.cache.find(old.ref) is old):
             return False
-        if new.labels != old.labels:
-            _write_labels(tx, new, old.labels)
+        if new.labels != old.labels or new.document is not old.document:
+            before, after = self._stored_labels(old), self._stored_labels(new)
+            if before != after:
+                self.rewrite_labels(tx, new)
         self.adopt(tx, new, old)
         return True
+
+    def rewrite_labels(self, tx: Tx, resource: AnyResource) -> None:
+        tx.defer(_delete_labels, {"u": resource.uid})
+        _insert_labels(tx, resource, self._stored_labels(resource))
+
+    def _stored_labels(self, resource: AnyResource) -> dict[str, str]:
+        return {**resource.labels, **self._hidden_labels(resource)}
 
     def delete(self, tx: Tx, old: AnyResource) -> None:
         tx.buffer.flush_for(_cascaded, {"u": old.uid})  # the buffer would write them after the deletion
@@ -273,8 +288,7 @@ def _peek_all(tx: Tx, name: str, key: Hashable) -> tuple[AnyResource, ...] | Non
     refs = tx.cache.find_list(name, key)
     if refs is None:
         return None
-    cached = tuple(resource for ref in refs if (resource := tx.cache.find(ref)) is not None)
-    return cached if len(cached) == len(refs) else None
+    return tx.cache.find_all(refs) if refs else ()
 
 
 def _lists_of(resource: AnyResource) -> list[tuple[str, Hashable]]:
@@ -282,8 +296,6 @@ def _lists_of(resource: AnyResource) -> list[tuple[str, Hashable]]:
     return [(CHILDREN, resource.owner), *((LABELLED, (kind, *label)) for label in resource.labels.items())]
 
 
-def _write_labels(tx: Tx, resource: AnyResource, before: Mapping[str, str]) -> None:
-    if before:
-        tx.defer(_delete_labels, {"u": resource.uid})
-    for key, value in resource.labels.items():
+def _insert_labels(tx: Tx, resource: AnyResource, stored: Mapping[str, str]) -> None:
+    for key, value in stored.items():
         tx.defer(_insert_label, {"uid": resource.uid, "key": key, "value": value, "kind": resource.ref.kind})

@@ -87,6 +87,14 @@ class CachedTable(Generic[T]):
             insort_left(others, row, key=self._order)
             tx.cache.put_list(self._name, key, tuple(others))
 
+    def append(self, tx: Tx, statement: Statement, values: dict[str, Any], row: T, about: Scope | None = None) -> None:
+        """Like `put`, but faster, for a new row that is last in its list."""
+        key = values[self._key]
+        rows = tx.cache.find_list(self._name, key)
+        tx.defer(statement, values, about)
+        if rows is not None and len(rows) < self.max_rows:
+            tx.cache.put_list(self._name, key, (*rows, row))
+
     def remove(self, tx: Tx, statement: Statement, values: dict[str, Any], row: T, about: Scope | None = None) -> None:
         """Run a statement that is guaranteed to delete `row`, and no other."""
         key = statement.scope(values)[self._key]

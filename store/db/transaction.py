@@ -241,19 +241,22 @@ class Tx:
         if not (certain and self.writable and self.buffer.deferring):
             return bool(self.write(statement, values).rowcount)
         scope = statement.scope(values) if about is None else {**about, **statement.scope(values)}
-        self.defer_all(((statement, values, scope),))
+        self._defer((statement, values, scope))
         return True
 
     def defer_all(self, rows: Iterable[Row]) -> None:
         """Buffer rows that are certain to change, and whose scopes are known. The buffer must be deferring."""
         for row in rows:
-            statement, _, scope = row
-            self.buffer.add(row)
-            self.cache.invalidate(statement.table, scope)
-            if self.read_ahead is not None:
-                self.read_ahead.invalidate(statement.table, scope)
-            if statement.cascades:
-                self._invalidate_cascades(statement, scope)
+            self._defer(row)
+
+    def _defer(self, row: Row) -> None:
+        statement, _, scope = row
+        self.buffer.add(row)
+        self.cache.invalidate(statement.table, scope)
+        if self.read_ahead is not None:
+            self.read_ahead.invalidate(statement.table, scope)
+        if statement.cascades:
+            self._invalidate_cascades(statement, scope)
 
     def _invalidate_cascades(self, statement: Statement, scope: Scope) -> None:
         for table, column, referenced in statement.cascades:

@@ -65,13 +65,8 @@ def run_steady(day: Day, site: Site, minutes: float) -> list[str]:
     server = footprint.Footprint(site.daemons["one"].pid)
     with in_background(server.run):
         violations = day.run(minutes)
-    ends = (
-        range(footprint.WINDOW_MINUTES, int(server.samples[-1].minute) + 1, footprint.WINDOW_MINUTES)
-        if server.samples
-        else ()
-    )
-    for minute in ends:
-        print("server at", footprint.typical(server.samples, minute))
+    for sample in footprint.summary(server.samples):
+        print("server at", sample)
     return [*violations, *footprint.violations(server.samples)]
 
 

@@ -48,6 +48,11 @@ def typical(samples: Sequence[Sample], until_minute: float) -> Sample:
     return Sample(*map(median, zip(*window, strict=True)))._replace(minute=until_minute)
 
 
+def summary(samples: Sequence[Sample]) -> list[Sample]:
+    last_minute = round(samples[-1].minute) if samples else 0
+    return [typical(samples, minute) for minute in range(WINDOW_MINUTES, last_minute + 1, WINDOW_MINUTES)]
+
+
 def violations(samples: Sequence[Sample]) -> Iterator[str]:
     """Growth is measured from the end of the warm-up, so a shorter day is judged only by its peak."""
     if (peak := max((sample.mib for sample in samples), default=0)) >= MAX_MIB:

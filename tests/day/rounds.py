@@ -114,6 +114,7 @@ class Day:
     def _settle(self) -> list[str]:
         def attend_and_inspect() -> Iterable[str]:
             self._attend_to_bundles()
+            self._attend_to_backups()
             return inspection.unsettled(self._site)
 
         problems = _persisting(attend_and_inspect, SETTLE_SECONDS)
@@ -128,6 +129,12 @@ class Day:
                 self._operator.deploy(name)
             elif is_current(bundle) and "rmctl promote" in str([condition(bundle, t) for t in ("Ready", "Stalled")]):
                 self._site.operate("promote", name, "--wait=false")
+
+    def _attend_to_backups(self) -> None:
+        """A backup that an outage has interrupted is retried only after ten minutes, unless an operator asks for it."""
+        for name, volume in self._site.resources("volume").items():
+            if f"or run `rmctl volume backup {name}`" in str(condition(volume, "Ready")):
+                self._site.operate("volume", "backup", name, "--wait=false")
 
     def save_state(self) -> None:
         kinds = ("node", "bundle", "job", "volume", "route", "drain", "migration")

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
+from sqlalchemy import select
+
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import Migration
-from rmctl.store.capacity import ledger, move_slots
+from rmctl.store.capacity import ledger
+from rmctl.store.db.tables import move_slots
 from rmctl.store.db.transaction import Tx
 
 if TYPE_CHECKING:
@@ -116,7 +119,7 @@ class MoveLaws:
 
     def slot_problems(self, tx: Tx) -> Iterator[str]:
         """A job has a slot if and only if its migration is past `preparing`."""
-        slots = {slot.uid: slot for slot in move_slots.list_related(tx, "local", "default", "")}
+        slots = {row.uid: row for row in tx.execute(select(move_slots).where(move_slots.c.pool == "local"))}
         for job in self._world.watcher.jobs.values():
             move, slot = job.status.move, slots.pop(job.uid, None)
             migrates = move is not None and not move.is_replacement

@@ -153,7 +153,7 @@ CHECKS: Mapping[str, Callable[[Tx], Iterator[str]]] = {
 
 def _current(tx: Tx, kind: str, field: str) -> list[AnyResource]:
     """Return the resources that mention the field, unless they have ended."""
-    candidates = resources.list_with_fields(tx, kind, field, field)
+    candidates = resources.list_with_field(tx, kind, field)
     return [each for each in candidates if not each.deleting and each.status.phase not in ENDED_PHASES]
 
 

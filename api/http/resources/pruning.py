@@ -33,6 +33,7 @@ from rmctl.resources.validation import Invalid
 from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
+from rmctl.store.spec_index import REFERENCES
 from rmctl.store.specs import managed_fields
 
 
@@ -165,7 +166,7 @@ def _find_users(tx: Tx, omitted: Mapping[Ref, AnyResource], prune: Prune) -> dic
 def _still_refers(tx: Tx, user: Ref, target: Ref) -> bool:
     if (resource := resources.find(tx, user)) is None or resource.deleting:
         return False
-    return target.name in {ref.name for ref in referrers.REFERENCES[user.kind](user, resource.document)}
+    return target.name in {ref.name for ref in REFERENCES[user.kind](user, resource.document)}
 
 
 def _owner(job: AnyResource) -> Ref:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import NoReturn
 
 from rmctl.api.http.problems import conflict, forbidden
-from rmctl.controllers.fleet.traffic import list_claims
+from rmctl.controllers.fleet.traffic import list_claimants
 from rmctl.controllers.messages import counted
 from rmctl.resources.commands import command
 from rmctl.resources.kinds.address import Address
@@ -34,7 +34,7 @@ def check_address_unused(tx: Tx, address: Address, _now: bool) -> None:
     edges = (
         edge.ref for edge in resources.list_all(tx, "edge") if edge.spec.address == address.name and not edge.deleting
     )
-    if user := next(iter((*list_claims(tx).get(("address", address.name), ()), *edges)), None):
+    if user := next(iter((*list_claimants(tx, ("address", address.name)), *edges)), None):
         raise conflict(address.ref, f"is used by {user}", hint=command("edit", user))
 
 

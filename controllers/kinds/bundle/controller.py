@@ -78,11 +78,14 @@ class BundleController:
         return observe(resource, reader)
 
     def decide(self, resource: Bundle, view: BundleView, facts: Facts) -> Decision:
-        now = whole_milliseconds(facts.now)
-        decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, self._cache, now)
+        if resource.deleting:
+            self._cache.forget(resource)
+            decision = _deleting(resource, view)
+        else:
+            decision = _reconcile(resource, view, self._cache, whole_milliseconds(facts.now))
         assert isinstance(decision.status, BundleStatus)
         templates = templates_to_enqueue(resource, decision.status, view.used_templates)
-        return changed(decision, enqueue=(*decision.enqueue, *templates))
+        return changed(decision, enqueue=(*decision.enqueue, *templates)) if templates else decision
 
 
 def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: float) -> Decision:
@@ -103,7 +106,8 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     else:
         update = _roll_out(bundle, view, expected, failover, now, broken=stops_placing)
     plan = update.plan
-    expected = tuple(plan.added.get(job.key.wire, job) for job in expected)
+    if plan.added:
+        expected = tuple(plan.added.get(job.key.wire, job) for job in expected)
     current_document = partial(held_document, bundle, broken=stops_placing)
     retained = (*expected, *map(KeptJob.of, plan.surplus.jobs))
     unchanged = plan.held.difference(plan.added) | {job.name for job in plan.surplus.jobs}
@@ -112,7 +116,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     data = plan_data(bundle, expected, view, now)
     specs = with_replica_state(with_replica_data(addressing.documents, data), retained, failover, view)
     children = changes(bundle, retained, specs, jobs)
-    written = changed(view, jobs=as_written(view.jobs, children))
+    written = changed(view, jobs=as_written(view.jobs, children)) if children else view
     status = _status(bundle, written, expected, broken, changed(plan, waiting=addressing.waiting), problem)
     if failover.active is not None:
         ready, *others = status.conditions
@@ -120,9 +124,10 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         status = updated(status, active=failover.active, conditions=reported)
     # `after` waits for a job that is listed as held, so a problem with the spec must not add any.
     held = bundle.status.held if problem else tuple(sorted(map(job_display_name, plan.held | addressing.held)))
-    status = updated(status, uses=addressing.uses, images=update.images, held=held, data=data.replicas)
-    if not children and not view.is_awaited:
-        status = status.model_copy(update={"delete_at": bundle_status.deletion_time(bundle, view.jobs, now)})
+    delete_at = None if children or view.is_awaited else bundle_status.deletion_time(bundle, view.jobs, now)
+    status = updated(
+        status, uses=addressing.uses, images=update.images, held=held, data=data.replicas, delete_at=delete_at
+    )
     next_check = earliest(
         (plan.next_check, failover.next_check, now + AWAITED_RECHECK_SECONDS if view.is_awaited else None)
     )
@@ -172,7 +177,7 @@ def _with_cause(bundle: Bundle, view: BundleView, plan: RolloutPlan) -> RolloutP
     cause = cause_of(bundle, view.change.trail, view.jobs, plan.rollout)
     stalled = plan.failed and describe_halt(plan.failed, bundle, cause, has_held_jobs=bool(plan.held))
     rollout = plan.rollout if cause is None else plan.rollout.model_copy(update={"cause": cause})
-    return changed(plan, rollout=rollout, stalled=stalled)
+    return changed(plan, rollout=rollout, stalled=stalled) if cause or stalled else plan
 
 
 def _status(
@@ -192,8 +197,10 @@ def _status(
     ready = bundle_status.ready_condition(bundle, jobs, job_counts, broken, plan, problem)
     if plan.surplus.jobs:
         ready = ready.model_copy(update={"message": f"{ready.message}; {plan.surplus.describe()}"})
+    if ready.status != "True":
+        ready = ready.because_of(_find_cause(bundle, view, jobs, broken, plan, problem))
     candidates: tuple[Condition | None, ...] = (
-        ready.because_of(_find_cause(bundle, view, jobs, broken, plan, problem)),
+        ready,
         conditions.complete_condition(ready),
         bundle_status.available_condition(bundle, plan.surplus.standing_in(jobs), missing),
         bundle_status.resilience_condition(bundle, jobs, view.domains, view.volumes),
@@ -201,7 +208,7 @@ def _status(
     )
     return BundleStatus(
         observed_generation=bundle.generation,
-        conditions=tuple(candidate for candidate in candidates if candidate is not None),
+        conditions=tuple(filter(None, candidates)),
         state="live" if broken is None else "broken",
         replica_count=bundle.spec.replica_count,
         jobs=job_counts,

@@ -60,10 +60,13 @@ class FailoverPlan:
         return "primary" if self.active is None else self.active.role
 
 
+NO_FAILOVER = FailoverPlan()
+
+
 def plan_failover(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleView, now: float) -> FailoverPlan:
     before = bundle.status.active
     if before is None and bundle.spec.replica_count == 1:
-        return FailoverPlan()
+        return NO_FAILOVER
     active = before or Active(role=view.used_role, since=now)
     active = updated(active, term=max(active.term, view.epoch * TERMS_PER_EPOCH), request=None)
     replicas = _Replicas(expected, view, now)

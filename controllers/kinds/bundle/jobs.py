@@ -155,3 +155,6 @@ class ExpansionCache:
         if len(self._entries) > MAX_CACHED_EXPANSIONS:
             self._entries.pop(next(iter(self._entries)), None)
         return expected
+
+    def forget(self, bundle: Bundle) -> None:
+        self._entries.pop(bundle.uid, None)

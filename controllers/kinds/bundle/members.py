@@ -12,20 +12,20 @@ from rmctl.resources.kinds.job_entry import JobEntry
 from rmctl.resources.names import job_display_name
 
 
-def counted_entries(bundle: Bundle) -> tuple[JobEntry, ...]:
+def counted_entries(bundle: Bundle) -> list[JobEntry]:
     """Return the entries that create more than one job, excluding cron jobs and gangs."""
-    return tuple(
-        entry for entry in bundle.spec.jobs if entry.job_count > 1 and entry.schedule is None and not entry.gang
-    )
+    return [entry for entry in bundle.spec.jobs if entry.job_count > 1 and entry.schedule is None and not entry.gang]
 
 
 def member_counts(bundle: Bundle, jobs: Sequence[Job]) -> dict[str, MemberCounts]:
     """Return the desired and ready counts per entry, across both the primary and the backup."""
+    if not (entries := counted_entries(bundle)):
+        return {}
     ready = [job.spec.entry for job in jobs if is_serving(job) and (is_ready(job) or job.status.kept)]
     replicas = bundle.spec.replica_count
     return {
         entry.job_name: MemberCounts(wanted=entry.count * replicas, ready=ready.count(entry.job_name))
-        for entry in counted_entries(bundle)
+        for entry in entries
     }
 
 

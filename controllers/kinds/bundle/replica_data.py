@@ -35,8 +35,11 @@ class DataPlan:
     enqueue: tuple[Ref, ...] = ()
 
 
+EMPTY_PLAN = DataPlan()
+
+
 def plan_data(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleView, now: float) -> DataPlan:
-    plan = DataPlan()
+    plan = EMPTY_PLAN
     if not (bundle.spec.network or bundle.spec.volumes or bundle.status.data):
         return plan
     for role in ROLES:

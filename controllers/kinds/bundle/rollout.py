@@ -128,7 +128,8 @@ def plan_rollout(
         added={name: job for name, job in good.items() if name in batch.held},
     )
     if rollout.halt is None:
-        return changed(plan, progress=describe_wait(batch, policy, bundle))
+        progress = describe_wait(batch, policy, bundle)
+        return changed(plan, progress=progress) if progress else plan
     unchanged = f"; {len(batch.held)} of {counted(len(members), 'job')} unchanged" if batch.held else ""
     return changed(plan, failed=rollout.halt.message + unchanged)
 
@@ -192,6 +193,8 @@ def _member(bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Jo
 
 def _with_split_gangs(members: list[Member], desired: Mapping[str, JobSpec], jobs: Mapping[str, Job]) -> list[Member]:
     """Mark the outdated members of resized gangs. Jobs are created and deleted even while a rollout is halted."""
+    if all(member.state != "outdated" for member in members):
+        return members
     sizes = Counter(member.group for member in members)
     begun = {member.group for member in members if member.state != "outdated" and desired[member.name].gang_size}
     return [

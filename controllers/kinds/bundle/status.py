@@ -261,10 +261,11 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
     relevant = [job for job in _services(jobs) if job.status.phase != "dormant" and not has_completed(job)]
     relevant = [job for job in relevant if not _is_cut_off(job)]
     relevant = [job for job in relevant if not (job.spec.runs_to_completion and _reason(job) == "WaitingForJob")]
-    replicas = {
-        role: list(_required_groups([job for job in relevant if job.spec.role == role], redundant_entries(bundle)))
-        for role in ("primary", "backup")
-    }
+    by_role: dict[str, list[Job]] = {}
+    for job in relevant:
+        by_role.setdefault(job.spec.role, []).append(job)
+    redundant = redundant_entries(bundle)
+    replicas = {role: list(_required_groups(by_role[role], redundant)) for role in RUNNING_REASONS if role in by_role}
     incomplete = {spec.role for spec in missing if spec.active and spec.requirements.essential and not spec.is_cron}
     if not any(replicas.values()) and not incomplete:
         return None

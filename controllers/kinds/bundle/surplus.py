@@ -61,6 +61,9 @@ class Surplus:
         ]
 
 
+NO_SURPLUS = Surplus()
+
+
 def keep_surplus(
     bundle: Bundle,
     expected: Sequence[ExpectedJob],
@@ -76,7 +79,7 @@ def keep_surplus(
     names = {desired.key.wire for desired in expected}
     surplus = [job for name, job in jobs.items() if name not in names and _may_serve(bundle, job, jobs.values())]
     if not surplus or bundle.spec.update.strategy == "allAtOnce":
-        return Surplus()
+        return NO_SURPLUS
     surplus.sort(key=lambda job: (not is_serving(job), job.spec.index, job.spec.member, job.name))
     kept: list[Job] = []
     awaited: list[str] = []

@@ -87,10 +87,15 @@ class BundleView:
     """Read only if a job has to be created during a rollout."""
 
 
+EMPTY_VIEW = BundleView()
+
+
 def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
-    jobs = tuple(summarized(job) for job in reader.owned(Job, bundle.uid))
+    jobs = tuple(map(summarized, reader.owned(Job, bundle.uid)))
     candidates = (reader.by_name(Template, name, bundle.project) for name in template_names(bundle.spec))
     used = [template for template in candidates if template is not None and not template.deleting]
+    if bundle.deleting:
+        return changed(EMPTY_VIEW, jobs=jobs, used_templates=used, routes=reader.owned(Route, bundle.uid))
     templates = {template.name: template.spec for template in used}
     names = sorted({job.status.node for job in jobs if job.status.node}) if bundle.spec.resilience_policy else []
     domains = {name: domain for name in names if (domain := _domain(name, reader)) is not None}
@@ -100,9 +105,20 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
     data_nodes = {node.name: node for node in bound if node is not None}
     is_awaited, obstacles = _is_awaited(bundle, reader), find_obstacles(bundle, jobs, reader)
     volumes = {volume.name: volume for volume in _read_volumes(bundle, jobs, reader)}
-    view = BundleView(jobs, templates, domains, neighbours, used, change, is_awaited, data_nodes, obstacles, volumes)
-    if (good_version := read_good_version(bundle, jobs, reader)) is not None:
-        view = changed(view, good_version=good_version)
+    view = changed(
+        EMPTY_VIEW,
+        jobs=jobs,
+        templates=templates,
+        domains=domains,
+        peers=neighbours,
+        used_templates=used,
+        change=change,
+        is_awaited=is_awaited,
+        data_nodes=data_nodes,
+        obstacles=obstacles,
+        volumes=volumes,
+        good_version=read_good_version(bundle, jobs, reader),
+    )
     if (
         (routes := reader.owned(Route, bundle.uid))
         or any(job.spec.address for job in jobs)
@@ -157,10 +173,11 @@ def _read_peers(
     bundle: Bundle, own: Sequence[Job], templates: Mapping[str, TemplateSpec], reader: FleetReader
 ) -> Peers:
     specs = (*bundle.spec.jobs, *templates.values())
-    used = set(job_references(text for spec in specs for _, text in spec.texts_with_references()))
+    texts = [text for spec in specs for _, text in spec.texts_with_references()]
+    used = set(job_references(texts)) if texts else set()
     used |= {reference_of(key) for job in own for key in job.spec.peers}  # a held or surplus job has an older spec
     if not used and not any(entry.routes for entry in bundle.spec.jobs):
-        return Peers()
+        return EMPTY_VIEW.peers
     jobs, active = {bundle.name: own}, {}
     for name in sorted({reference.bundle for reference in used} - {"", bundle.name}):
         jobs[name], other = reader.bundle_jobs(name, bundle.project), reader.by_name(Bundle, name, bundle.project)

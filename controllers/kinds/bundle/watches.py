@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.job_summary import summary_changed
-from rmctl.controllers.fleet.traffic import list_claims
+from rmctl.controllers.fleet.traffic import list_claimants
 from rmctl.controllers.runtime.watches import Owns, Watches, referring
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, entries_of
 from rmctl.controllers.workloads.disruption import is_serving
@@ -81,14 +81,15 @@ def _used_bundles(tx: Tx, job: Job) -> list[Ref]:
 
 def _next_claimants(tx: Tx, route: Route) -> list[Ref]:
     """Return the bundles that could not create their route while this one existed."""
-    return sorted(list_claims(tx).get(("route", route.spec.claim), ()))
+    return list_claimants(tx, ("route", route.spec.claim))
 
 
 def _awaited_bundles(_tx: Tx, job: Job) -> list[Ref]:
     """Return the other bundles in the job's `after`, whose `deleteAfterSeconds` it postpones while it is waiting."""
-    return [
-        Ref("bundle", name, job.project) for name in sorted({key.bundle for key in entries_of(job)} - {job.spec.bundle})
-    ]
+    if not job.spec.after:
+        return []
+    names = {key.bundle for key in entries_of(job)} - {job.spec.bundle}
+    return [Ref("bundle", name, job.project) for name in sorted(names)]
 
 
 def _wait_changed(before: Job, after: Job) -> bool:
@@ -98,7 +99,7 @@ def _wait_changed(before: Job, after: Job) -> bool:
 BUNDLE_WATCHES = (
     Watches(Job, _awaited_bundles, when=_wait_changed),
     Owns(Job, when=affects_bundle),
-    Watches(Job, _bundles_using_address, on=("status",), when=endpoint_changed),
+    Watches(Job, _bundles_using_address, on=("status",), when=endpoint_changed, needs_label=USES_OTHERS),
     Watches(Bundle, _bundles_using_address, on=("status",), when=_has_switched),
     Watches(
         Job, _used_bundles, on=("spec",), when=lambda before, after: before.spec.peers.keys() != after.spec.peers.keys()

@@ -24,7 +24,9 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     ready = conditions.find(reported, "Ready")
     if ready is None or ready.status == "True":
         return builder
-    cause = next(filter(None, (rule(builder) for rule in RULES)), None)
+    for rule in RULES:
+        if (cause := rule(builder)) is not None:
+            break
     if cause == ready.cause:
         return builder
     blamed = updated(ready, cause=cause)

@@ -86,7 +86,8 @@ def _second_chances(
 
 def _data_of_group(job: Job, view: JobView) -> str | None:
     """Return the node that holds a co-located job's volumes, if any."""
-    stored = (sibling.data_node for sibling in view.siblings if job.spec.is_colocated_with(sibling.job.spec))
+    siblings = view.siblings if job.spec.co_locate_with else ()
+    stored = (sibling.data_node for sibling in siblings if job.spec.is_colocated_with(sibling.job.spec))
     fixed = (volume.node for volume in view.neighbor_volumes if not view.node(volume.node or "").abandoned)
     data_nodes = (*fixed, *stored)
     return next((node for node in data_nodes if node is not None), None)
@@ -164,7 +165,7 @@ def allocation_for(builder: DecisionBuilder, placed: Placed, instance: str) -> A
         memory_mib=amounts.memory_mib,
         counted=amounts.counted,
         ports=spec.requirements.host_ports,
-        exclusive=placement_requests.exclusive(spec, [sibling.job for sibling in builder.view.siblings]),
+        exclusive=placement_requests.exclusive(spec, [sibling.job for sibling in builder.colocated]),
         devices=tuple(Booking(device.id, device.units) for device in placed.devices),
         starts_at=builder.now if placed.devices or inside else None,
         ends_at=placement_requests.estimated_end(spec, builder.now) if inside is None else inside.end,

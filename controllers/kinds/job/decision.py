@@ -243,9 +243,9 @@ class DecisionBuilder(Builder[JobStatus]):
             stalled = (verdict.reason, fix_and_restart(verdict.message, self.job.belongs_to, is_retried=True))
         restarted_at = recent_restarts(self.status, self.now)
         limit = restart_limit(self.job.spec, self.view.pool)
-        restarts = self.status.restarts.model_copy(
-            update={"at": restarted_at, "last_hour": len(restarted_at), "ceiling": limit}
-        )
+        restarts = self.status.restarts
+        if (restarts.at, restarts.last_hour, restarts.ceiling) != (restarted_at, len(restarted_at), limit):
+            restarts = updated(restarts, at=restarted_at, last_hour=len(restarted_at), ceiling=limit)
         looping, recovers_at = _crash_looping(self.job.status, self.status, ready, self.now)
         conditions = [ready, _unschedulable(placed_on, unschedulable), looping]
         conditions.append(complete_condition(ready))
@@ -255,7 +255,7 @@ class DecisionBuilder(Builder[JobStatus]):
             self.status,
             observed_generation=self.job.generation,
             restarts=restarts,
-            conditions=tuple(candidate for candidate in conditions if candidate is not None),
+            conditions=tuple(filter(None, conditions)),
         )
         count_drops_at = restarted_at[0] + HOUR + 1 if restarted_at else None
         reported = changed(self, status=status, finalizers=finalizers, needs_capacity=needs_capacity, cite=cite)

@@ -38,7 +38,8 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
     """Set `status.pendingStops` to the obsolete instances that must not be stopped yet."""
     before = {stop.instance: stop for stop in builder.status.pending_stops}
     view = builder.view
-    if not (before or view.routes or view.address or any(user.status.ready_lists for user in view.address_users)):
+    listers = [user for user in view.address_users if user.status.ready_lists]
+    if not (before or view.routes or view.address or listers):
         return builder
     delisted = {instance for instance, stop in before.items() if stop.dependents}  # see `stop_order`
     keep, pending = builder.protected_instances | delisted, []

@@ -49,7 +49,8 @@ def end_instance(
             builder = builder.with_status(run_generation=generation, attempt=attempt)
         case None:
             builder = builder.with_status(attempt=builder.status.next_attempt)
-    return builder.with_status(**status).adding(events=() if event is None else (event,))
+    builder = builder.with_status(**status) if status else builder
+    return builder if event is None else builder.adding(events=(event,))
 
 
 def skip_restored_ids(builder: DecisionBuilder) -> DecisionBuilder:

@@ -30,6 +30,8 @@ def _is_protection_changed(before: Bundle, after: Bundle) -> bool:
     return protection_of(before) != protection_of(after)
 
 
+FIRST_RUN = Proceed(needs_permit=False)
+"""A job that has never had a run has no instance to disrupt."""
 PROTECTION_WATCHES = (
     Watches(Bundle, _jobs_of, on=("metadata",), when=_is_protection_changed),
     Watches(Bundle, lambda tx, bundle: _jobs_of(tx, bundle) if protection_of(bundle) else (), on=("spec",)),
@@ -56,6 +58,8 @@ def _is_already_granted(builder: DecisionBuilder, request: Request) -> bool:
 def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
     """Return whether the job may be disrupted now or has to wait."""
     view = builder.view
+    if not (view.allocations or builder.status.run_fingerprint or builder.job.spec.gang_size):
+        return FIRST_RUN
     request = request.during(view.drains.get(builder.status.node or ""), builder.now)
     verdict = disruption.may_disrupt(as_observed(builder), view.sibling_jobs, request, view.budget)
     return after_backup(builder.job, view.sibling_jobs, verdict) if request.cause == "addresses" else verdict

@@ -48,7 +48,7 @@ from rmctl.resources.records.agent_report import Instance, NodeFacts
 from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.effect import DISK_FULL, EffectRecord
 from rmctl.resources.records.move_slot import MoveSlot
-from rmctl.resources.values import changed
+from rmctl.resources.values import IdentityCache, changed
 
 START = "StartJob"
 DEFAULT_BUDGET = Budget()
@@ -162,7 +162,7 @@ class JobView:
     migrations: Sequence[Migration] = ()
     """The job's migrations, oldest first."""
     slots: Sequence[MoveSlot] = ()
-    """The move slots held or awaited by jobs in the same pool or bundle. Read only if this job has a move."""
+    """The move slots that are taken in the pool, and the job's place in their queue. Read only if it has a move."""
     supply: Supply = NO_SUPPLY
     ended_launches: frozenset[str] = frozenset()
     """The nodes in `status.launches` whose instances have ended or are being terminated."""
@@ -233,6 +233,10 @@ class JobView:
         return next((row for row in self.instances if row.id == instance), None)
 
 
+EMPTY_VIEW = JobView()
+"""Copying it is several times faster than setting each of a new view's fields."""
+
+
 def observe(job: Job, reader: FleetReader) -> JobView:
     own = _observe_instances(job, reader)
     unconnected, all_unconnected = reader.unconnected_nodes(job.spec.pool)
@@ -252,7 +256,7 @@ def observe(job: Job, reader: FleetReader) -> JobView:
     if own.drains and job.spec.failover_seconds is not None:
         own = changed(own, sibling_drains=_read_drains(filter(None, (other.status.node for other in siblings)), reader))
     essentials = _essentials(siblings)
-    vacated = _vacated_nodes(job, own)
+    vacated = _vacated_nodes(job, own) if essentials else ()
     migrations = reader.migrations(job)
     moves = bool(migrations) or job.status.move is not None
     if postponed := [record for record in own.effects.values() if record.error and not record.final]:
@@ -265,9 +269,7 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         sibling_jobs=_siblings(job, reader) if _service_needs_permit(job, own) else siblings,
         address_users=(*siblings, *_users_in_other_bundles(job, own, reader)),
         server_started_at=reader.server_started_at,
-        siblings=tuple(
-            _sibling(other, reader.now, moves=moves and _has_pending_move(other, reader)) for other in siblings
-        ),
+        siblings=_summarize(siblings, reader, is_moving=moves),
         supply=Supply.of(reader, job.spec.pool) if reader.scheduling().clouds else NO_SUPPLY,
         ended_launches=frozenset(launch.node for launch in job.status.launches if _has_ended(launch.node, reader)),
         migrations=migrations,
@@ -400,7 +402,8 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
         name: drain.status.ends_at or reader.now for name, drain in drains.items() if drain.should_stop_jobs(reader.now)
     }
     terminating = {name: node.terminating_since for name, node in nodes.items() if node.terminating_since is not None}
-    return JobView(
+    return changed(
+        EMPTY_VIEW,
         pool=reader.by_name(Pool, job.spec.pool),
         allocations=allocations,
         instances=instances,
@@ -449,8 +452,9 @@ def _essentials(siblings: Sequence[Job]) -> list[Job]:
 
     A change or restart clears failures, so an older status may show a failure that no longer applies.
     """
-    current = (job for job in siblings if job.status.history_generation >= job.spec.history_generation)
-    return [job for job in current if job.spec.requirements.essential and not (job.deleting or job.status.cancellation)]
+    essential = [job for job in siblings if job.spec.requirements.essential]
+    current = [job for job in essential if job.status.history_generation >= job.spec.history_generation]
+    return [job for job in current if not (job.deleting or job.status.cancellation)]
 
 
 def _vacated_nodes(job: Job, view: JobView) -> set[str]:
@@ -543,7 +547,19 @@ def _describe_instance(node: Node) -> str:
     return f"{spec.instance_type or 'an instance'} on {spec.provider}" + (f" in {location}" if location else "")
 
 
-def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
+def _summarize(siblings: Sequence[Job], reader: FleetReader, *, is_moving: bool) -> Sequence[Sibling]:
+    summaries = [*map(_sibling, siblings)]
+    for index, job in enumerate(siblings):
+        if is_moving and _has_pending_move(job, reader):
+            summaries[index] = changed(summaries[index], is_moving=True)
+        if job.status.refusals:
+            nodes = frozenset(refusal.node for refusal in job.status.recent_refusals(reader.now))
+            summaries[index] = changed(summaries[index], lacking=nodes - {job.status.node})
+    return summaries
+
+
+@IdentityCache  # every member of a bundle sees the same versions of the others
+def _sibling(job: Job) -> Sibling:
     status = job.status
     is_pending = (
         status.phase == "pending"
@@ -553,7 +569,6 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
     planned = status.plans or conditions.find(status.conditions, "Unschedulable") is not None
     ready = conditions.find(status.conditions, "Ready")
     untried = is_pending and not planned
-    refusals = status.recent_refusals(now) if status.refusals else ()
     is_expected_soon = job.spec.active and (untried or status.phase in READY_SOON_PHASES)
     return Sibling(
         job.ref,
@@ -562,8 +577,6 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
         is_pending=is_pending,
         serves=not is_expected_soon or (ready is not None and ready.status == "True"),
         node=status.node,
-        is_moving=moves,
         data_node=job.data_node,
         move=None if status.move is None or status.move.is_finished else status.move,
-        lacking=frozenset(refusal.node for refusal in refusals) - {status.node},
     )

@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.traffic import revision_of, table_entry
+from rmctl.controllers.fleet.traffic import list_overlapping, revision_of, routes_named, table_entry
 from rmctl.controllers.kinds.route import issuance
 from rmctl.controllers.kinds.route.view import RouteView, observe
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts, ForgetEffects
+from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.resources.commands import quoted, set_secret
@@ -27,7 +28,7 @@ from rmctl.resources.reasons import RouteReason, is_ready_reason
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.messages import abridged
-from rmctl.store import listing, resources
+from rmctl.store import listing
 from rmctl.store.db.transaction import Tx
 
 EXPIRY_WARNING_SECONDS = 14 * 24 * HOUR
@@ -48,9 +49,18 @@ def _state_of(proxy: Job) -> object:
     return proxy.status.proxied, is_serving(proxy), proxy.status.deferred
 
 
+def _affected_routes(tx: Tx, before: Job, after: Job) -> Sequence[Ref]:
+    if is_serving(before) != is_serving(after) or before.status.deferred != after.status.deferred:
+        return _routes_of_proxy(tx, after)
+    return routes_named(tx, {name for name, _ in before.status.proxied.items() ^ after.status.proxied.items()})
+
+
+def _waiting_changed(before: NodeService, after: NodeService) -> bool:
+    return before.status.waiting != after.status.waiting
+
+
 def _overlapping(tx: Tx, route: Route) -> Sequence[Ref]:
-    others = (other for other in resources.list_all(tx, "route") if other.uid != route.uid)
-    return [other.ref for other in others if route.spec.overlaps(other.spec)]
+    return [other.ref for other in list_overlapping(Reader(tx, 0.0), route.spec) if other.uid != route.uid]
 
 
 def _shared_state(route: Route) -> object:
@@ -62,8 +72,8 @@ class RouteController:
     kind = "route"
     watches = (
         Watches(Edge),
-        Watches(Job, _routes_of_proxy, on=("status", "removal"), when=_proxy_changed),
-        Watches(NodeService, _routes_of_proxy, on=("status",)),
+        Watches(Job, _routes_of_proxy, on=("status", "removal"), when=_proxy_changed, narrowed=_affected_routes),
+        Watches(NodeService, _routes_of_proxy, on=("status", "removal"), when=_waiting_changed),
         Watches(Route, _overlapping, when=lambda before, after: _shared_state(before) != _shared_state(after)),
     )
 

@@ -38,6 +38,8 @@ def _volumes_of_job(tx: Tx, job: Job) -> list[Ref]:
 
 def _use_of(job: Job) -> tuple[object, ...]:
     status = job.status
+    if job.spec.image is None and not status.volumes:
+        return ()
     data = status.volumes, status.image_volumes, bool(status.image_volumes and status.move)
     return job.generation, job.deleting, status.phase, status.node, is_serving(job), data, status.protection
 

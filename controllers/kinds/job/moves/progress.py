@@ -52,7 +52,7 @@ CLOSE_SECONDS = 5.0
 
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin, continue or close the job's move."""
-    return colocation.enqueue_after_step(_advance(builder))
+    return move_start.pass_turn(colocation.enqueue_after_step(_advance(builder)))
 
 
 def _advance(builder: DecisionBuilder) -> DecisionBuilder:

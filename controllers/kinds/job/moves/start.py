@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
+from rmctl.controllers.fleet.changes import PassTurn, Release, Reserve, TakeSlot
 from rmctl.controllers.kinds.job import exits, gate, instances, launches, permits, queueing, scheduling
 from rmctl.controllers.kinds.job.conversions import (
     allocation_for,
@@ -292,7 +292,7 @@ def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
     if not move.is_replacement and (not isinstance(verdict, Wait) or verdict.reason == "Active"):
         slot, limit = _slot(builder), move_record.disruption_of(builder).max_moving
         others = [other for other in builder.view.slots if other.uid != slot.uid]
-        moving = sum(other.taken and not other.exempt and other.pool == slot.pool for other in others)
+        moving = sum(other.taken and not other.exempt for other in others)
         if moving >= limit and not slot.exempt:
             jobs = f"{counted(moving, 'job')} in pool {slot.pool} {'is' if moving == 1 else 'are'} moving"
             queued = builder if len(others) < len(builder.view.slots) else builder.adding(guards=(TakeSlot(slot),))
@@ -301,6 +301,14 @@ def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
         if not isinstance(verdict, Wait):
             builder = builder.adding(guards=(TakeSlot(slot, limit),))
     return take_permit(builder, request, verdict)
+
+
+def pass_turn(builder: DecisionBuilder) -> DecisionBuilder:
+    """A freed slot enqueues only one job. If that job cannot use it, or more are free, it enqueues the next."""
+    for slot in builder.view.slots:
+        if not slot.taken:
+            return builder.adding(guards=(PassTurn(slot, move_record.disruption_of(builder).max_moving),))
+    return builder
 
 
 def take_permit(builder: DecisionBuilder, request: Request, verdict: Proceed | Wait) -> tuple[DecisionBuilder, bool]:

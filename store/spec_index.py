@@ -1,0 +1,60 @@
+"""Hidden labels, derived from a resource's spec, that let a watch or a request find it without scanning its kind.
+
+They are rows of the `labels` table that the resource does not show. Their keys begin with a character that no visible
+label may contain.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rmctl.resources.canonical_json import digest_of
+from rmctl.resources.kinds.bundle import Bundle, Claim
+from rmctl.resources.kinds.route import Route
+from rmctl.resources.names import Ref
+from rmctl.resources.registry import KINDS
+from rmctl.resources.resource import Resource
+
+VERSION = 1
+"""Increment this whenever `hidden_labels` changes, so that the next server rebuilds the rows."""
+REFERENCES = {kind.name: kind.references for kind in KINDS if kind.references is not None}
+INDEXED_KINDS = (*REFERENCES, "route")
+Label = tuple[str, str]
+HAS_CLAIMS: Label = ("@claims", "")
+REFERENCE_PREFIX = "@refers/"
+
+
+def hidden_labels(resource: Resource[Any, Any]) -> dict[str, str]:
+    ref = resource.ref
+    if isinstance(resource, Route):
+        sources = filter(None, (resource.spec.certificate, resource.spec.basic_auth))
+        return dict([named(ref.name), *(using_secret(ref.project, source.secret) for source in sources)])
+    if ref.kind not in REFERENCES:
+        return {}
+    labels = dict(map(referring_to, REFERENCES[ref.kind](ref, resource.document)))
+    if isinstance(resource, Bundle):
+        for _, claim in resource.spec.claims():
+            labels.update((HAS_CLAIMS, claiming(claim)))
+    return labels
+
+
+def referring_to(target: Ref) -> Label:
+    return f"{REFERENCE_PREFIX}{target.kind}/{target.name}", target.project
+
+
+def target_of(label: Label) -> Ref:
+    kind, _, name = label[0].removeprefix(REFERENCE_PREFIX).partition("/")
+    return Ref(kind, name, label[1])
+
+
+def claiming(claim: Claim) -> Label:
+    return f"@claim/{digest_of('/'.join(claim))[:32]}", ""
+
+
+def named(name: str) -> Label:
+    """Nodes report routes by name alone, without the project."""
+    return "@name", name
+
+
+def using_secret(project: str, name: str) -> Label:
+    return f"@secret/{name}", project
