@@ -29,6 +29,7 @@ from tests.support.improving import (
     rent,
     roll,
     set_tier,
+    state,
 )
 
 A, B, C = ZONES
@@ -198,6 +199,23 @@ def test_free_spot_capacity_is_used_only_if_the_scheduler_prefers_spot(fleet, sp
     fleet.advance(5 * HOUR, step=5 * HOUR)
     roll(fleet)
     assert (places(fleet), history(fleet)) == (expected, [("outdated", "done")])
+
+
+def test_a_halt_in_an_earlier_tier_does_not_hold_up_a_later_one(fleet: ElasticFleet) -> None:
+    def set_tiers(*, first: Any, second: Any) -> None:
+        fleet.apply(POOL, {"tiers": [FIXED, a_tier("first", **first), a_tier("second", **second)]})
+
+    set_tiers(first={"maxNodes": 1}, second={})
+    rent(fleet, a=2, b=2)
+    improve(fleet, "outdated")
+    changed = {"machine": NEW_IMAGE, "candidateInstanceTypes": [DOUBLE]}
+    set_tiers(first=changed, second={})
+    play(fleet)
+    fleet.exit("job/a/primary/web", 1)
+    set_tiers(first=changed, second={"machine": NEW_IMAGE | {"setup": "true"}})
+    roll(fleet)
+    halted = [rollout.tier for rollout in state(fleet).rollouts if rollout.halt]
+    assert (halted, places(fleet)[1], history(fleet)) == (["first"], "second", [("outdated", "done")] * 2)
 
 
 def test_a_later_tier_takes_the_jobs_that_no_longer_fit_their_own(fleet: ElasticFleet) -> None:

@@ -41,6 +41,9 @@ class Relocation:
         closed = {tier.name: "moves never launch instances" for tier in survey.pool.spec.tiers}
         self._provisioner = replace(survey.provisioner, closed=closed)
         self._unplaced = self._jobs
+        others = (each for each in survey.rollouts.values() if each.tier != self._source.spec.tier)
+        self._other_halted_tiers = {each.tier: each.instances for each in others if each.halt is not None}
+        """With their new instances. An action that used them would be held for as long as the halt lasts."""
 
     @property
     def is_partly_placed(self) -> bool:
@@ -104,6 +107,8 @@ class Relocation:
     def _shapes_elsewhere(self, tier: TierPolicy) -> Sequence[Shape]:
         """Return the types that another tier offers. While its first choice is unavailable, none may cost more."""
         survey, source = self._survey, self._source
+        if tier.name in self._other_halted_tiers:
+            return ()
         if any(tier.name in survey.provisioner.for_job(job, job.status, survey.now).closed for job in self._unplaced):
             return ()
         if survey.pool.spec.tier(source.spec.tier or "") is None:
@@ -208,6 +213,8 @@ class Relocation:
                 yield name, "it is not running"
             elif node.is_spare or name in held:
                 yield name, "it is a spare" if node.is_spare else "it is held for a waiting job"
+            elif name in self._other_halted_tiers.get(node.spec.tier or "", ()):
+                yield name, "its tier's rollout has halted"
             elif is_replacing and name in survey.outdated:
                 yield name, "it is outdated"
             elif not survey.is_durable(node) and not self._may_be_interrupted_in(node.spec.tier):
