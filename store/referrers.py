@@ -9,10 +9,10 @@ from sqlalchemy import bindparam, or_, select
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
+from rmctl.resources.spec_index import REFERENCE_PREFIX, REFERENCES, referring_to, target_of
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import labels, resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.spec_index import REFERENCE_PREFIX, REFERENCES, referring_to, target_of
 
 MAX_LOOKUPS = 8
 """A write function that asks about more targets reads all of a project's references, since it may ask thousands."""

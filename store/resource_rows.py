@@ -16,6 +16,7 @@ from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.kinds.custom import DefinedStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource, Status
+from rmctl.resources.spec_index import hidden_labels
 from rmctl.resources.values import changed
 from rmctl.resources.wire import API_VERSION, metadata_of, status_document
 from rmctl.store.db.cached_resources import CachedResources
@@ -24,7 +25,6 @@ from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import changes, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt, TooLarge
-from rmctl.store.spec_index import hidden_labels
 from rmctl.store.specs.texts import document_in_log, spec_for_log
 
 MAX_DOCUMENT_BYTES = 1024 * 1024

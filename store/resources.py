@@ -7,14 +7,14 @@ from typing import TypeVar
 
 from sqlalchemy import bindparam, exists, func, select
 
-from rmctl.resources import conditions, registry
+from rmctl.resources import conditions, registry, spec_index
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.resource import KEY_ANNOTATION, Spec, Status, Unchanged
 from rmctl.resources.values import changed
-from rmctl.store import changes, effects, events, queue, referrers, spec_index
+from rmctl.store import changes, effects, events, queue, referrers
 from rmctl.store.db import meta
 from rmctl.store.db.cached_resources import BY_LABEL
 from rmctl.store.db.statements import prepared

@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from rmctl.controllers.runtime.reader import Reader
+from rmctl.resources import spec_index
 from rmctl.resources.canonical_json import Document, digest_of, fingerprint
 from rmctl.resources.kinds.address import Address, AddressObstacle, AddressSpec
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, Claim
@@ -18,7 +19,7 @@ from rmctl.resources.names import Ref, job_ref, to_wire_name
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.floating import Rank, unit_name
 from rmctl.resources.records.messages import abridged
-from rmctl.store import listing, queue, resources, spec_index
+from rmctl.store import listing, queue, resources
 from rmctl.store.db.transaction import Tx
 
 MAX_NAMED_NODES = 5

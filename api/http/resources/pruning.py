@@ -29,11 +29,11 @@ from rmctl.resources.labels import after_label, uses_label
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.quoting import describe_type
 from rmctl.resources.registry import BY_NAME
+from rmctl.resources.spec_index import REFERENCES
 from rmctl.resources.validation import Invalid
 from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
-from rmctl.store.spec_index import REFERENCES
 from rmctl.store.specs import managed_fields
 
 

@@ -1,7 +1,7 @@
 """Hidden labels, derived from a resource's spec, that let a watch or a request find it without scanning its kind.
 
-They are rows of the `labels` table that the resource does not show. Their keys begin with a character that no visible
-label may contain.
+The store indexes them like other labels, but the resource does not show them. Their keys begin with a character that no
+visible label may contain.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ REFERENCE_PREFIX = "@refers/"
 def hidden_labels(resource: Resource[Any, Any]) -> dict[str, str]:
     ref = resource.ref
     if isinstance(resource, Route):
-        sources = filter(None, (resource.spec.certificate, resource.spec.basic_auth))
-        return dict([named(ref.name), *(using_secret(ref.project, source.secret) for source in sources)])
+        own, auth = resource.spec.certificate, resource.spec.basic_auth
+        secrets = [*([own.secret] if own else []), *([auth.secret] if auth else [])]
+        return dict([named(ref.name), *(using_secret(ref.project, secret) for secret in secrets)])
     if ref.kind not in REFERENCES:
         return {}
     labels = dict(map(referring_to, REFERENCES[ref.kind](ref, resource.document)))
