@@ -217,8 +217,19 @@ class Unblock:
 
 
 @dataclass(frozen=True)
+class MakeSpare:
+    """Turn a node that was launched to replace a spare into one, with the `spec.spare` of its predecessor."""
+
+    node: str
+    fields: Document
+
+    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+        spares.convert(tx, self.node, self.fields)
+
+
+@dataclass(frozen=True)
 class TagSpare:
-    """Set fields in a node's `spec.spare`, or turn the spare into a regular node if `fields` is None."""
+    """Update fields in a node's `spec.spare`, or turn the spare into a regular node if `fields` is None."""
 
     node: str
     fields: Document | None

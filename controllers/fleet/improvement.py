@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from rmctl.controllers.fleet.changes import AddNode, Block, CancelDrain, RequestDrain, TagSpare, Unblock
+from rmctl.controllers.fleet.changes import AddNode, Block, CancelDrain, MakeSpare, RequestDrain, Unblock
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.tier_rollouts import progress, report
 from rmctl.controllers.fleet.tier_rollouts import view as rollout_view
@@ -286,7 +286,7 @@ def _move(pool: Pool, action: Action, view: ImprovementView) -> Step:
     }
     if action.launch is not None and action.launch.is_spare and view.source is not None:
         return Step(
-            moving, (RequestDrain(action.node, spec), TagSpare(action.launch.node, view.source.document["spare"]))
+            moving, (RequestDrain(action.node, spec), MakeSpare(action.launch.node, view.source.document["spare"]))
         )
     return Step(moving, (RequestDrain(action.node, spec),))
 

@@ -28,14 +28,20 @@ def check_unconsumed(tx: Tx, node: str) -> None:
         raise InsufficientCapacity(node, f"{node} has run a job and is no longer a spare")
 
 
+def convert(tx: Tx, name: str, fields: Document) -> None:
+    node = resources.by_name(tx, Node, name)
+    if node is not None and not node.deleting:
+        resources.replace(tx, node, document={**node.document, "spare": fields})
+
+
 def tag(tx: Tx, node: str, fields: Document | None) -> None:
-    """Set fields in the node's `spec.spare`, or remove `spec.spare` entirely if `fields` is None."""
-    spare_node = resources.by_name(tx, Node, node)
+    """Update fields in the node's `spec.spare`, or remove `spec.spare` entirely if `fields` is None."""
+    spare_node = _find(tx, node)
     if spare_node is None or spare_node.deleting:
         return
     document = {name: value for name, value in spare_node.document.items() if name != "spare"}
     if fields is not None:
-        document["spare"] = {**spare_node.document.get("spare", {}), **fields}
+        document["spare"] = {**spare_node.document["spare"], **fields}
     resources.replace(tx, spare_node, document=document)
 
 

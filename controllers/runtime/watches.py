@@ -36,8 +36,8 @@ class Watches(Generic[R]):
     on: tuple[Write, ...] = get_args(Write)
     when: Callable[[R, R], bool] | None = None
     """Filters updates, given the resource before and after. Creations and removals always pass."""
-    needs_label: str | None = None
-    """A label that every affected job has, with the value `true`. Until one has it, the watch costs almost nothing."""
+    needs_label: tuple[str, str] | None = None
+    """A kind and a label. While no resource of that kind has the label set to `true`, the watch has nothing to find."""
     narrowed: Callable[[Tx, R, R], Iterable[Ref]] | None = None
     """Replaces `keys` for updates, if the resource before and after shows that only some of them are affected."""
     debounce_seconds: Callable[[Tx, Ref], float] = lambda _tx, _key: 0.0
@@ -105,7 +105,7 @@ class ControllerWatches:
         elif isinstance(resource, Defined) and resource.deleting and before is not None and not before.deleting:
             removal.cancel_runs(tx, resource)
         for watcher, watch in self._watches.get((type(resource), write), ()):
-            if watch.needs_label is not None and resources.is_label_unused(tx, "job", watch.needs_label, "true"):
+            if watch.needs_label is not None and resources.is_label_unused(tx, *watch.needs_label, "true"):
                 continue
             if watch.when is None or before is None or watch.when(before, resource):
                 if watch.narrowed is not None and before is not None:

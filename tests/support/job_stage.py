@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
 from typing import Any
 
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.changes import FreeSlot, Release, Reserve, TakeSlot
 from rmctl.controllers.kinds.job.controller import JobController
-from rmctl.controllers.kinds.job.view import JobView, NodeState, Sibling, _sibling
+from rmctl.controllers.kinds.job.view import JobView, NodeState, Sibling, _summarize
 from rmctl.controllers.kinds.migration import MigrationController, MigrationView
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.scheduling.conversions import claim_of, node_devices_of, node_of
@@ -173,7 +174,7 @@ class JobStage:
         """Add or replace a sibling built by `a_peer`."""
         job = a_peer(name, **status)
         self.sibling_jobs = [*(other for other in self.sibling_jobs if other.name != name), job]
-        self.siblings = [_sibling(other, self.now, moves=False) for other in self.sibling_jobs]
+        self.siblings = _summarize(self.sibling_jobs, SimpleNamespace(now=self.now), is_moving=False)
         return self
 
     def view(self) -> JobView:

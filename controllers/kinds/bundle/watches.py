@@ -99,7 +99,7 @@ def _wait_changed(before: Job, after: Job) -> bool:
 BUNDLE_WATCHES = (
     Watches(Job, _awaited_bundles, when=_wait_changed),
     Owns(Job, when=affects_bundle),
-    Watches(Job, _bundles_using_address, on=("status",), when=endpoint_changed, needs_label=USES_OTHERS),
+    Watches(Job, _bundles_using_address, on=("status",), when=endpoint_changed, needs_label=("job", USES_OTHERS)),
     Watches(Bundle, _bundles_using_address, on=("status",), when=_has_switched),
     Watches(
         Job, _used_bundles, on=("spec",), when=lambda before, after: before.spec.peers.keys() != after.spec.peers.keys()

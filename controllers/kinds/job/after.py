@@ -144,9 +144,13 @@ def _has_updated_jobs(before: Bundle, after: Bundle) -> bool:
 
 
 WATCHES = (
-    Watches(Job, _waiting_for_job, on=("status",), when=_has_progressed, needs_label=HAS_DEPENDENCIES),
+    Watches(Job, _waiting_for_job, on=("status",), when=_has_progressed, needs_label=("job", HAS_DEPENDENCIES)),
     Watches(
-        Bundle, _waiting_for_bundle, on=("status", "removal"), when=_has_updated_jobs, needs_label=HAS_DEPENDENCIES
+        Bundle,
+        _waiting_for_bundle,
+        on=("status", "removal"),
+        when=_has_updated_jobs,
+        needs_label=("job", HAS_DEPENDENCIES),
     ),
     Watches(Bundle, _waiting_in_used_bundles, on=("status",), when=lambda old, new: old.status.uses != new.status.uses),
 )

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.traffic import list_overlapping, revision_of, routes_named, table_entry
+from rmctl.controllers.fleet.traffic import CHALLENGES, list_overlapping, revision_of, routes_named, table_entry
 from rmctl.controllers.kinds.route import issuance
 from rmctl.controllers.kinds.route.view import RouteView, observe
 from rmctl.controllers.messages import counted
@@ -50,13 +50,11 @@ def _state_of(proxy: Job) -> object:
 
 
 def _affected_routes(tx: Tx, before: Job, after: Job) -> Sequence[Ref]:
-    if is_serving(before) != is_serving(after) or before.status.deferred != after.status.deferred:
+    names = {name for name, _ in before.status.proxied.items() ^ after.status.proxied.items()}
+    is_same = (is_serving(before), before.status.deferred) == (is_serving(after), after.status.deferred)
+    if CHALLENGES in names or not is_same:
         return _routes_of_proxy(tx, after)
-    return routes_named(tx, {name for name, _ in before.status.proxied.items() ^ after.status.proxied.items()})
-
-
-def _waiting_changed(before: NodeService, after: NodeService) -> bool:
-    return before.status.waiting != after.status.waiting
+    return routes_named(tx, names)
 
 
 def _overlapping(tx: Tx, route: Route) -> Sequence[Ref]:
@@ -73,7 +71,7 @@ class RouteController:
     watches = (
         Watches(Edge),
         Watches(Job, _routes_of_proxy, on=("status", "removal"), when=_proxy_changed, narrowed=_affected_routes),
-        Watches(NodeService, _routes_of_proxy, on=("status", "removal"), when=_waiting_changed),
+        Watches(NodeService, _routes_of_proxy, on=("status",)),
         Watches(Route, _overlapping, when=lambda before, after: _shared_state(before) != _shared_state(after)),
     )
 

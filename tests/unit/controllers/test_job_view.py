@@ -55,4 +55,4 @@ def test_unregistered_node_counts_as_permanently_lost() -> None:
 def test_move_waits_for_the_other_replica_only_if_it_is_about_to_be_ready(phase, plans, ready, serves):
     conditions = (condition("Ready", ready, "Any"),)
     status = JobStatus(phase=phase, plans=plans, conditions=conditions)
-    assert _sibling(a_job(status), 0.0, moves=False).serves == serves
+    assert _sibling(a_job(status)).serves == serves

@@ -153,7 +153,7 @@ def delete(tx, feature, number):
 def write_each(server, write, feature, numbers):
     server.clock.time += 0.02
     server.store.write_all([partial(write, feature=feature, number=number) for number in numbers])
-    settle(server)
+    settle(server, step_seconds=1.0)  # long enough for the nodes' debounced reconciles
 
 
 @pytest.mark.parametrize("feature", ["route", "template", "volume"])
@@ -163,6 +163,7 @@ def test_adding_and_deleting_a_bundle_costs_the_same_beside_many_others(a_server
     server, costs = a_server(many // 10 + 2, vcpu=1), []
     for others, extra in ((range(few), range(5000, 5005)), (range(few, many), range(6000, 6005))):
         write_each(server, add, feature, others)
+        settle(server, step_seconds=10.0)
         for write in (add, delete):
             with work_per_job(server, len(extra)) as work:
                 write_each(server, write, feature, extra)

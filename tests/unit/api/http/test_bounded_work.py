@@ -18,10 +18,10 @@ from rmctl.controllers.admission import expanded_jobs
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.resources.names import Ref
+from rmctl.resources.spec_index import target_of
 from rmctl.store import queue, referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
-from rmctl.store.resource_rows import verified
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.http_serving import API, ApiServer, a_document, serving
 from tests.support.previews import read_fleet
@@ -219,7 +219,7 @@ def test_no_garbage_is_collected_while_a_large_apply_holds_the_writer():
         assert gc.isenabled()
 
 
-def test_many_templates_read_each_bundle_once_per_attempt(monkeypatch):
+def test_many_templates_read_each_reference_at_most_twice_per_attempt(monkeypatch):
     def templates(program: str) -> list[dict[str, Any]]:
         return [a_document("template", f"t-{at}", {"command": [program]}) for at in range(20)]
 
@@ -228,9 +228,9 @@ def test_many_templates_read_each_bundle_once_per_attempt(monkeypatch):
         served.apply(*templates("true"), *bundles("user", 10, template="t-7"), *bundles("other", 10))
         served.store.write(lambda tx: [queue.remove(tx, bundle.ref) for bundle in resources.list_all(tx, "bundle")])
         rows = []
-        monkeypatch.setattr(referrers, "verified", lambda row: rows.append(row) or verified(row))
+        monkeypatch.setattr(referrers, "target_of", lambda label: rows.append(label) or target_of(label))
         assert served.apply(*templates("false")).status_code == 200
         with served.store.read() as tx:
             enqueued = {row.name for row in queue.list_all(tx) if row.kind == "bundle"}
     assert enqueued == {f"user-{at}" for at in range(10)}
-    assert len(rows) == 2 * 20  # the rehearsal and the write
+    assert len(rows) <= 2 * (10 + 20)  # in the rehearsal and the write: one template's users, then all of the project's
