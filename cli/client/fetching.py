@@ -217,3 +217,7 @@ def served_kinds(session: Session) -> list[KindName]:
 
 def _display_order(kind: KindName) -> tuple[int, str]:
     return (RESERVATION_ORDER if kind.name == RESERVATION.name else kind.order, kind.name)
+
+
+def has_custom_servers(session: Session) -> bool:
+    return any(kind.plural == "servers" for kind in served_kinds(session))

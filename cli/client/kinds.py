@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 TYPO_SIMILARITY = 0.7
 """Minimum similarity for an argument to be treated as a misspelled kind rather than a bundle name."""
+SERVERS = ("servers", "server")
 ALL_KINDS_ALIASES = ("resources", "resource", "all")
 KINDS = BUILT_IN_KINDS
 POOL, NODE, DRAIN, MIGRATION = map(built_in_kind, ("pool", "node", "drain", "migration"))

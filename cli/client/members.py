@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.fetching import has_bundle, served_kinds
+from rmctl.cli.client.fetching import has_bundle, has_custom_servers
+from rmctl.cli.client.kinds import SERVERS
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.output.terminal import safe
 from rmctl.cli.views.summary import Summary
 from rmctl.cli.views.wire import Document
-
-SERVERS = ("servers", "server")
 
 
 def named_servers(session: Session, words: Sequence[str], *, bundles: bool = True) -> list[str]:
@@ -27,10 +26,6 @@ def named_servers(session: Session, words: Sequence[str], *, bundles: bool = Tru
     if kind not in SERVERS or not names or any("/" in name for name in names) or has_custom_servers(session):
         return []
     return [] if (slash or bundles) and has_bundle(session, kind) else names
-
-
-def has_custom_servers(session: Session) -> bool:
-    return any(kind.plural == "servers" for kind in served_kinds(session))
 
 
 def fetch_members(session: Session, names: Sequence[str] = ()) -> list[Document]:

@@ -8,13 +8,13 @@ from rmctl.cli.client.fetching import (
     fetch,
     fetch_all,
     fetch_summaries,
+    has_custom_servers,
     mention_bundle,
     select_jobs_by_bundle,
     served_kinds,
 )
 from rmctl.cli.client.incidents import Explained, explain_problems
-from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, find_kind
-from rmctl.cli.client.members import SERVERS, has_custom_servers, lost_servers
+from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, SERVERS, find_kind
 from rmctl.cli.client.projects import all_projects_with_name_error, other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, targets
@@ -98,7 +98,7 @@ def list_resources(
 
     finished = sum(summary.health.is_finished for summary in results)
     lists_all_problems = problems and not query and what[0].lower() in ALL_KINDS_ALIASES
-    results = select(results) + (lost_servers(session) if lists_all_problems else [])
+    results = select(results) + (_lost_servers(session) if lists_all_problems else [])
     if sort_by:
         results = _sorted(results, sort_by)
     if output_format in ("", "wide"):
@@ -135,6 +135,12 @@ def _mention_namesake(session: Session, what: list[str], *, all_projects: bool) 
     is_list = word in (*RECORDS, *SERVERS, *ALL_KINDS_ALIASES)
     if is_list or find_kind(word) or find_kind(word, served_kinds(session)):
         mention_bundle(session, word)
+
+
+def _lost_servers(session: Session) -> list[Summary]:
+    from rmctl.cli.client.members import lost_servers
+
+    return lost_servers(session)
 
 
 def _targets(session: Session, what: list[str]) -> list[Target]:

@@ -160,11 +160,13 @@ def write_each(server, write, feature, numbers):
 @pytest.mark.parametrize(("few", "many"), [(10, 100), pytest.param(100, 1000, marks=pytest.mark.night)])
 def test_adding_and_deleting_a_bundle_costs_the_same_beside_many_others(a_server, feature, few, many):
     """A node's reconcile reads its own jobs, so each node holds only ten."""
-    server, costs = a_server(many // 10 + 2, vcpu=1), []
+    nodes = [f"node-{number}" for number in range(many // 10 + 2)]
+    server, costs = a_server(len(nodes), vcpu=1), []
     for others, extra in ((range(few), range(5000, 5005)), (range(few, many), range(6000, 6005))):
+        server.facts.heartbeats(nodes)
         write_each(server, add, feature, others)
-        settle(server, step_seconds=10.0)
         for write in (add, delete):
+            server.facts.heartbeats(nodes)
             with work_per_job(server, len(extra)) as work:
                 write_each(server, write, feature, extra)
             costs += [work.calls, work.steps]
