@@ -13,7 +13,7 @@ import grpc
 import pytest
 from grpc import aio
 
-from rmctl.agent.server import connection
+from rmctl.agent.server import addresses
 from rmctl.api.agents.messages import hello_of
 from rmctl.api.agents.service import MAX_CONCURRENT_WRITES, AgentService, bind, build, target
 from rmctl.api.listeners import InvalidListenAddress
@@ -299,7 +299,7 @@ async def test_an_agent_connects_to_a_socket_path_with_url_metacharacters(tmp_pa
     server = aio.server()
     bind(server, target(address)[0], None)
     await server.start()
-    async with aio.insecure_channel(connection.target(address).name) as channel:
+    async with aio.insecure_channel(addresses.target(address).name) as channel:
         with anyio.fail_after(60):
             await channel.channel_ready()
     await server.stop(0)

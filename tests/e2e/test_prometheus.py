@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -21,6 +22,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.requests import RequestCounts
 from rmctl.store import effects, job_usage, resources
+from rmctl.store.cluster import roster
 from rmctl.store.db.tables import effects as effects_table
 from rmctl.store.db.tables import queue as queue_table
 from rmctl.store.db.transaction import Tx
@@ -69,10 +71,10 @@ class Scrapes(NamedTuple):
 @pytest.fixture(scope="module")
 def scrapes() -> Scrapes:
     backup = backups.VerifiedBackup("0001", 1, {}, 1, "00")
-    return Scrapes(
-        scrape(lambda tx: backups.record_backup(tx, backup, "elsewhere")),
-        scrape(break_all, make_late, add_volume, add_route, ready=False),
-    )
+    fine = scrape(lambda tx: backups.record_backup(tx, backup, "elsewhere"))
+    lost = roster.Member("1", "second", "host:/data", "0.4.0", 0.0, state="lost")
+    with mock.patch.object(roster, "list_all", return_value=(lost,)):  # only a shared store has a roster
+        return Scrapes(fine, scrape(break_all, make_late, add_volume, add_route, ready=False))
 
 
 def scrape(*writes: Callable[[Tx], None], ready: bool = True) -> str:

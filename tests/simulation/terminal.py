@@ -104,7 +104,7 @@ class Terminal:
         if is_pattern or verb not in READING_VERBS | WRITING_VERBS or (verb, *words[:1]) == ("node", "address"):
             return
         session = Session(options)
-        session.context, session.address, session.now = Context(), ADDRESS, lambda: self._world.scheduler.now
+        session.context, session.addresses, session.now = Context(), [ADDRESS], lambda: self._world.scheduler.now
         writes = self._threads.writes
         words = [word for word in words if word != "-w"]  # a watch would wait for a missing resource to appear
         with (
