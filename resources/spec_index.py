@@ -6,6 +6,7 @@ visible label may contain.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from rmctl.resources.canonical_json import digest_of
@@ -27,9 +28,7 @@ REFERENCE_PREFIX = "@refers/"
 def hidden_labels(resource: Resource[Any, Any]) -> dict[str, str]:
     ref = resource.ref
     if isinstance(resource, Route):
-        own, auth = resource.spec.certificate, resource.spec.basic_auth
-        secrets = [*([own.secret] if own else []), *([auth.secret] if auth else [])]
-        return dict([named(ref.name), *(using_secret(ref.project, secret) for secret in secrets)])
+        return dict(_labels_of_route(resource))
     if ref.kind not in REFERENCES:
         return {}
     labels = dict(map(referring_to, REFERENCES[ref.kind](ref, resource.document)))
@@ -37,6 +36,14 @@ def hidden_labels(resource: Resource[Any, Any]) -> dict[str, str]:
         for _, claim in resource.spec.claims():
             labels.update((HAS_CLAIMS, claiming(claim)))
     return labels
+
+
+def _labels_of_route(route: Route) -> Iterator[Label]:
+    yield named(route.name)
+    if route.spec.certificate is not None:
+        yield using_secret(route.project, route.spec.certificate.secret)
+    if route.spec.basic_auth is not None:
+        yield using_secret(route.project, route.spec.basic_auth.secret)
 
 
 def referring_to(target: Ref) -> Label:

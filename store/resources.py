@@ -124,7 +124,8 @@ def indexed(tx: Tx, kind: str, label: spec_index.Label) -> tuple[AnyResource, ..
 def ensure_indexed(tx: Tx) -> None:
     """Write the hidden labels of the resources that an earlier release has stored. Corrupt rows are skipped."""
     if meta.find(tx, INDEX_VERSION) != spec_index.VERSION:
-        tx.corrupt_rows, outer = {}, tx.corrupt_rows
+        outer = tx.corrupt_rows
+        tx.corrupt_rows = {}
         stored = [resource for kind in spec_index.INDEXED_KINDS for resource in list_all(tx, kind)]
         tx.corrupt_rows = outer
         for resource in stored:

@@ -21,8 +21,7 @@ def switch(text: str) -> bool:
     return bool(number(text or "1"))
 
 
-def patience(text: str) -> int:
-    """Return the seconds of `--immediate`."""
+def immediate_seconds(text: str) -> int:
     return max(number(text or "1"), 1)
 
 

@@ -16,7 +16,7 @@ SALLOC = Syntax(
         *job.WITHOUT_EFFECT,
         *job.UNSUPPORTED,
         honored("no-shell Q,quiet h,help usage V,version"),
-        honored("I,immediate?", step_values.patience),
+        honored("I,immediate?", step_values.immediate_seconds),
         honored("K,kill-command?", step_values.kill_signal),
         ignored("bell no-bell", "`salloc` never rings the terminal's bell"),
         refused("x11?", "use `rmctl port-forward` with a VNC or web server"),

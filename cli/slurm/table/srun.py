@@ -40,7 +40,7 @@ SRUN = Syntax(
         honored("exclusive", str, "for a step, `--exact`; for a new job, as for `sbatch`"),
         honored("mem= mem-per-cpu= mem-per-gpu=", values.mebibytes, "a step holds this, but only the job is limited"),
         honored("r,relative=", step_values.number),
-        honored("I,immediate?", step_values.patience),
+        honored("I,immediate?", step_values.immediate_seconds),
         honored("O,overcommit", str, "only for a step; a new job gets a CPU for each task"),
         ignored("mpi=", "tasks are unconnected copies, as with `none`", step_values.mpi),
         warned("cpu-bind|cpu_bind=", "a node's tasks share the job's CPUs"),

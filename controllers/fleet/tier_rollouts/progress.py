@@ -22,7 +22,7 @@ from rmctl.resources.records.machine import BOOT_TIMEOUT
 
 READY_TIMEOUT_SECONDS = 600.0
 EARLIER_CRASH_SECONDS = 600.0
-"""A crash this long before a rollout still means that the job was already crashing."""
+"""The period before a rollout in which a crash means that the job was already crashing."""
 
 
 def advance(pool: Pool, view: RolloutView, now: float) -> tuple[TierRollout, ...]:
@@ -161,7 +161,7 @@ def _follow_boots(rollout: TierRollout, view: RolloutView, _now: float) -> TierR
 
 
 def _follow_canary(rollout: TierRollout, view: RolloutView, now: float) -> TierRollout:
-    """A canary whose jobs have all left has proved nothing, so the next replacement takes its place."""
+    """A canary whose jobs have all left has proved nothing, so the next replacement becomes the canary."""
     if rollout.canary is None:
         return rollout
     if not (jobs := _proving_jobs(rollout, view.jobs)):
@@ -179,8 +179,8 @@ def _proving_jobs(rollout: TierRollout, jobs: Mapping[str, Job]) -> list[Job]:
     canary = rollout.canary
     if canary is None:
         return []
-    found = (jobs[uid] for uid in canary.jobs if uid in jobs and _entry_of(jobs[uid]) not in rollout.ignored)
-    return [job for job in found if job.status.node in canary.nodes and job.spec.active and not job.deleting]
+    watched = (jobs[uid] for uid in canary.jobs if uid in jobs and _entry_of(jobs[uid]) not in rollout.ignored)
+    return [job for job in watched if job.status.node in canary.nodes and job.spec.active and not job.deleting]
 
 
 def proven_at(rollout: TierRollout, jobs: Mapping[str, Job]) -> float | None:

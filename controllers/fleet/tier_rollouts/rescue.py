@@ -24,7 +24,7 @@ from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 
 RECOVERED_SECONDS = 600.0
-"""A job that has run this long since its last crash is no longer failing."""
+"""The time since its last crash after which a job no longer counts as failing."""
 
 
 @dataclass(frozen=True)

@@ -49,7 +49,8 @@ def end_instance(
             builder = builder.with_status(run_generation=generation, attempt=attempt)
         case None:
             builder = builder.with_status(attempt=builder.status.next_attempt)
-    builder = builder.with_status(**status) if status else builder
+    if status:
+        builder = builder.with_status(**status)
     return builder if event is None else builder.adding(events=(event,))
 
 

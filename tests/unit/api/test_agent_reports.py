@@ -123,6 +123,18 @@ def test_a_hello_with_a_join_token_creates_the_node(store: Store, facts: Unbatch
     assert (node_facts.boot_id, node_facts.last_heartbeat, node_facts.connected) == ("boot-1", clock.time, True)
 
 
+def test_an_image_that_was_needed_is_scanned_for_again_only_once_a_user_has_gone(store, facts, monkeypatch):
+    ref, scans, list_all = Ref("template", "t", "default"), [], resources.list_all
+    template = store.write(lambda tx: resources.create(tx, ref, {"images": ["warm:1"]}))
+    monkeypatch.setattr(resources, "list_all", lambda tx, kind: scans.append(kind) or list_all(tx, kind))
+    assert [facts.find_unneeded_images(("warm:1",)) for _ in range(3)] == [()] * 3
+    assert scans == ["template", "job"]
+    store.write(lambda tx: resources.replace(tx, template, document={"images": ["warm:2"]}))
+    assert facts.find_unneeded_images(("warm:1", "warm:2")) == ("warm:1",)
+    store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, ref)))
+    assert facts.find_unneeded_images(("warm:2",)) == ("warm:2",)
+
+
 def test_images_are_needed_while_a_job_or_a_template_references_them(store: Store, facts: UnbatchedFacts):
     def create(tx: Tx) -> None:
         resources.create(tx, Ref("template", "t", "default"), {"images": ["warm:1"], "image": "docker.io/library/own"})

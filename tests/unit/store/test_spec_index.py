@@ -33,8 +33,8 @@ def test_a_bundle_is_found_only_by_what_its_current_spec_names(store):
 
 def test_a_write_that_asks_about_many_templates_still_finds_their_users(store):
     store.write(lambda tx: resources.create(tx, BUNDLE, a_shop("t19", "shop.example.com")))
-    found = store.write(lambda tx: [referrers.find(tx, Ref("template", f"t{n}", "default")) for n in range(20)])
-    assert found == [*[[]] * 19, [BUNDLE]]
+    users_of_each = store.write(lambda tx: [referrers.find(tx, Ref("template", f"t{n}", "default")) for n in range(20)])
+    assert users_of_each == [*[[]] * 19, [BUNDLE]]
 
 
 def test_the_resources_of_an_earlier_release_are_indexed(store):
