@@ -13,6 +13,7 @@ from rmctl.controllers.admission.dependencies import check_dependencies
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.validation import Invalid, parse
+from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from tests.support.array_fleet import ARRAY, ArrayFleet, array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
@@ -382,3 +383,14 @@ def test_an_essential_dependent_stays_failed_when_it_breaks_the_bundle(fleet: El
         2,
         "Broken",
     )
+
+
+def test_a_migration_that_is_waiting_for_its_job_to_start_ends_with_the_job(fleet: ElasticFleet) -> None:
+    web = a_job_entry("b", after={"a": "completed"}, requirements={"essential": False, "requiredHostPorts": ["80/tcp"]})
+    proxy = a_job_entry("c", files={"b": {"each": "b", "ready": True, "text": "${each.port}"}}, reloadSignal="HUP")
+    fleet.apply("bundle/p", a_bundle(step("a", requirements=DROP | {"essential": False}), web, proxy))
+    labels = {"rmctl/job-uid": fleet.get(B).uid}
+    fleet.write(lambda tx: resources.create(tx, ref_of("migration/m"), {"job": "p/primary/b"}, labels=labels))
+    assert fleet.condition("migration/m") == ("Pending", "is waiting for the job to start")
+    fleet.exit(A, 1)
+    assert (fleet.get("migration/m").status.outcome, fleet.get(B).status.move) == ("aborted", None)

@@ -36,6 +36,7 @@ from rmctl.controllers.workloads.disruption import Wait, explain
 from rmctl.controllers.workloads.move_phases import MoveState, TargetState
 from rmctl.controllers.workloads.stop_chain import dependency_names
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.endings import ENDED_PHASES
 from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.job import FailedReplacement, LastExit, Move, MovePhase
 from rmctl.resources.model import updated
@@ -139,6 +140,8 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     builder, deadline = builder.with_status(conditions=(*conditions, moving)), move.steps[-1].deadline
     if move_phases.has_had_turn(move.phase):
         return builder.requeue_at(next_after(builder.now, [deadline]))
+    if builder.status.phase in ENDED_PHASES and builder.job.status.phase not in ENDED_PHASES:
+        builder = builder.requeue_at(builder.now)  # `advance` ran before the job ended, and has yet to abort the move
     nodes = (Ref("node", move.target_node or ""), Ref("drain", builder.status.node or ""))
     peers = (peer.ref for peer in builder.colocated)
     on = (Ref("pool", builder.job.spec.pool), *(ref for ref in nodes if ref.name), *peers)
