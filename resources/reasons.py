@@ -187,7 +187,8 @@ NodeReason = (
     | Annotated[Literal["Provisioning", "Booting"], CHANGING]
     | Annotated[Literal["Unheard"], Meaning("blocked", is_quiet=True)]  # every node is, briefly, after a server restart
     | Annotated[Literal["ProvisionFailed", "NoInventory", "Silent", "Lost"], BLOCKED]
-    | Annotated[Literal["AgentFailed", "AddressChanged", "StaleDatabase", "ForeignDatabase"], NEEDS_OPERATOR]
+    | Annotated[Literal["AgentFailed", "AddressChanged"], Meaning("needsOperator", needs_agent=True)]
+    | Annotated[Literal["StaleDatabase", "ForeignDatabase"], NEEDS_OPERATOR]
 )
 InterruptionReason = (
     Annotated[Literal["Moved", "Cordoned", "Ignored"], HEALTHY]  # not ended, because the instance still exists

@@ -48,12 +48,12 @@ _jobs_on = prepared(_jobs.where(allocations.c.kind == "job", allocations.c.node 
 
 
 def mark(tx: Tx, names: Iterable[str]) -> None:
-    """Set Ready to Unknown on those of the nodes that are ready. A node's first reconcile after a Hello clears it."""
+    """Set Ready to Unknown on the nodes whose state is in doubt. A node's first reconcile after a Hello clears it."""
     for name in names:
         with suppress(Corrupt):  # a damaged row must not keep the server from starting
             node = resources.find(tx, Ref("node", name))
             ready = None if node is None else conditions.find(node.status.conditions, "Ready")
-            if node is not None and ready is not None and ready.status == "True":
+            if node is not None and ready is not None and is_in_doubt("node", ready.status, ready.reason):
                 marked = tuple(NOT_READY if other is ready else other for other in node.status.conditions)
                 resources.replace_status(tx, node, node.status.model_copy(update={"conditions": marked}))
 
@@ -99,8 +99,8 @@ def _ready_since(status: str) -> float:
 
 
 def is_in_doubt(kind: str, status: str, reason: str) -> bool:
-    """Return True if only the node could confirm this Ready condition. Other problems stay visible."""
-    return status == "True" or (kind == "job" and meaning_of(kind, reason).needs_agent)
+    """Return True if only the agent could confirm this Ready condition. Other problems stay visible."""
+    return status == "True" or (kind in ("job", "node") and meaning_of(kind, reason).needs_agent)
 
 
 def doubt(kind: str, node: str) -> dict[str, str]:

@@ -140,11 +140,11 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
     if facts is not None and facts.mismatch is not None and not liveness.abandoned:
         return condition("Ready", False, facts.mismatch, MISMATCHES[facts.mismatch].format(node=node.name))
     match liveness.phase:
+        case "running" if facts is not None and _is_unheard(node, facts):
+            return unheard.NOT_READY
         case "running" if facts is not None and facts.inventory.problem:
             remedy = f"Stop the agent and restart it with the command printed by `rmctl node join {node.name}`"
             return condition("Ready", False, "AgentFailed", f"cannot run jobs: {facts.inventory.problem}. {remedy}")
-        case "running" if facts is not None and _is_unheard(node, facts):
-            return unheard.NOT_READY
         case "running" if facts is not None and facts.address_problem:
             return condition("Ready", False, "AddressChanged", f"may be unreachable: {facts.address_problem}")
         case "running":

@@ -71,8 +71,8 @@ class Stage:
         self.facts = UnbatchedFacts(self.store)
         return self.after(1)
 
-    def connect(self) -> Stage:
-        hello = Hello("m1", "boot", INVENTORY, credential=self.credential, instances=self.instances)
+    def connect(self, inventory: Inventory = INVENTORY) -> Stage:
+        hello = Hello("m1", "boot", inventory, credential=self.credential, instances=self.instances)
         self.facts.hello(hello)
         return self
 
@@ -113,6 +113,18 @@ def test_everything_on_a_node_is_unknown_until_it_reconnects(stage: Stage) -> No
         assert not [key for key in index.condition_counts if key.kind == "bundle" and key.status == "True"]
     stage.connect()
     assert list(map(stage.verdict, refs)) == [("True", "Connected"), ("True", "Running"), HEALTHY, HEALTHY]
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"), [({"problem": "no directory"}, "AgentFailed"), ({"address": "10.9.9.9"}, "AddressChanged")]
+)
+def test_a_problem_of_the_node_does_not_keep_its_jobs_healthy(stage: Stage, fault: dict[str, str], reason: str) -> None:
+    faulty, refs = replace(INVENTORY, **fault), (NODE, JOB, BUNDLE)
+    stage.connect(faulty).after(6)
+    before = list(map(stage.verdict, refs))
+    assert before == [("False", reason), ("True", "Running"), HEALTHY]
+    assert list(map(stage.start_server().after(6).verdict, refs)) == [("Unknown", "Unheard"), UNKNOWN, UNKNOWN]
+    assert list(map(stage.connect(faulty).after(6).verdict, refs)) == before
 
 
 def test_a_restart_writes_no_workload_and_gives_alerts_nothing_to_report(stage: Stage) -> None:
