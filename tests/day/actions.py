@@ -66,7 +66,7 @@ class Operator:
             Action("uncordon", 3, run("uncordon", *NODES)),
             Action("migrate", 3, run("migrate", random.choice(MOVABLE_JOBS), NO_WAIT)),
             Action("move a volume", 3, run("migrate", f"volume/{volume}", NO_WAIT)),
-            Action("back up", 3, partial(self._back_up, volume)),
+            Action("back up", 3, partial(self.back_up, volume)),
             Action("switch", 1, partial(self._switch, role)),
             Action("freeze an agent", 3, self._outage(self._freeze, node, SILENCE_SECONDS)),
             Action("restart an agent", 1, self._outage(self._kill, node, 1)),
@@ -116,7 +116,7 @@ class Operator:
         if "channel/primary/mixer" not in self.protected:  # and so does an explicit switch
             self._site.operate("switch", "channel", "--to", role)
 
-    def _back_up(self, volume: str) -> None:
+    def back_up(self, volume: str) -> None:
         """`rmctl volume backup` would wait for as long as a protection lasts."""
         self._site.note(f"backing up {volume}")
         path = f"/namespaces/default/volumes/{volume.replace('/', '.')}/operation"

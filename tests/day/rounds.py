@@ -134,7 +134,7 @@ class Day:
         """A backup that an outage has interrupted is retried only after ten minutes, unless an operator asks for it."""
         for name, volume in self._site.resources("volume").items():
             if f"or run `rmctl volume backup {name}`" in str(condition(volume, "Ready")):
-                self._site.operate("volume", "backup", name, "--wait=false")
+                self._operator.back_up(name)
 
     def save_state(self) -> None:
         kinds = ("node", "bundle", "job", "volume", "route", "drain", "migration")

@@ -111,6 +111,7 @@ class Site(Lan):
                 command.terminate()  # SIGKILL would not reach the forked command
                 output, _ = command.communicate()
         self.note(f"rmctl {' '.join(args)}: exit {command.returncode}\n{output}")
+        assert "--help" not in output, f"the command line is invalid: {output}"
         return command.returncode == 0
 
     def request(self, method: str, path: str, body: Any = None) -> Any:
