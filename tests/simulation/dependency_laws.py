@@ -10,6 +10,7 @@ from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.rollout import RolloutProgress
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.laws import Laws
@@ -51,8 +52,8 @@ class DependencyLaws(Laws):
     def leftovers(self, tx: Tx) -> Iterator[str]:
         for job in self.world.watcher.jobs.values():
             owner = self.world.watcher.owners.get(job.owner or "")
-            if job.status.kept and owner is not None and owner.status.rollout.halt is not None:
-                continue  # a halt holds its update
+            if job.status.kept and owner is not None and _holds_updates(owner.status.rollout):
+                continue
             if is_waiting_for_job(job) and self._is_satisfied(job):
                 yield f"{job.ref} is still waiting, although {job.spec.after} is satisfied"
 
@@ -83,6 +84,10 @@ class DependencyLaws(Laws):
 
 def _same_replica(job: Job, other: Job) -> bool:
     return (job.owner, job.spec.role) == (other.owner, other.spec.role)
+
+
+def _holds_updates(rollout: RolloutProgress) -> bool:
+    return rollout.halt is not None or (rollout.suspended is not None and rollout.suspended.reason == "Canary")
 
 
 def _has_reached(job: Job, goal: str) -> bool:
