@@ -26,6 +26,7 @@ from rmctl.store.errors import Failed, OutcomeUnknown, RehearsalOutdated
 from rmctl.store.store import Store
 
 T = TypeVar("T")
+Item = TypeVar("Item")
 READER_THREADS = 4
 MAX_ATTEMPTS = 5
 """If a write is still unresolved after this many attempts, its definition file is assumed to keep changing."""
@@ -42,6 +43,8 @@ LARGE_PLAN_CPU_SECONDS = 5.0
 """A large plan's garbage takes over a second to collect, which must not be left to happen inside a large write."""
 SLICE_SECONDS = 0.05
 """The CPU time that a draft may use before it yields to the writer."""
+SLICE_ITEMS = 500
+"""The items that `Threads.map` processes before it yields to the writer."""
 YIELD_SECONDS = 0.25
 WRITE_CHECK_SECONDS = 0.5
 WriteWrapper = Callable[[Write, Tx], object]
@@ -60,6 +63,12 @@ def around_writes(wrapper: WriteWrapper) -> Iterator[None]:
         yield
     finally:
         _wrapper.reset(token)
+
+
+def _yield_to_writer(store: Store) -> None:
+    """The writer releases the GIL on every statement, and would have to reacquire it from this CPU-bound thread."""
+    if store.publishing.acquire(timeout=YIELD_SECONDS):
+        store.publishing.release()
 
 
 class _Pacer:
@@ -88,9 +97,7 @@ class _Pacer:
         if used > self._cpu_deadline:
             raise TimedOut(DRAFT_CPU_SECONDS)
         if used >= self._slice_ends:
-            # The writer releases the GIL on every statement, and would have to reacquire it from this CPU-bound thread.
-            if self._store.publishing.acquire(timeout=YIELD_SECONDS):
-                self._store.publishing.release()
+            _yield_to_writer(self._store)
             self._slice_ends = used + SLICE_SECONDS
         self._check_at = time.monotonic() + self._slice_ends - used
 
@@ -153,6 +160,19 @@ class Threads:
                 return fn(tx)
 
         return await asyncio.get_running_loop().run_in_executor(self._readers, snapshot)
+
+    async def map(self, fn: Callable[[Item], T], items: Sequence[Item]) -> list[T]:
+        """Apply `fn` to many items in a worker thread, without holding up the writer."""
+
+        def map_in_slices() -> list[T]:
+            results: list[T] = []
+            for start in range(0, len(items), SLICE_ITEMS):
+                if start:
+                    _yield_to_writer(self._store)
+                results += map(fn, items[start : start + SLICE_ITEMS])
+            return results
+
+        return await asyncio.to_thread(map_in_slices)
 
     async def write(self, fn: Callable[[Tx], T], *, dry_run: bool = False, rehearse: bool = False) -> T:
         """Run `fn` in a write transaction. A dry run uses a `Draft` instead, and never involves the writer.

@@ -98,7 +98,8 @@ class BatchRoutes(RouteGroup):
         if not options.dry_run and not caller.is_limited and self._services.has_promises():
             versions = [result.resource.resource_version for result in written if result.outcome != "unchanged"]
             pruned |= {"checkSurvivalSince": str(min(versions))} if versions else {}
-        respond = partial(_response, written, preview, pause_notices, guards, pruned)
+        items = await self._threads.map(result_document, written) if rehearse else list(map(result_document, written))
+        respond = partial(_response, written, items, preview, pause_notices, guards, pruned)
         return await asyncio.to_thread(respond) if rehearse else respond()
 
     async def _store_secret_values(self, submissions: Sequence[Submission], options: WriteOptions) -> None:
@@ -123,6 +124,7 @@ def new_rehearsal() -> Rehearsal[writes.WriteResult]:
 
 def _response(
     written: Sequence[writes.WriteResult],
+    items: list[Document],
     preview: AdmissionPreview | None,
     pause_notices: Sequence[str],
     guards: list[str],
@@ -134,7 +136,7 @@ def _response(
         *(text for item in pruned.get("pruned", ()) for text in item.get("warnings", ())),
         *(() if preview is None else preview.warnings),
     ]
-    body: Document = {"kind": "BatchResult", "apiVersion": "rmctl/v1", "items": list(map(result_document, written))}
+    body: Document = {"kind": "BatchResult", "apiVersion": "rmctl/v1", "items": items}
     if preview is not None:
         body["admission"] = preview.admission
     if guards:

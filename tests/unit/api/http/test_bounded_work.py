@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -143,6 +144,15 @@ def test_a_draft_yields_to_the_writer_only_after_a_slice_of_cpu_time(monkeypatch
     while (statement := statement + 1) < 130:
         pacer()
     assert waits == [threads.YIELD_SECONDS] * 2
+
+
+def test_the_response_to_a_large_apply_is_built_in_slices_that_yield_to_the_writer(served, monkeypatch):
+    yields = []
+    monkeypatch.setattr(threads, "SLICE_SECONDS", math.inf)
+    monkeypatch.setattr(threads, "SLICE_ITEMS", 15)
+    monkeypatch.setattr(threads, "_yield_to_writer", yields.append)
+    items = served.apply(*bundles("sliced", 40)).json()["items"]
+    assert ([item["name"] for item in items], len(yields)) == ([f"sliced-{at}" for at in range(40)], 2)
 
 
 def test_a_large_apply_with_an_error_never_takes_the_write_lock(served):
