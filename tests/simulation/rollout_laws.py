@@ -166,13 +166,19 @@ class RolloutLaws:
             self._world.fail(f"{job.ref} changes after {len(current)} canaries, without a promotion")
         if isinstance(owner, Bundle) and owner.spec.update.strategy == "allAtOnce":
             return
-        unready = [other.name for other, _ in earlier if other.uid not in self._ready]
+        awaited = (other for other, _ in earlier if not self._is_overtaken_by_restart(other, job))
+        unready = [other.name for other in awaited if other.uid not in self._ready]
         if len(unready) >= update.max_unavailable:
             self._world.fail(f"{job.ref} receives a version with which {unready} are not ready")
         waited = now - self._first_released_at[_group_version(job, version)]
         is_later_batch = any(release.at < now for release in current)
         if is_later_batch and waited < (update.min_ready_seconds or 0) - ROUNDING_SECONDS:
             self._world.fail(f"{job.ref} changes {waited:.1f} s after the first batch, before minReadySeconds")
+
+    def _is_overtaken_by_restart(self, other: Job, job: Job) -> bool:
+        """A restart begins a new rollout, in which a job whose old instance still serves has not had its turn."""
+        is_overlapping = other.status.move is not None and self._world.readiness.is_serving(other)
+        return is_overlapping and other.spec.restarted_at != job.spec.restarted_at
 
     def _is_undo(self, owner: Owner) -> bool:
         with self._world.committed() as tx:
