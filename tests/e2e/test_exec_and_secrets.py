@@ -168,7 +168,7 @@ def test_output_written_while_the_agent_is_down_is_masked(vault: Vault) -> None:
     with Path(f"/proc/{pid}/fd/1").open("w") as file:
         file.write(f"last words with {SENTINEL} inside\n")
     os.kill(pid, signal.SIGKILL)
-    vault.fleet.restart_agent("mybox")
+    vault.agent = vault.fleet.restart_agent("mybox", "--capacity", "4")
     assert vault.rmctl("wait", JOB, "--for=jsonpath={.status.attempt}=2").code == 0
     assert vault.rmctl("wait", JOB).code == 0
     previous = vault.rmctl("logs", JOB, "--previous").out
