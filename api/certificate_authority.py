@@ -95,18 +95,25 @@ class Authority:
         return context
 
     def grpc_credentials(self) -> grpc.ServerCredentials:
-        """Return TLS credentials for the gRPC server. Agents authenticate with a token, not a client certificate."""
-        return grpc.dynamic_ssl_server_credentials(self._configuration(), self._configuration)
+        """Return TLS credentials for one gRPC listener. Agents authenticate with a token, not a client certificate.
+
+        gRPC asks for a certificate on every connection. Only a changed one is returned, because loading it frees memory
+        that concurrent handshakes may be using (grpc/grpc#36693).
+        """
+        path = self._directory / "server.pem"
+        loaded = path.read_bytes()
+
+        def fetch_if_changed() -> grpc.ServerCertificateConfiguration | None:
+            nonlocal loaded
+            previous, loaded = loaded, path.read_bytes()
+            return None if loaded == previous else _grpc_configuration(loaded)
+
+        return grpc.dynamic_ssl_server_credentials(_grpc_configuration(loaded), fetch_if_changed)  # type: ignore[arg-type]  # the stubs omit None
 
     def certify(self, name: str, role: str, seconds: float) -> IssuedCertificate:
         """Issue a client certificate. Permissions are looked up on each request, not read from the certificate."""
         uri = x509.UniformResourceIdentifier(f"spiffe://rmctl/user/{name}/{role}")
         return self._sign(name, [uri], ExtendedKeyUsageOID.CLIENT_AUTH, seconds / 86400)
-
-    def _configuration(self) -> grpc.ServerCertificateConfiguration:
-        pem = (self._directory / "server.pem").read_bytes()
-        key, _, chain = pem.partition(b"-----BEGIN CERTIFICATE-----")
-        return grpc.ssl_server_certificate_configuration([(key, b"-----BEGIN CERTIFICATE-----" + chain)])
 
     def _is_current(self, path: Path) -> bool:
         """Return True if the certificate was issued by this CA, covers all names, and does not expire soon."""
@@ -140,6 +147,11 @@ class Authority:
             certificate.public_bytes(serialization.Encoding.PEM),
             certificate.public_bytes(serialization.Encoding.DER),
         )
+
+
+def _grpc_configuration(pem: bytes) -> grpc.ServerCertificateConfiguration:
+    key, marker, chain = pem.partition(b"-----BEGIN CERTIFICATE-----")
+    return grpc.ssl_server_certificate_configuration([(key, marker + chain)])
 
 
 def _write_private(path: Path, content: bytes) -> None:

@@ -176,12 +176,13 @@ class AgentService:
     async def start(
         self,
         addresses: Sequence[str],
-        credentials: grpc.ServerCredentials | None = None,
+        credentials: Callable[[], grpc.ServerCredentials] | None = None,
         others: Sequence[grpc.GenericRpcHandler[bytes, bytes]] = (),
     ) -> None:
         """Listen on addresses such as `unix:/path`, `HOST:PORT` or `tls://HOST:PORT`, and set `ports`.
 
-        `others` are additional services to serve on the same addresses. Raises InvalidListenAddress.
+        `credentials` is called once per TLS address. `others` are additional services to serve on the same addresses.
+        Raises InvalidListenAddress.
         """
         targets = [target(address) for address in addresses]
         if credentials is None and any(tls for _, tls in targets):
@@ -204,7 +205,9 @@ class AgentService:
         server = aio.server(options=OPTIONS)
         handler = grpc.stream_stream_rpc_method_handler(self.session)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, {"Session": handler}), *others))
-        self.ports = tuple(bind(server, address, credentials if tls else None) for address, tls in targets)
+        self.ports = tuple(
+            bind(server, address, credentials() if credentials and tls else None) for address, tls in targets
+        )
         await server.start()
         self._server = server
 

@@ -211,7 +211,7 @@ class Server:
         for task in (self._audit, self._catalogs, self._survival, self._improvement, self._memory):
             task.start()
         token = _listener_token(self._settings.directory) if http else ""
-        credentials = self._authority.grpc_credentials() if self._authority else None
+        credentials = self._authority.grpc_credentials if self._authority else None
         extra_handlers = [BlobDownloads(self._store).handler(), self._switchboard.handler()]
         extra_handlers += [self._relay.handler(), identify.handler(self._store.server)] if self._relay else []
         await self._agents.start([f"unix:{self.agents_socket}", *self._settings.agents], credentials, extra_handlers)

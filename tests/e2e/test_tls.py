@@ -7,6 +7,7 @@ import http.client
 import ssl
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -289,6 +290,30 @@ def test_a_certificate_that_expires_soon_or_lacks_a_name_is_reissued(tmp_path):
     Authority(tmp_path, ("127.0.0.1", "manager.example"), renew_days=400)
     assert (tmp_path / "server.pem").read_bytes() != named
     assert all(path.stat().st_mode & 0o077 == 0 for path in tmp_path.iterdir())
+
+
+def test_each_agent_listener_loads_a_certificate_once(tmp_path, monkeypatch):
+    """gRPC aborts if one connection's handshake replaces the certificate during another's."""
+    loaded, load = [], grpc.ssl_server_certificate_configuration
+    monkeypatch.setattr(grpc, "ssl_server_certificate_configuration", lambda pairs: loaded.append(pairs) or load(pairs))
+    authority, server = Authority(tmp_path, (), renew_days=400), grpc.server(ThreadPoolExecutor(1))
+    ports = [server.add_secure_port("127.0.0.1:0", authority.grpc_credentials()) for _ in range(2)]
+    server.start()
+    try:
+        (before,) = {fetch_certificate_chain("127.0.0.1", port)[0] for port in ports * 3}
+        assert (len(loaded), authority.renew()) == (2, True)
+        (after,) = {fetch_certificate_chain("127.0.0.1", port)[0] for port in ports * 3}
+        assert (len(loaded), after != before) == (4, True)
+    finally:
+        server.stop(None).wait()
+
+
+def test_a_server_with_two_agent_listeners_presents_its_certificate_on_both() -> None:
+    with a_fleet() as fleet:
+        fleet.server("--agents", "tls://127.0.0.1:0", "--agents", "tls://127.0.0.2:0")
+        addresses = fleet.rmctl("server", "status", "-o", "jsonpath={.agents[1]} {.agents[2]}").out.split()
+        first, second = (fetch_certificate_chain(*target(address)[1:]) for address in addresses)
+        assert (len(first), first) == (2, second)
 
 
 def test_an_agent_given_a_plain_address_for_a_tls_server_suggests_the_fix(listeners: Listeners) -> None:
