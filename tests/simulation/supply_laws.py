@@ -198,10 +198,12 @@ class SupplyLaws:
     def _fits(self, job: Job, tier: Tier, instance_type: InstanceType) -> bool:
         needs, mix = job.spec.requirements, self._world.mix
         reserved = SERVICE_VCPUS if mix is not None and mix.service is not None else 0.0
+        capabilities = dict(offered_types(tier))
         return (
-            needs.required_capacity + reserved <= instance_type.vcpus
+            instance_type in capabilities  # the tier may have been given another type
+            and needs.required_capacity + reserved <= instance_type.vcpus
             and (needs.required_gpu_capacity or 0) <= instance_type.gpus
-            and set(needs.required_capabilities) <= set(dict(offered_types(tier))[instance_type])
+            and set(needs.required_capabilities) <= set(capabilities[instance_type])
             and (job.spec.image is None or (tier.machine is not None and tier.machine.containers))
         )
 

@@ -103,7 +103,7 @@ def test_a_member_of_a_large_bundle_costs_little_more_than_one_of_a_small_bundle
     assert large.calls <= 1.3 * small.calls
 
 
-@pytest.mark.parametrize("jobs", [100, pytest.param(400, marks=pytest.mark.night)])
+@pytest.mark.parametrize("jobs", [100, pytest.param(400, marks=[pytest.mark.night, pytest.mark.timeout(900)])])
 def test_a_drain_takes_the_same_reconciles_per_job_however_many_are_queued(a_server, jobs):
     def reconciles_per_job(jobs):
         server = a_server(2)
