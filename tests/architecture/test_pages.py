@@ -20,10 +20,13 @@ from rmctl.resources.validation import parse
 from tests.architecture.tree import PACKAGES, ROOT, modules, parsed, relative_path
 
 PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")])
-ALL_PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "examples" / "README.md"])
+READMES = [ROOT / "benchmarks" / "README.md", ROOT / "examples" / "README.md"]
+ALL_PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *READMES])
 NOT_RUN = ("index", "settings", "install", "concepts", "coming-from", "cloud")
 """These pages teach no task, except for `cloud`, whose example needs a cloud account."""
 LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
+SECTION_LINK = re.compile(r"\]\(([^):#\s]*)#([^)]+)\)")
+HEADING = re.compile(r"^#+ (.+)", re.MULTILINE)
 CONTENTS = re.compile(r"^- \[.+?\]\((.+?\.md)\)", re.MULTILINE)
 MANIFEST = re.compile(r"(?:^ {4,}\S.*\n|^\n)+", re.MULTILINE)
 FENCED_MANIFEST = re.compile(r"^```yaml\n(.*?)^```", re.MULTILINE | re.DOTALL)
@@ -46,6 +49,23 @@ def test_links_point_to_existing_files() -> None:
     links = ((page, target) for page in ALL_PAGES for target in LINK.findall(page.read_text(encoding="utf-8")))
     local = ((page, target) for page, target in links if "://" not in target)
     assert [(relative_path(page), target) for page, target in local if not (page.parent / target).exists()] == []
+
+
+def test_links_point_to_existing_sections() -> None:
+    """Sphinx checks only the manual, but the other pages link into it."""
+    texts = {page: page.read_text(encoding="utf-8") for page in ALL_PAGES}
+    anchors = {page: {_anchor(heading) for heading in HEADING.findall(text)} for page, text in texts.items()}
+    broken = [
+        (relative_path(page), f"{target}#{anchor}")
+        for page, text in texts.items()
+        for target, anchor in SECTION_LINK.findall(text)
+        if anchor not in anchors[(page.parent / (target or page.name)).resolve()]
+    ]
+    assert broken == []
+
+
+def _anchor(heading: str) -> str:
+    return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
 
 
 @pytest.mark.parametrize(
