@@ -9,6 +9,7 @@ from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import job_display_name
 from tests.simulation.readiness_laws import ready_instance
 
@@ -19,6 +20,11 @@ if TYPE_CHECKING:
 def is_surplus(bundle: Bundle, job: Job) -> bool:
     has_entry = any(job.spec.job_name in entry.members for entry in bundle.spec.jobs)
     return not has_entry or job.spec.index >= bundle.spec.replica_count
+
+
+def has_invalid_spec(owner: Bundle | NodeService) -> bool:
+    """A spec that cannot be expanded leaves the jobs as they are."""
+    return any(c.type == "Stalled" and c.reason == "InvalidSpec" for c in owner.status.conditions)
 
 
 def check_deletion(world: World, job: Job) -> None:
@@ -50,7 +56,7 @@ def leftovers(world: World) -> Iterator[str]:
     """A surplus job remains only while its bundle says so, and for a rollout, an unready job or `rmctl stop`."""
     for job in world.watcher.jobs.values():
         bundle = world.watcher.owners.get(job.owner or "")
-        if not isinstance(bundle, Bundle) or not is_surplus(bundle, job):
+        if not isinstance(bundle, Bundle) or not is_surplus(bundle, job) or has_invalid_spec(bundle):
             continue
         remaining = (other for other in world.watcher.jobs.values() if other.owner == job.owner)
         is_needed = bundle.status.rollout.is_active or any(
