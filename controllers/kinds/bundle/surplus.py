@@ -139,7 +139,11 @@ def _is_lacking(desired: ExpectedJob, jobs: Mapping[str, Job]) -> bool:
     job = jobs.get(desired.key.wire)
     if job is None or job.deleting:
         return not is_exempt(desired.spec)
-    return not (is_available(job) or is_exempt(job.spec) or job.status.phase == "completed")
+    if is_available(job) or job.status.phase == "completed":
+        return False
+    # A change to `startMode` starts or stops the job, unless `rmctl start` or `rmctl stop` has decided that.
+    active = job.document.get("active", desired.spec.active)
+    return not is_exempt(desired.spec.model_copy(update={"active": active}))
 
 
 def _choose_obstacle(

@@ -175,6 +175,18 @@ def test_a_lower_count_keeps_one_job_for_each_that_is_moving(fleet: ArrayFleet) 
     assert serving(fleet) == ["web"]
 
 
+@pytest.mark.parametrize(("active", "kept"), [({}, ["web-2"]), ({"active": False}, [])], ids=["starts", "stopped"])
+def test_a_lower_count_waits_for_a_manual_job_that_the_same_change_starts(
+    fleet: ArrayFleet, active: dict[str, bool], kept: list[str]
+) -> None:
+    apply(fleet, a_job_entry(count=2, startMode="manual"))
+    patch(fleet, "job/w/primary/web-2", active=True)
+    patch(fleet, WEB, **active)
+    fleet.becomes_ready = False
+    apply(fleet, a_job_entry())
+    assert serving(fleet) == kept
+
+
 def test_all_at_once_deletes_surplus_jobs_immediately_and_warns(fleet: ArrayFleet) -> None:
     apply(fleet, a_job_entry(count=2))
     set_ready(fleet, WEB, False)
