@@ -279,14 +279,14 @@ class DisruptionLaws:
         if first != command.instance:
             self._world.fail(f"{job.ref} has `drop`, ran as {first}, and runs again as {command.instance}")
 
-    def leftovers(self) -> Iterator[str]:
+    def leftovers(self, tx: Tx) -> Iterator[str]:
         """Every permit is released, and a change stays deferred only for a reason that still applies.
 
         An unschedulable job keeps its permit until the deadline, which may be later than the end of the run.
         """
         jobs = self._world.watcher.jobs.values()
         now = self._world.scheduler.now
-        yield from surplus_laws.leftovers(self._world)
+        yield from surplus_laws.leftovers(self._world, tx)
         for job in jobs:
             permit, deferred = job.status.disruption, job.status.deferred
             if permit is not None and not (job.status.phase == "pending" and permit.deadline > now):

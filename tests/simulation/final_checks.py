@@ -148,7 +148,7 @@ class FinalChecks:
         yield from (f"{a.id} is a claim without an owner" for a in ledger.list_allocations(tx) if a.uid not in uids)
         yield from self._world.watcher.moves.leftovers(tx)
         yield from self._world.watcher.drains.leftovers(tx)
-        yield from self._world.watcher.disruptions.leftovers()
+        yield from self._world.watcher.disruptions.leftovers(tx)
         yield from self._world.watcher.rollouts.leftovers(tx)
         yield from self._world.watcher.lists.leftovers()
         yield from self._world.watcher.spares.leftovers(tx)

@@ -22,7 +22,6 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations, undo_guards
 from tests.simulation.dependency_laws import is_waiting_for_job
 from tests.simulation.disruption_laws import same_group
-from tests.simulation.surplus_laws import has_invalid_spec
 from tests.simulation.versions import has_version
 
 if TYPE_CHECKING:
@@ -274,7 +273,7 @@ class RolloutLaws:
                 rollout.is_active
                 and owner.spec.update.ready_timeout_seconds is not None
                 and not _is_untried(owner, jobs)
-                and not has_invalid_spec(owner)
+                and not any(c.type == "Stalled" and c.reason == "InvalidSpec" for c in owner.status.conditions)
                 and not _awaits_only_dependencies(owner, jobs)
             ):
                 yield f"the rollout of {owner.ref} is neither done, halted nor paused: {rollout.awaited}"

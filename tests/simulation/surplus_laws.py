@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.expansion import expand, run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import job_display_name
+from rmctl.resources.owners import account_of
+from rmctl.resources.validation import Invalid
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
 from tests.simulation.readiness_laws import ready_instance
 
 if TYPE_CHECKING:
@@ -20,11 +23,6 @@ if TYPE_CHECKING:
 def is_surplus(bundle: Bundle, job: Job) -> bool:
     has_entry = any(job.spec.job_name in entry.members for entry in bundle.spec.jobs)
     return not has_entry or job.spec.index >= bundle.spec.replica_count
-
-
-def has_invalid_spec(owner: Bundle | NodeService) -> bool:
-    """A spec that cannot be expanded leaves the jobs as they are."""
-    return any(c.type == "Stalled" and c.reason == "InvalidSpec" for c in owner.status.conditions)
 
 
 def check_deletion(world: World, job: Job) -> None:
@@ -52,11 +50,14 @@ def check_deletion(world: World, job: Job) -> None:
         world.fail(f"{job.ref} is deleted before {outdated} have passed")
 
 
-def leftovers(world: World) -> Iterator[str]:
-    """A surplus job remains only while its bundle says so, and for a rollout, an unready job or `rmctl stop`."""
+def leftovers(world: World, tx: Tx) -> Iterator[str]:
+    """A surplus job remains only while its bundle says so, and for a rollout, an unready job or `rmctl stop`.
+
+    A spec that cannot be expanded leaves all jobs as they are.
+    """
     for job in world.watcher.jobs.values():
         bundle = world.watcher.owners.get(job.owner or "")
-        if not isinstance(bundle, Bundle) or not is_surplus(bundle, job) or has_invalid_spec(bundle):
+        if not isinstance(bundle, Bundle) or not is_surplus(bundle, job) or not _can_expand(tx, bundle):
             continue
         remaining = (other for other in world.watcher.jobs.values() if other.owner == job.owner)
         is_needed = bundle.status.rollout.is_active or any(
@@ -66,6 +67,16 @@ def leftovers(world: World) -> Iterator[str]:
         outlasts_stop = not job.spec.active and ready_instance(job) is not None
         if not (is_needed or outlasts_stop) or job_display_name(job.name) not in bundle.status.surplus:
             yield f"{job.ref} is no longer in {bundle.ref}, but has not been deleted"
+
+
+def _can_expand(tx: Tx, bundle: Bundle) -> bool:
+    templates = resources.list_all(tx, "template", bundle.project)
+    specs = {template.name: template.spec for template in templates if not template.deleting}
+    try:
+        expand(bundle.name, bundle.spec, specs, account_of(bundle))
+    except Invalid:
+        return False
+    return True
 
 
 def _is_updating(bundle: Bundle, job: Job) -> bool:
