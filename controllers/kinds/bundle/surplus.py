@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, policy_of, request_for
-from rmctl.controllers.workloads.disruption import is_available, is_serving
+from rmctl.controllers.workloads.disruption import is_available, is_serving, is_unheard
 from rmctl.controllers.workloads.expansion import ExpectedJob
 from rmctl.controllers.workloads.rollout_inputs import is_exempt, is_handing_over
 from rmctl.placement import Placed, place
@@ -117,7 +117,7 @@ def _may_serve(bundle: Bundle, job: Job, jobs: Collection[Job]) -> bool:
     """
     if job.deleting or job.spec.runs_to_completion or job.spec.schedule is not None:
         return False
-    if is_serving(job) or is_handing_over(job):
+    if is_serving(job) or is_unheard(job) or is_handing_over(job):
         return True
     peers = (other.status.deferred for other in jobs if other.spec.entry == job.spec.entry)
     if any(deferred is not None and deferred.reason == "LastReady" for deferred in peers):

@@ -21,7 +21,7 @@ from tests.support.array_fleet import ArrayFleet, array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.controllers_bundle import BundleStage
-from tests.support.elastic_fleet import ref_of
+from tests.support.elastic_fleet import Agent, ref_of
 from tests.support.http_serving import a_document
 
 V2 = {"env": {"V": "2"}}
@@ -185,6 +185,35 @@ def test_a_lower_count_waits_for_a_manual_job_that_the_same_change_starts(
     fleet.becomes_ready = False
     apply(fleet, a_job_entry())
     assert serving(fleet) == kept
+
+
+def a_silent_backup_is_removed_by_an_update(fleet: ArrayFleet) -> Agent:
+    fleet.join("n2", vcpu=4)
+    apply(fleet, a_job_entry(), resiliencePolicy={"sameNode": "forbid"})
+    agent = fleet.agents[node := fleet.get("job/w/backup/web").status.node]
+    fleet.disconnect(node)
+    fleet.advance(20)
+    fleet.becomes_ready = False
+    apply(fleet, a_job_entry(**V2))
+    return agent
+
+
+def test_a_surplus_job_on_a_silent_node_serves_during_the_update_if_the_node_returns(fleet: ArrayFleet) -> None:
+    agent = a_silent_backup_is_removed_by_an_update(fleet)
+    assert (serving(fleet), fleet.get("bundle/w").status.surplus) == (["web"], ("w/backup/web",))
+    fleet.reconnect(agent)
+    fleet.advance(5)
+    assert serving(fleet) == ["backup.web"]
+    set_ready(fleet, WEB)
+    fleet.advance(30)
+    assert serving(fleet) == ["web"]
+
+
+def test_a_surplus_job_on_a_lost_node_does_not_hold_the_update(fleet: ArrayFleet) -> None:
+    a_silent_backup_is_removed_by_an_update(fleet)
+    fleet.becomes_ready = True
+    fleet.advance(120)
+    assert (serving(fleet), len(fleet.list("job")), fleet.condition("bundle/w")[0]) == (["web"], 1, "AllRunning")
 
 
 def test_all_at_once_deletes_surplus_jobs_immediately_and_warns(fleet: ArrayFleet) -> None:
