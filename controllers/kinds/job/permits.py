@@ -94,13 +94,16 @@ def defer_for_rollout(builder: DecisionBuilder, request: Request) -> DecisionBui
         return None
     if disruption.is_protected(as_observed(builder)):
         return None
-    message = "its pending update has been superseded, so it is waiting for its turn in the rollout"
-    if not view.is_superseded:
-        verdict = check(builder, request)
-        if isinstance(verdict, Wait) and verdict.reason == "LastReady":  # the bundle reacts to this reason
-            return wait(builder, request.stored_as, verdict)
-        message = f"the rollout has halted, because {view.halted_by} does not work with the new spec"
-    return builder.deferring(request.stored_as, "WaitingForJob", message, job.belongs_to)
+    if view.is_superseded:
+        message = "its pending update has been superseded, so it is waiting for its turn in the rollout"
+        return builder.deferring(request.stored_as, "WaitingForJob", message, job.belongs_to)
+    verdict = check(builder, request)
+    if isinstance(verdict, Wait) and verdict.reason == "LastReady":  # the bundle reacts to this reason
+        return wait(builder, request.stored_as, verdict)
+    # The failure of any peer can make this job the last ready one.
+    peers = sorted(other.ref for other in view.sibling_jobs if disruption.is_same_group(job, other))
+    message = f"the rollout has halted, because {view.halted_by} does not work with the new spec"
+    return builder.deferring(request.stored_as, "WaitingForJob", message, job.belongs_to, *peers)
 
 
 def take(builder: DecisionBuilder, request: Request, verdict: Proceed) -> DecisionBuilder:

@@ -86,3 +86,17 @@ def test_a_halt_holds_a_job_that_was_waiting_to_restart(fleet, user, fault, reme
         user.promote(BUNDLE)
     fleet.advance(10, step=5)
     assert history(fleet, "web-2") == expected
+
+
+def test_a_job_that_a_halt_is_holding_notices_that_it_has_become_the_last_ready_one(fleet, user):
+    user.apply(BUNDLE, site(entry("good", 2), update={"maxUnavailable": 2, "minReadySeconds": 60}))
+    protect(fleet, "job/ca.primary.web-2")
+    user.apply(BUNDLE, site(entry("bad", 2), update={"maxUnavailable": 2, "minReadySeconds": 60}))
+    fleet.exit(WEB, 1)
+    fleet.advance(10)
+    protect(fleet, "job/ca.primary.web-2", None)
+    assert "halted" in fleet.get(f"{WEB}-2").status.deferred.message
+    fleet.becomes_ready = False
+    fleet.exit(WEB, 1)
+    fleet.advance(2)
+    assert (fleet.get(f"{WEB}-2").status.deferred.reason, history(fleet, "web-2")) == ("LastReady", ["good"])
