@@ -39,7 +39,7 @@ def check_deletion(world: World, job: Job) -> None:
     siblings = [other for other in world.watcher.jobs.values() if other.owner == job.owner and not other.deleting]
     entry = [other for other in siblings if other.spec.entry == job.spec.entry]
     remaining = [other for other in entry if not is_surplus(bundle, other) and _is_service(other)]
-    ready = [other.name for other in entry if ready_instance(other) and other.status.disruption is None]
+    ready = [other.name for other in entry if _can_replace(world, other, job)]
     is_making_room = any(map(_needs_capacity, siblings))
     world.counts["deletions to make room" if is_making_room else "deletions of ready jobs"] += 1
     if len(ready) < len(remaining) - (bundle.spec.update.max_unavailable if is_making_room else 0):
@@ -67,6 +67,15 @@ def leftovers(world: World, tx: Tx) -> Iterator[str]:
         outlasts_stop = not job.spec.active and ready_instance(job) is not None
         if not (is_needed or outlasts_stop) or job_display_name(job.name) not in bundle.status.surplus:
             yield f"{job.ref} is no longer in {bundle.ref}, but has not been deleted"
+
+
+def _can_replace(world: World, other: Job, deleted: Job) -> bool:
+    """A job on a silent node can replace only another such job, and only if it is really serving."""
+    if other.status.disruption is not None:
+        return False
+    if ready_instance(other):
+        return True
+    return not ready_instance(deleted) and world.readiness.is_serving(other)
 
 
 def _can_expand(tx: Tx, bundle: Bundle) -> bool:

@@ -80,7 +80,7 @@ def keep_surplus(
     surplus = [job for name, job in jobs.items() if name not in names and _may_serve(bundle, job, jobs.values())]
     if not surplus or bundle.spec.update.strategy == "allAtOnce":
         return NO_SURPLUS
-    surplus.sort(key=lambda job: (not is_serving(job), job.spec.index, job.spec.member, job.name))
+    surplus.sort(key=_keeping_order)
     kept: list[Job] = []
     awaited: list[str] = []
     for entry in dict.fromkeys(job.spec.entry for job in surplus):
@@ -103,6 +103,12 @@ def keep_surplus(
     leaving = None if is_failing else _choose_obstacle(bundle, expected, jobs, kept, obstacles)
     enqueue = () if leaving is None else (obstacles[leaving.name].ref,)
     return Surplus(tuple(job for job in kept if job is not leaving), until, enqueue)
+
+
+def _keeping_order(job: Job) -> tuple[bool, bool, int, int, str]:
+    """Sort the jobs that are serving first, and then those on silent nodes whose instance has been ready."""
+    may_be_serving = is_unheard(job) and job.status.ready_at is not None
+    return not is_serving(job), not may_be_serving, job.spec.index, job.spec.member, job.name
 
 
 def _is_stopped_midway(bundle: Bundle, job: Job) -> bool:

@@ -216,6 +216,16 @@ def test_a_surplus_job_on_a_lost_node_does_not_hold_the_update(fleet: ArrayFleet
     assert (serving(fleet), len(fleet.list("job")), fleet.condition("bundle/w")[0]) == (["web"], 1, "AllRunning")
 
 
+def test_a_surplus_job_that_may_be_serving_is_kept_rather_than_one_that_never_was(fleet: ArrayFleet) -> None:
+    fleet.becomes_ready = False
+    apply(fleet, a_job_entry(count=3))
+    set_ready(fleet, "job/w/primary/web-3")
+    fleet.disconnect("n1")
+    fleet.advance(20)
+    apply(fleet, a_job_entry())
+    assert fleet.get("bundle/w").status.surplus == ("w/primary/web-3",)
+
+
 def test_all_at_once_deletes_surplus_jobs_immediately_and_warns(fleet: ArrayFleet) -> None:
     apply(fleet, a_job_entry(count=2))
     set_ready(fleet, WEB, False)
