@@ -17,6 +17,7 @@ from rmctl.controllers.workloads.spec_fields import (
     entries,
     is_rolled,
     jobs_wanted,
+    touched_by,
 )
 from rmctl.resources import conditions
 from rmctl.resources.defaults import merge_with_template
@@ -117,12 +118,23 @@ def find_cause(owner: Owner, trail: Trail, jobs: Iterable[Job], rollout: Rollout
     rolling = [write for write in writes if write.rolled]
     culprits = [write for write in rolling if write.rolled & failed] or ([] if restart and failed else rolling)
     times = {write.revision.at for write in culprits} - {None}
-    causes = [write for write in rolling if write in culprits or write.revision.at in times]
+    causes = _with_overlapping([write for write in rolling if write in culprits or write.revision.at in times], rolling)
     changes = (
         _change(owner, trail, template, [write for write in causes if write.template == template])
         for template in dict.fromkeys(write.template for write in causes)
     )
     return RolloutCause(last_good=trail.last_good, changes=tuple(changes), restart=restart)
+
+
+def _with_overlapping(causes: list[_Write], writes: Sequence[_Write]) -> list[_Write]:
+    """Add the writes that share a field with a cause. An undo would otherwise revert only a part of them."""
+    reverted = {(write.template, field) for write in causes for field in write.fields if not field.is_separable}
+    overlapping = [
+        write
+        for write in writes
+        if write in causes or any((write.template, field) in reverted for field in write.fields)
+    ]
+    return causes if overlapping == causes else _with_overlapping(overlapping, writes)
 
 
 def find_unproven_entries(owner: Owner, trail: Trail, restored: Collection[Ref]) -> frozenset[str]:
@@ -173,7 +185,7 @@ def _template_writes(owner: Owner, trail: Trail) -> Iterator[_Write]:
 def _steps(revisions: Sequence[Revision]) -> Iterator[tuple[Revision, Revision, frozenset[Field]]]:
     lasting = changed_fields(revisions[0].document, revisions[-1].document)
     for before, after in pairwise(revisions):
-        yield before, after, changed_fields(before.document, after.document) & lasting
+        yield before, after, touched_by(lasting, changed_fields(before.document, after.document))
 
 
 def _change(owner: Owner, trail: Trail, template: str, writes: Sequence[_Write]) -> SpecChange:

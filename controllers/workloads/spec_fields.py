@@ -63,6 +63,13 @@ def changed_fields(old: Document, new: Document) -> frozenset[Field]:
     return frozenset(field for field in fields if not field.name or Field("", field.entry) not in fields)
 
 
+def touched_by(fields: frozenset[Field], changes: frozenset[Field]) -> frozenset[Field]:
+    """Return the fields that are among `changes`, belong to an entry that is, or are an entry with such a field."""
+    changed_entries = {Field("", change.entry) for change in changes}
+    in_changed_entries = {field for field in fields if Field("", field.entry) in changes}
+    return fields & (changes | changed_entries | in_changed_entries)
+
+
 def _values(spec: Document) -> dict[Field, Any]:
     values = {Field(name): value for name, value in spec.items() if name not in ("job", "jobs", *ONE_SHOT_FIELDS)}
     values |= {Field(name, in_job=True): value for name, value in spec.get("job", {}).items()}
