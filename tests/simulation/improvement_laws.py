@@ -121,7 +121,10 @@ class ImprovementLaws(Laws):
                     self.world.fail(problem)
 
     def check_convergence(self) -> None:
-        """Let one hour pass at a time, since a job moves at most once per hour, until an hour has no action."""
+        """Let one hour pass at a time, since a job moves at most once per hour, until an hour has no action.
+
+        A launch that the provider keeps refusing is retried indefinitely, and changes nothing.
+        """
         world = self.world
         is_steady = not any(always_exits(job.spec) and job.status.phase != "completed" for job in self._jobs())
         self.is_load_constant = is_steady
@@ -131,13 +134,20 @@ class ImprovementLaws(Laws):
             world.disturb(IDLE_SECONDS)
             self._await_idleness()
             self._judge_last_action()
-            if self._state.started == started or not is_steady:
+            actions = self._state.history[: self._state.started - started]
+            if not is_steady or all(past.is_refused and self._is_sold_out(past) for past in actions):
                 return
-            if survived and all(past.phase == "done" for past in self._state.history[: self._state.started - started]):
+            if survived and all(past.phase == "done" for past in actions):
                 world.counts["promises kept"] += 1
                 if not self._survives():
                     world.fail(f"the pool no longer survives a loss after: {self._state.history[0].summary}")
         world.fail(f"the planner is still acting after {MAX_HOURS} hours: {self._state.history[0].summary}")
+
+    def _is_sold_out(self, action: Action) -> bool:
+        cloud, launch = self.world.machines.cloud, action.launch
+        if cloud is None or launch is None:
+            return False
+        return launch.zone in cloud.full or any(name == launch.instance_type for _, name in cloud.refused_types)
 
     def _await_idleness(self) -> None:
         started = None
