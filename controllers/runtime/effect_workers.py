@@ -42,6 +42,8 @@ MAX_POSTED = 1000
 """The maximum number of in-flight commands per provider."""
 MAX_RESPONSE_SECONDS = 60.0
 """The hard timeout for a command, which applies even if its target is still responding to other commands."""
+CLAIM_MARGIN_SECONDS = 10.0
+"""A claim must last at least this much longer when the effect is applied, so that the request arrives within it."""
 
 
 @dataclass(frozen=True)
@@ -277,6 +279,9 @@ class EffectWorkers:
             return Rejected("not applied: the stored record does not match its fingerprint", code="DAMAGED"), False
         if self._membership is not None and not self._membership.covers(effect.started_at or 0.0):
             raise ObserveFailed("this server's lease expired after it claimed the effect")
+        if self._environment.now() > claim.expires_at - CLAIM_MARGIN_SECONDS:
+            # Another worker may have found the effect absent and cancelled it, so that its owner has moved on.
+            raise ObserveFailed("the claim expired before the effect could be applied")
         try:
             return (self._driver.apply(effect) if self._posting is None else self._post(claim, began)), False
         except Exception as error:  # the call may have succeeded before the driver raised

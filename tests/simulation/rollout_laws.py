@@ -36,6 +36,8 @@ class Release:
     """Records that a job with a ready instance received a new version."""
 
     version: str
+    ports: tuple[str, ...]
+    """The entry's host ports. `version` leaves them out, because each member has its own."""
     generation: int
     """The owner's generation."""
     at: float
@@ -104,7 +106,9 @@ class RolloutLaws:
             return  # the stop was recorded earlier, and DisruptionLaws has judged it
         if self._world.readiness.is_serving(before) and _is_service(before) and _is_service(job):
             self._check_batch(owner, job, version)
-            self._releases[job.uid] = Release(version, owner.generation, self._world.scheduler.now)
+            self._releases[job.uid] = Release(
+                version, _ports_of(owner, job), owner.generation, self._world.scheduler.now
+            )
 
     def _check_superseded(self, owner: Owner, before: Job, job: Job) -> None:
         """A ready job is not stopped for a version that its bundle has already replaced."""
@@ -155,6 +159,7 @@ class RolloutLaws:
             other.uid: (other, release)
             for other in self._world.watcher.jobs.values()
             if (release := self._releases.get(other.uid)) is not None and release.version == version
+            if release.ports == _ports_of(owner, job)
             if same_group(job, other) and _is_service(other) and _is_wanted(owner, other)
             if not other.spec.node_service or self._world.watcher.is_responsive(other.spec.job_name)
             if not other.spec.node_service or other.spec.job_name not in self._world.watcher.terminating
@@ -307,6 +312,13 @@ def _awaits_only_dependencies(owner: Owner, jobs: list[Job]) -> bool:
     gated = (job for job in jobs if job.name in awaited and is_waiting_for_job(job))
     is_gated = any(held.isdisjoint((job.spec.role, name) for name in job.spec.after) for job in gated)
     return is_gated and all(since is None for since in awaited.values())
+
+
+def _ports_of(owner: Owner, job: Job) -> tuple[str, ...]:
+    entries = (
+        (entry for entry in owner.spec.jobs if entry.job_name == job.spec.entry) if isinstance(owner, Bundle) else ()
+    )
+    return tuple(port for entry in entries if entry.requirements for port in entry.requirements.required_host_ports)
 
 
 def _held(owner: Owner) -> tuple[str, ...]:

@@ -519,7 +519,13 @@ def test_an_effect_that_outlives_its_claim_is_recovered_by_the_next_worker(world
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START,))
     run(world)
     (late,) = world.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=world.clock.token))
-    world.clock.time += effects.LEASE_SECONDS
+    apply = world.driver.apply
+
+    def apply_slowly(record):
+        world.clock.time += effects.LEASE_SECONDS
+        return apply(record)
+
+    world.driver.apply = apply_slowly
     try_effect(world.workers, late)
     assert (effect(world).state, effect(world).external_ref) == ("pending", None)
     world.driver.observed = Applied("i-1")
@@ -529,6 +535,20 @@ def test_an_effect_that_outlives_its_claim_is_recovered_by_the_next_worker(world
         "applied",
         "i-1",
     )
+
+
+@pytest.mark.parametrize(("stalled_seconds", "calls"), [(100, ["apply"]), (115, []), (125, [])])
+def test_a_stalled_worker_applies_nothing_if_another_could_take_over_its_claim(world, stalled_seconds, calls) -> None:
+    world.controller.decision = lambda _r, _f: Decision(READY, effects=(START,))
+    run(world)
+    (claim,) = world.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=world.clock.token))
+    world.clock.time += stalled_seconds
+    try_effect(world.workers, claim)
+    assert world.driver.calls == calls
+    world.clock.time += effects.LEASE_SECONDS
+    if not calls:
+        attempt(world)
+    assert (world.driver.calls.count("apply"), effect(world).state) == (1, "applied")
 
 
 @pytest.mark.req("T39")
