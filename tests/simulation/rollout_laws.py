@@ -315,10 +315,10 @@ def _awaits_only_dependencies(owner: Owner, jobs: list[Job]) -> bool:
 
 
 def _ports_of(owner: Owner, job: Job) -> tuple[str, ...]:
-    entries = (
-        (entry for entry in owner.spec.jobs if entry.job_name == job.spec.entry) if isinstance(owner, Bundle) else ()
-    )
-    return tuple(port for entry in entries if entry.requirements for port in entry.requirements.required_host_ports)
+    for entry in owner.spec.jobs if isinstance(owner, Bundle) else ():
+        if entry.job_name == job.spec.entry and entry.requirements is not None:
+            return entry.requirements.required_host_ports or ()
+    return ()
 
 
 def _held(owner: Owner) -> tuple[str, ...]:
