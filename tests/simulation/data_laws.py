@@ -49,6 +49,8 @@ class DataLaws(LossAware):
         self.volumes: dict[str, Volume] = {}
         self._writes: list[tuple[FakeCopy, float]] = []
         self._expired: set[str] = set()
+        self._stopped_users: set[str] = set()
+        """The volumes for which an operation has stopped jobs. A rewound status no longer says so."""
         self._group_outcomes: dict[str, bool] = {}
         """Whether the first volume to finish a bundle's restore had switched, by operation."""
         self._image_copies: dict[tuple[str, str], tuple[str, FakeCopy, str]] = {}
@@ -69,6 +71,8 @@ class DataLaws(LossAware):
         if not (isinstance(note, ResourceWritten) and isinstance(volume := note.resource, Volume)):
             return
         self.volumes[volume.name] = volume
+        if any(past and past.stopped_at for past in (volume.status.operation, *volume.status.finished)):
+            self._stopped_users.add(volume.uid)
         if not isinstance(before := note.before, Volume):
             return
         for copy in volume.status.copies:
@@ -223,9 +227,9 @@ class DataLaws(LossAware):
     def has_stopped(self, allocation: Allocation) -> bool:
         """Whether an operation has stopped the allocation's job, for a volume that is on the allocation's node."""
         job = job_display_name(allocation.owner.name)
-        used = (volume.status for volume in self.volumes.values() if job in volume.status.users)
-        here = (status for status in used if status.current and status.current.node == allocation.node)
-        return any(past and past.stopped_at for status in here for past in (status.operation, *status.finished))
+        statuses = (volume.status for volume in self.volumes.values() if volume.uid in self._stopped_users)
+        used = (status for status in statuses if job in status.users)
+        return any(status.current and status.current.node == allocation.node for status in used)
 
     def explains(self, job: Job) -> bool:
         """Only an administrator can resolve volumes that are lost, unclaimed or on different nodes."""
