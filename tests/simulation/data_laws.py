@@ -73,8 +73,10 @@ class DataLaws(LossAware):
         self.volumes[volume.name] = volume
         if any(past and past.stopped_at for past in (volume.status.operation, *volume.status.finished)):
             self._stopped_users.add(volume.uid)
-        if not isinstance(before := note.before, Volume):
-            return
+        if isinstance(note.before, Volume):
+            self._changed(note.before, volume)
+
+    def _changed(self, before: Volume, volume: Volume) -> None:
         for copy in volume.status.copies:
             old = before.status.find_copy(copy.id)
             if copy.state == "removing" and old is not None and (old.expires_at or copy.since + 1) <= copy.since:
