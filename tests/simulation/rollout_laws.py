@@ -22,6 +22,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations, undo_guards
 from tests.simulation.dependency_laws import is_waiting_for_job
 from tests.simulation.disruption_laws import same_group
+from tests.simulation.surplus_laws import can_expand
 from tests.simulation.versions import has_version
 
 if TYPE_CHECKING:
@@ -278,7 +279,7 @@ class RolloutLaws:
                 rollout.is_active
                 and owner.spec.update.ready_timeout_seconds is not None
                 and not _is_untried(owner, jobs)
-                and not any(c.type == "Stalled" and c.reason == "InvalidSpec" for c in owner.status.conditions)
+                and not _has_invalid_spec(tx, owner)
                 and not _awaits_only_dependencies(owner, jobs)
             ):
                 yield f"the rollout of {owner.ref} is neither done, halted nor paused: {rollout.awaited}"
@@ -323,6 +324,12 @@ def _ports_of(owner: Owner, job: Job) -> tuple[str, ...]:
 
 def _held(owner: Owner) -> tuple[str, ...]:
     return owner.status.held if isinstance(owner, Bundle) else ()
+
+
+def _has_invalid_spec(tx: Tx, owner: Owner) -> bool:
+    if isinstance(owner, Bundle):
+        return not can_expand(tx, owner)
+    return any(c.type == "Stalled" and c.reason == "InvalidSpec" for c in owner.status.conditions)
 
 
 def _is_untried(owner: Owner, jobs: list[Job]) -> bool:

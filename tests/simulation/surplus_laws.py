@@ -57,7 +57,7 @@ def leftovers(world: World, tx: Tx) -> Iterator[str]:
     """
     for job in world.watcher.jobs.values():
         bundle = world.watcher.owners.get(job.owner or "")
-        if not isinstance(bundle, Bundle) or not is_surplus(bundle, job) or not _can_expand(tx, bundle):
+        if not isinstance(bundle, Bundle) or not is_surplus(bundle, job) or not can_expand(tx, bundle):
             continue
         remaining = (other for other in world.watcher.jobs.values() if other.owner == job.owner)
         is_needed = bundle.status.rollout.is_active or any(
@@ -78,7 +78,8 @@ def _can_replace(world: World, other: Job, deleted: Job) -> bool:
     return not ready_instance(deleted) and world.readiness.is_serving(other)
 
 
-def _can_expand(tx: Tx, bundle: Bundle) -> bool:
+def can_expand(tx: Tx, bundle: Bundle) -> bool:
+    """The status cannot tell, because `Stalled` reports a broken bundle first."""
     templates = resources.list_all(tx, "template", bundle.project)
     specs = {template.name: template.spec for template in templates if not template.deleting}
     try:
