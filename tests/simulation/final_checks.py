@@ -258,7 +258,9 @@ def _would_change(tx: Tx, resource: AnyResource, decision: Decision) -> bool:
 def _waits_for_another_resource(decision: Decision) -> bool:
     status = decision.status
     ready = None if status is None or isinstance(status, Unchanged) else conditions.find(status.conditions, "Ready")
-    return ready is not None and (ready.reason == "WaitingForReservation" or "for the primary replica" in ready.message)
+    if ready is None:
+        return False
+    return ready.reason in ("WaitingForReservation", "NodeSilent") or "for the primary replica" in ready.message
 
 
 def queue_row(tx: Tx, resource: AnyResource) -> object | None:
