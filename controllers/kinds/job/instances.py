@@ -156,10 +156,10 @@ def is_lost_with_node(node: NodeState, spec: JobSpec, start: EffectRecord | None
     """Return True if an instance on this node is considered ended because the node is lost.
 
     With `onDisconnect: replace`, the instance is also considered ended as soon as its node disconnects while the
-    machine is being terminated.
+    machine is being terminated, unless it was started with `stop`.
     """
     gone = node.terminating_since is not None and not (node.connected or node.may_reconnect)
-    if gone and spec.on_disconnect == "replace" and not spec.node_service:
+    if gone and spec.on_disconnect == "replace" and not spec.node_service and not node_loss.fenced(start):
         return True
     return node.lost and (node.abandoned or may_replace_lost_instance(spec.on_disconnect, start))
 

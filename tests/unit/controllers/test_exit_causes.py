@@ -141,6 +141,15 @@ def test_only_replace_leaves_a_terminating_machine_as_soon_as_it_disconnects(rul
     assert outcome(harness) == (phase, "evicted", 0, 0)
 
 
+def test_an_instance_that_started_fenced_is_awaited_on_a_terminating_machine_after_a_switch_to_replace() -> None:
+    harness = stage(onDisconnect="stop").up().spec(onDisconnect="replace")
+    harness.state("node-a", connected=False, terminating_since=START).ending = {"node-a": START}
+    harness.run()
+    assert outcome(harness) == ("stopping", "evicted", 0, 0)
+    harness.state("node-a", silent=True, lost=True).run()
+    assert outcome(harness) == ("starting", "evicted", 0, 0)
+
+
 def test_a_job_whose_machine_was_terminated_before_its_reconcile_was_evicted_not_lost() -> None:
     harness = stage(requirements=NO_RESTARTS).up().state("node-a", silent=True, lost=True, abandoned=True)
     harness.ending = {"node-a": harness.now}
