@@ -56,6 +56,8 @@ class Member:
     """True if the rollout never waits for the job: it runs to completion, is stopped, or its node is lost."""
     stopped: bool = False
     """True for a service after `rmctl stop`. A stop proves nothing, so it lifts neither a halt nor a canary pause."""
+    starts: bool = False
+    """True if the change starts the job by lifting `startMode: manual`. Like a new version, that has to pass."""
     ready_since: float = 0.0
     failure: Failure | None = None
     stuck: str = ""
@@ -131,7 +133,7 @@ def _is_idle(members: Sequence[Member], policy: Policy, previous: RolloutProgres
     """Return True if no rollout is in progress and none can begin, which is the case in most reconciles."""
     beginning = ("outdated", "missing") if policy.watches_new_groups else ("outdated",)
     in_progress = previous.groups or previous.awaited or previous.halt
-    return not in_progress and all(member.state not in beginning for member in members)
+    return not in_progress and not any(member.state in beginning or member.starts for member in members)
 
 
 def promoted(progress: RolloutProgress) -> RolloutProgress:
@@ -171,12 +173,10 @@ class _Rollout:
             created = (
                 is_new and policy.watches_new_groups and all(member.state == "missing" for member in group_members)
             )
-            modified = any(member.state == "outdated" or member.name in suspects for member in group_members)
+            modified = any(m.state == "outdated" or m.starts or m.name in suspects for m in group_members)
             if name in groups or not group_members or not (created or modified):
                 continue
-            current = [
-                member for member in group_members if member.state not in ("missing", "outdated") and not member.exempt
-            ]
+            current = [m for m in group_members if not (m.state in ("missing", "outdated") or m.exempt or m.starts)]
             if policy.skips_down:
                 ignored |= {member.name for member in current if not member.serving} - suspects
             groups[name] = GroupProgress(version=digest, unchanged=sum(m.name not in ignored for m in current))

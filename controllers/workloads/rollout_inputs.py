@@ -75,6 +75,11 @@ def is_exempt(spec: JobSpec) -> bool:
     return spec.runs_to_completion or spec.schedule is not None or not spec.active
 
 
+def is_exempt_after_change(job: Job, desired: JobSpec) -> bool:
+    """A change to `startMode` starts or stops the job, unless `rmctl start` or `rmctl stop` has decided that."""
+    return is_exempt(desired.model_copy(update={"active": job.document.get("active", desired.active)}))
+
+
 def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool = False) -> Member:
     status = job.status
     observed = status.observed_generation == job.generation

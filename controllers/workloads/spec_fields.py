@@ -79,7 +79,13 @@ def _values(spec: Document) -> dict[Field, Any]:
 
 
 def is_rolled(field: Field, *specs: Document) -> bool:
-    """Return True if changing the field between these specs begins a rollout. For a gang, so does `count`."""
+    """Return True if changing the field between these specs begins a rollout.
+
+    For a gang, so does `count`. `startMode` does if the change starts the entry's jobs.
+    """
+    if field.name == "startMode" and field.entry:
+        is_manual = [entries("", spec).get(field.entry, {}).get("startMode") == "manual" for spec in specs]
+        return is_manual[0] and not is_manual[-1]
     if field.name == "count":
         return any(entries("", spec).get(field.entry, {}).get("gang") for spec in specs)
     return field.in_job or not field.name or field.name in ROLLED_FIELDS

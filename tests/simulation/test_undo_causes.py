@@ -157,6 +157,18 @@ def test_undoing_a_bundle_reverts_the_template_that_broke_it_and_keeps_the_count
     assert (item["kind"], user.get(TEMPLATE).document, user.get(SHOP).document) == ("template", GOOD, shop(3))
 
 
+@pytest.mark.parametrize("others", [[], [entry(count=2)]], ids=["replaces", "joins"])
+@story
+def test_undo_reverts_a_change_that_started_a_failing_manual_job(user: User, others: list[Any]) -> None:
+    before = shop(2, entry("next", startMode="manual", **BAD))
+    user.apply({SHOP: before})
+    user.apply({SHOP: {"pool": "local", "jobs": [*others, entry("next", **BAD)]}}, "Stalled")
+    assert "`rmctl undo bundle/shop`" in user.advice()
+    user.recovers(partial(user.undo, SHOP))
+    assert user.get(SHOP).document == before
+    stories.until(user.world, 9, lambda: not user.get(SHOP).status.rollout.is_active)
+
+
 @story
 def test_a_shared_template_is_only_undone_by_name(user: User) -> None:
     user.apply({TEMPLATE: GOOD, SHOP: shop(), OTHER: shop(1, startMode="manual")})

@@ -202,7 +202,7 @@ def _status(
     candidates: tuple[Condition | None, ...] = (
         ready,
         conditions.complete_condition(ready),
-        bundle_status.available_condition(bundle, plan.surplus.standing_in(jobs), missing),
+        bundle_status.available_with_surplus(bundle, jobs, missing, plan.surplus),
         bundle_status.resilience_condition(bundle, jobs, view.domains, view.volumes),
         bundle_status.stalled_condition(bundle, jobs, broken, plan, problem),
     )

@@ -19,6 +19,7 @@ from rmctl.controllers.workloads.rollout import Batch, Member, Policy, Version, 
 from rmctl.controllers.workloads.rollout_inputs import (
     describe_wait,
     is_exempt,
+    is_exempt_after_change,
     member_of,
     policy_of,
     spec_version,
@@ -206,6 +207,10 @@ def _member(bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Jo
     member = member_of(job, label, group, outdated=outdated, excused=excused)
     if outdated and expected_job.references:
         member = changed(member, blocked=hold_reason(expected_job, job, neighbours))
+    if not job.spec.active and not is_exempt_after_change(job, desired):
+        failure = member.failure and changed(member.failure, excused=True)
+        state = "outdated" if outdated else "unready"
+        member = changed(member, state=state, starts=True, exempt=False, stopped=False, failure=failure)
     will_retry = job.status.history_generation < bundle.history_generation
     return changed(member, stuck="") if will_retry else member
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.kinds.bundle.members import describe_unready_entries, on_one_node, redundant_entries
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan
+from rmctl.controllers.kinds.bundle.surplus import Surplus
 from rmctl.controllers.kinds.bundle.view import EXITED, Domain, is_ready, ready_of
 from rmctl.controllers.messages import counted, dormant, fix_and_restart, migrate_command, next_try
 from rmctl.controllers.runtime.pausing import was_paused
@@ -256,6 +257,19 @@ def deletion_hint(jobs: Sequence[Job]) -> str:
         if blocker := job.blocker_for("Deleting"):
             return f"; {job_display_name(job)} {blocker}"
     return ""
+
+
+def available_with_surplus(
+    bundle: Bundle, jobs: Sequence[Job], missing: Sequence[JobSpec], surplus: Surplus
+) -> Condition | None:
+    """Count the surplus jobs too. If it takes those of a removed backup, it is not the primary that is running."""
+    available = available_condition(bundle, surplus.standing_in(jobs, *RUNNING_REASONS), missing)
+    if available is None or available.status != "True" or not surplus.jobs or bundle.spec.replica_count == 2:
+        return available
+    own = available_condition(bundle, surplus.standing_in(jobs, "primary"), missing)
+    if own is not None and own.status == "True":
+        return own
+    return condition("Available", True, "BackupRunning", "the removed backup replica is still running")
 
 
 def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[JobSpec] = ()) -> Condition | None:

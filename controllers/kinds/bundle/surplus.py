@@ -14,7 +14,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, policy_of, request_for
 from rmctl.controllers.workloads.disruption import is_available, is_serving, is_unheard
 from rmctl.controllers.workloads.expansion import ExpectedJob
-from rmctl.controllers.workloads.rollout_inputs import is_exempt, is_handing_over
+from rmctl.controllers.workloads.rollout_inputs import is_exempt, is_exempt_after_change, is_handing_over
 from rmctl.placement import Placed, place
 from rmctl.resources import conditions
 from rmctl.resources.endings import ending_of
@@ -53,9 +53,9 @@ class Surplus:
         verbs = "are no longer in the spec, but keep" if len(self.jobs) > 1 else "is no longer in the spec, but keeps"
         return f"{abridged(self.names, MAX_NAMED)} {verbs} running until {self.until}"
 
-    def standing_in(self, jobs: Sequence[Job]) -> list[Job]:
-        """Give each job that is down the status of a surplus job that is serving in its place."""
-        serving = {job.spec.entry: job.status for job in self.jobs if is_serving(job)}
+    def standing_in(self, jobs: Sequence[Job], *roles: str) -> list[Job]:
+        """Give each job that is down the status of a surplus job of these replicas that is serving in its place."""
+        serving = {job.spec.entry: job.status for job in self.jobs if is_serving(job) and job.spec.role in roles}
         return [
             job if is_serving(job) else changed(job, status=serving.get(job.spec.entry, job.status)) for job in jobs
         ]
@@ -145,11 +145,7 @@ def _is_lacking(desired: ExpectedJob, jobs: Mapping[str, Job]) -> bool:
     job = jobs.get(desired.key.wire)
     if job is None or job.deleting:
         return not is_exempt(desired.spec)
-    if is_available(job) or job.status.phase == "completed":
-        return False
-    # A change to `startMode` starts or stops the job, unless `rmctl start` or `rmctl stop` has decided that.
-    active = job.document.get("active", desired.spec.active)
-    return not is_exempt(desired.spec.model_copy(update={"active": active}))
+    return not (is_available(job) or job.status.phase == "completed" or is_exempt_after_change(job, desired.spec))
 
 
 def _choose_obstacle(

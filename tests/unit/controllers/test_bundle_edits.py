@@ -187,6 +187,31 @@ def test_a_lower_count_waits_for_a_manual_job_that_the_same_change_starts(
     assert serving(fleet) == kept
 
 
+@pytest.mark.parametrize("version", [{}, V2], ids=["same version", "new version"])
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_removed_entry_serves_until_the_manual_job_that_replaces_it_has_passed(
+    fleet: ArrayFleet, version: dict[str, Any], fails: bool
+) -> None:
+    apply(fleet, a_job_entry(), a_job_entry("next", startMode="manual"))
+    fleet.becomes_ready = False
+    apply(fleet, a_job_entry("next", **version))
+    assert serving(fleet) == ["web"]
+    if fails:
+        fleet.exit("job/w/primary/next", 1)
+    else:
+        set_ready(fleet, "job/w/primary/next")
+    fleet.advance(5)
+    expected = (["web"], "stopped") if fails else (["next"], "idle")
+    assert (serving(fleet), fleet.get("bundle/w").status.rollout.phase) == expected
+
+
+def test_a_stopped_job_is_not_awaited_after_a_change_to_its_start_mode(fleet: ArrayFleet) -> None:
+    apply(fleet, a_job_entry(), a_job_entry("next", startMode="manual"))
+    patch(fleet, "job/w/primary/next", active=False)
+    apply(fleet, a_job_entry("next"))
+    assert (serving(fleet), fleet.get("bundle/w").status.rollout.phase) == ([], "idle")
+
+
 def a_silent_backup_is_removed_by_an_update(fleet: ArrayFleet) -> Agent:
     fleet.join("n2", vcpu=4)
     apply(fleet, a_job_entry(), resiliencePolicy={"sameNode": "forbid"})
@@ -204,6 +229,7 @@ def test_a_surplus_job_on_a_silent_node_serves_during_the_update_if_the_node_ret
     fleet.reconnect(agent)
     fleet.advance(5)
     assert serving(fleet) == ["backup.web"]
+    assert fleet.condition("bundle/w", "Available")[0] == "BackupRunning"
     set_ready(fleet, WEB)
     fleet.advance(30)
     assert serving(fleet) == ["web"]
