@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.workloads.expansion import expand, run_fingerprint
@@ -48,6 +48,20 @@ def check_deletion(world: World, job: Job) -> None:
     outdated = [other.name for other in reconciled if other.status.run_fingerprint != run_fingerprint(other.spec)]
     if outdated and not (is_making_room or bundle.status.rollout.promoted) and _is_updating(bundle, job):
         world.fail(f"{job.ref} is deleted before {outdated} have passed")
+    if not is_making_room:
+        _check_successors(world, bundle, job, siblings)
+
+
+def _check_successors(world: World, bundle: Bundle, job: Job, siblings: Iterable[Job]) -> None:
+    """A removed entry that may run alongside its successor outlasts the start of a job that is no longer manual."""
+    modes = {entry.job_name: entry.start_mode for entry in bundle.spec.jobs}
+    if job.spec.entry in modes or job.spec.on_disconnect != "replace" or job.spec.shares_replica or job.spec.container:
+        return
+    for other in siblings:
+        is_starting = other.status.phase == "dormant" and "active" not in other.document
+        is_finite = other.spec.runs_to_completion or other.spec.schedule is not None
+        if is_starting and not (is_finite or is_surplus(bundle, other)) and modes.get(other.spec.entry) == "auto":
+            world.fail(f"{job.ref} is deleted before {other.ref}, which is no longer manual, has started")
 
 
 def leftovers(world: World, tx: Tx) -> Iterator[str]:
