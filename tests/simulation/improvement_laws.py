@@ -24,6 +24,7 @@ from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten
+from tests.simulation.hardware import zones_of
 from tests.simulation.laws import Laws
 from tests.simulation.machine import always_exits
 
@@ -145,9 +146,11 @@ class ImprovementLaws(Laws):
 
     def _is_sold_out(self, action: Action) -> bool:
         cloud, launch = self.world.machines.cloud, action.launch
-        if cloud is None or launch is None:
+        if cloud is None or launch is None or self._pool is None:
             return False
-        return launch.zone in cloud.full or any(name == launch.instance_type for _, name in cloud.refused_types)
+        regions = [tier.region or "" for tier in self._pool.spec.tiers if tier.name == launch.tier]
+        is_full = launch.zone in cloud.full or any(cloud.full.issuperset(zones_of(region)) for region in regions)
+        return is_full or any(name == launch.instance_type for _, name in cloud.refused_types)
 
     def _await_idleness(self) -> None:
         started = None
