@@ -54,7 +54,7 @@ class Surplus:
         return f"{abridged(self.names, MAX_NAMED)} {verbs} running until {self.until}"
 
     def standing_in(self, jobs: Sequence[Job], *roles: str) -> list[Job]:
-        """Give each job that is down the status of a surplus job of these replicas that is serving in its place."""
+        """Give each job that is down the status of a serving surplus job from its entry, in one of these replicas."""
         serving = {job.spec.entry: job.status for job in self.jobs if is_serving(job) and job.spec.role in roles}
         return [
             job if is_serving(job) else changed(job, status=serving.get(job.spec.entry, job.status)) for job in jobs
@@ -145,7 +145,9 @@ def _is_lacking(desired: ExpectedJob, jobs: Mapping[str, Job]) -> bool:
     job = jobs.get(desired.key.wire)
     if job is None or job.deleting:
         return not is_exempt(desired.spec)
-    return not (is_available(job) or job.status.phase == "completed" or is_exempt_after_change(job, desired.spec))
+    if is_available(job) or job.status.phase == "completed":
+        return False
+    return not is_exempt_after_change(job, desired.spec)
 
 
 def _choose_obstacle(
