@@ -13,7 +13,7 @@ from rmctl.resources.records.messages import on_one_line
 
 if TYPE_CHECKING:  # the CLI does not load the models
     from rmctl.resources.conditions import Condition
-    from rmctl.resources.resource import Resource
+    from rmctl.resources.resource import ManagedResource
 
 UNHEARD: Final = "Unheard"
 """The Ready reason of a node that has not connected since the server started."""
@@ -113,12 +113,12 @@ def assess(
     return Health(kind, ready.status, ready.reason, message, stalled)
 
 
-def health_of(resource: Resource[Any, Any]) -> Health:
+def health_of(resource: ManagedResource[Any, Any]) -> Health:
     outdated = is_outdated(resource)
     return assess(resource.ref.kind, resource.status.conditions, outdated=outdated, deleting=resource.deleting)
 
 
-def is_outdated(resource: Resource[Any, Any]) -> bool:
+def is_outdated(resource: ManagedResource[Any, Any]) -> bool:
     """Return True if the conditions describe an older spec.
 
     While a resource is paused or its reconciles fail, they are current although `observedGeneration` is not.

@@ -15,7 +15,7 @@ from rmctl.resources.health import Health, health_of, is_outdated
 from rmctl.resources.names import Ref
 
 if TYPE_CHECKING:
-    from rmctl.resources.resource import Resource
+    from rmctl.resources.resource import ManagedResource
 
 HALTED = "RolloutFailed"
 
@@ -85,7 +85,7 @@ class Incident(NamedTuple):
         return Incident((root,), tuple(effect for effect in self.effects if effect.ref in root_of), root_of)
 
 
-def state_of(resource: Resource[Any, Any], now: float) -> State:
+def state_of(resource: ManagedResource[Any, Any], now: float) -> State:
     health, by_type = health_of(resource), {each.type: each for each in resource.status.conditions}
     ready, available = by_type.get("Ready"), by_type.get("Available")
     is_current = ready is not None and not is_outdated(resource)

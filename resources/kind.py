@@ -8,7 +8,7 @@ from typing import Any
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref, built_in_kind
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 Propose = Callable[[Ref, Document], Document]
 """Validates a spec before it is stored, and returns the initial status. Raises Unresolved, Invalid or Undefined."""
@@ -59,7 +59,7 @@ class Kind:
 
     name: str
     plural: str
-    resource: type[Resource[Any, Any]]
+    resource: type[ManagedResource[Any, Any]]
     spec: type[Spec]
     status: type[Status]
     short: tuple[str, ...] = ()
@@ -98,7 +98,7 @@ class Kind:
 
     @classmethod
     def of(
-        cls, name: str, resource: type[Resource[Any, Any]], spec: type[Spec], status: type[Status], **traits: Any
+        cls, name: str, resource: type[ManagedResource[Any, Any]], spec: type[Spec], status: type[Status], **traits: Any
     ) -> Kind:
         """Create a built-in kind, taking its names from `BUILT_IN_KINDS`."""
         return cls(resource=resource, spec=spec, status=status, **built_in_kind(name)._asdict(), **traits)

@@ -10,7 +10,7 @@ from rmctl.resources.labels import PERSONAL_LABEL
 from rmctl.resources.names import label_problem
 
 if TYPE_CHECKING:
-    from rmctl.resources.resource import Resource
+    from rmctl.resources.resource import ManagedResource
 
 PERSONAL_PREFIX = "user--"
 LOGIN_SOCKET = "/run/rmctl/login.sock"
@@ -24,7 +24,7 @@ def personal_project(account: str) -> str:
     return f"{PERSONAL_PREFIX}{readable}--{hashlib.sha256(account.encode()).hexdigest()[:16]}"
 
 
-def account_of(bundle: Resource[Any, Any]) -> str | None:
+def account_of(bundle: ManagedResource[Any, Any]) -> str | None:
     """Return the account that the bundle's jobs run as, or None unless its creator's personal project holds it."""
     user = bundle.user if PERSONAL_LABEL in bundle.labels else None
     return user if user is not None and personal_project(user) == bundle.project else None

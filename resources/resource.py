@@ -60,7 +60,7 @@ T = TypeVar("T", bound=Status)
 
 
 @dataclass(frozen=True)
-class Resource(Generic[S, T]):
+class ManagedResource(Generic[S, T]):
     """A snapshot of a stored resource.
 
     `document` is the spec as applied, without defaults, and `spec` is the parsed spec with defaults. Times are in

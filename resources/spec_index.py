@@ -14,7 +14,7 @@ from rmctl.resources.kinds.bundle import Bundle, Claim
 from rmctl.resources.kinds.route import Route
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import KINDS
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 
 VERSION = 1
 """Increment this whenever `hidden_labels` changes, so that the next server rebuilds the rows."""
@@ -25,7 +25,7 @@ HAS_CLAIMS: Label = ("@claims", "")
 REFERENCE_PREFIX = "@refers/"
 
 
-def hidden_labels(resource: Resource[Any, Any]) -> dict[str, str]:
+def hidden_labels(resource: ManagedResource[Any, Any]) -> dict[str, str]:
     ref = resource.ref
     if isinstance(resource, Route):
         return dict(_labels_of_route(resource))

@@ -9,14 +9,14 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant, rfc3339
 from rmctl.resources.labels import BUNDLE_LABEL, EDGE_LABEL
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import METADATA_ANNOTATIONS, Resource, Spec, Status
+from rmctl.resources.resource import METADATA_ANNOTATIONS, ManagedResource, Spec, Status
 
 API_VERSION = "rmctl/v1"
 OWNER_LABELS = {"route": BUNDLE_LABEL, "node-service": EDGE_LABEL}
-R = TypeVar("R", bound=Resource[Any, Any])
+R = TypeVar("R", bound=ManagedResource[Any, Any])
 
 
-def to_wire(resource: Resource[Any, Any]) -> Document:
+def to_wire(resource: ManagedResource[Any, Any]) -> Document:
     """Serialize a resource, with its spec as applied (without defaults). Specs and statuses never contain secrets."""
     return {
         "apiVersion": API_VERSION,
@@ -49,7 +49,7 @@ def from_wire(document: Document, type_: type[R], spec: Spec, status: Status) ->
     )
 
 
-def metadata_of(resource: Resource[Any, Any]) -> Document:
+def metadata_of(resource: ManagedResource[Any, Any]) -> Document:
     kind, name, project = resource.ref
     metadata: Document = {
         "name": name,

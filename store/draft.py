@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from sqlalchemy.sql import Executable
 
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store.db.cache import DraftCache
 from rmctl.store.db.read_ahead import ReadAhead, ReadSet
 from rmctl.store.db.scopes import Scope
@@ -18,7 +18,7 @@ from rmctl.store.db.transaction import Parameters, Tx
 from rmctl.store.errors import ReadOnly
 
 T = TypeVar("T")
-AnyResource = Resource[Any, Any]
+AnyResource = ManagedResource[Any, Any]
 CARRIED_TABLES = ("generations", "meta")
 """Controllers read these to recognize an undo, and to find secrets."""
 

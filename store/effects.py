@@ -33,7 +33,7 @@ from rmctl.resources.records.effect import (
     Unknown,
 )
 from rmctl.resources.records.event import Event
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.resources.values import changed
 from rmctl.store import events, resource_rows
 from rmctl.store.db.cached_table import CachedTable
@@ -146,7 +146,7 @@ class EffectClaim:
     """The lease expiry in Unix seconds, or 0 if unknown."""
 
 
-def record(tx: Tx, owner: Resource[Any, Any], effect: Effect) -> EffectRecord:
+def record(tx: Tx, owner: ManagedResource[Any, Any], effect: Effect) -> EffectRecord:
     """Record a new effect as pending, or return the existing record with the same key.
 
     Raises EffectMismatch if the key was recorded with a different request.

@@ -96,7 +96,7 @@ def labels_of(row: Any) -> dict[str, str]:
 
 
 def key_of(row: Any) -> str:
-    """Return the equivalent of `Resource.key` for a row."""
+    """Return the equivalent of `ManagedResource.key` for a row."""
     key = (
         resource_rows.parse_plain(None, row.annotations).get(KEY_ANNOTATION)
         if KEY_ANNOTATION in row.annotations

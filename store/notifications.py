@@ -14,22 +14,22 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.daily_usage import DailyUsage
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 
 
 @dataclass(slots=True)
 class ResourceWritten:
     """A resource was created, or changed from `before`."""
 
-    resource: Resource[Any, Any]
-    before: Resource[Any, Any] | None = None
+    resource: ManagedResource[Any, Any]
+    before: ManagedResource[Any, Any] | None = None
 
 
 @dataclass(slots=True)
 class ResourceDeleted:
     """A resource was removed. The removal has its own revision."""
 
-    resource: Resource[Any, Any]
+    resource: ManagedResource[Any, Any]
     revision: int = 0
 
 

@@ -11,7 +11,7 @@ from sqlalchemy import bindparam, select
 
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import KINDS
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store.db import meta
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import effects, workflow_runs
@@ -43,7 +43,7 @@ HOLD = "hold"
 RESTORED = "restored"
 
 
-def find_pause(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, str] | None:
+def find_pause(tx: Tx, resource: ManagedResource[Any, Any]) -> tuple[Ref, str] | None:
     """If the resource, its owner or its group is paused, return the paused resource and the reason."""
     if PAUSED in resource.annotations:
         return resource.ref, resource.annotations[PAUSED]
@@ -71,7 +71,7 @@ def _annotations_of(tx: Tx, key: Ref | str) -> tuple[Ref, Mapping[str, Any]] | N
     return Ref(row.kind, row.name, row.project), json.loads(row.annotations) if PAUSED in row.annotations else {}
 
 
-def paused_with(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, ...]:
+def paused_with(tx: Tx, resource: ManagedResource[Any, Any]) -> tuple[Ref, ...]:
     """Return the resources that are paused along with this one."""
     if (group := GROUPS.get(resource.ref.kind)) is not None:
         rows = tx.execute(_specs.where(table.c.kind.in_(group.member_kinds))).all()

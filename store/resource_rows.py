@@ -15,7 +15,7 @@ from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.kinds.custom import DefinedStatus
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import Resource, Status
+from rmctl.resources.resource import ManagedResource, Status
 from rmctl.resources.spec_index import hidden_labels
 from rmctl.resources.values import changed
 from rmctl.resources.wire import API_VERSION, metadata_of, status_document
@@ -29,7 +29,7 @@ from rmctl.store.parse_caches import parse_cache
 from rmctl.store.specs.texts import document_in_log, spec_for_log
 
 MAX_DOCUMENT_BYTES = 1024 * 1024
-AnyResource = Resource[Any, Any]
+AnyResource = ManagedResource[Any, Any]
 T = TypeVar("T")
 CACHED_TEXTS = 4096
 RECENT_STATUSES = 32

@@ -16,7 +16,7 @@ from rmctl.resources.canonical_json import canonical
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.workflow_run import ACTIVE, FINAL, Completion, RunRecord, RunRequest, RunState
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, pauses, queue, resources
 from rmctl.store.db.tables import resources as resources_table
 from rmctl.store.db.tables import servers, workflow_steps
@@ -29,7 +29,7 @@ from rmctl.store.notifications import RunCancelled, RunDue
 DEFAULT_LIST_LIMIT = 1000
 
 
-def ensure(tx: Tx, owner: Resource[Any, Any], request: RunRequest) -> RunRecord:
+def ensure(tx: Tx, owner: ManagedResource[Any, Any], request: RunRequest) -> RunRecord:
     """Return a request's latest attempt, creating one if there is none or if the latest was interrupted.
 
     A new attempt resumes where the interrupted one stopped. Schedulers are notified after the commit. Raises

@@ -26,7 +26,7 @@ from rmctl.resources.records.agent_report import DatabaseMismatch, Instance, Inv
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.task_rows import SLOT_KEY
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, listing, nodes, pauses, queue, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger, unheard
 from rmctl.store.capacity.ledger import JobAllocation
@@ -131,7 +131,7 @@ def accept_hello(
     if hello.epoch not in (None, epoch) and hello.directories and not rejoined:
         return _announce_restore(tx, hello)
     streams.take(tx, hello.node, hello.boot_id, hello.uptime)
-    node: Resource[NodeSpec, NodeStatus] = resources.get(tx, Ref("node", hello.node))
+    node: ManagedResource[NodeSpec, NodeStatus] = resources.get(tx, Ref("node", hello.node))
     _replace_reported_labels(tx, node, hello.inventory)
     if before is not None:
         _warn_of_ignored_labels(tx, node, hello.inventory, before.inventory)
@@ -199,7 +199,7 @@ def find_stale_directories(tx: Tx, directories: Iterable[JobDirectory]) -> tuple
     return () if pauses.find_hold(tx) is not None else _partition_directories(tx, directories, ())[1]
 
 
-def _replace_reported_labels(tx: Tx, node: Resource[NodeSpec, NodeStatus], inventory: Inventory) -> None:
+def _replace_reported_labels(tx: Tx, node: ManagedResource[NodeSpec, NodeStatus], inventory: Inventory) -> None:
     """Label the node with its capabilities, drivers and permissions, replacing those from any earlier Hello."""
     others = {key: value for key, value in node.labels.items() if not key.startswith(REPORTED_PREFIXES)}
     reported = {f"{CAPABILITY_PREFIX}{name}": "1" for name in inventory.capabilities}
@@ -211,7 +211,7 @@ def _replace_reported_labels(tx: Tx, node: Resource[NodeSpec, NodeStatus], inven
 
 
 def _warn_of_ignored_labels(
-    tx: Tx, node: Resource[NodeSpec, NodeStatus], inventory: Inventory, known: Inventory
+    tx: Tx, node: ManagedResource[NodeSpec, NodeStatus], inventory: Inventory, known: Inventory
 ) -> None:
     """An agent must not attract jobs by relabeling its node. A label that an operator has overridden is no news."""
     ignored = [

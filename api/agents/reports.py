@@ -33,7 +33,7 @@ from rmctl.resources.records.images import digest_of, short_reference
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.records.requests import without_requests
 from rmctl.resources.records.task_report import SlotProgress, TaskOutput
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, events, job_usage, nodes, pauses, queue, resources
 from rmctl.store.cluster import roster, streams
 from rmctl.store.db.transaction import Tx
@@ -253,7 +253,7 @@ class AgentFacts:
         self._image_changes += 1
         self._needed_images = frozenset()
 
-    def _track_unresponsive(self, node: Resource[Any, Any]) -> None:
+    def _track_unresponsive(self, node: ManagedResource[Any, Any]) -> None:
         if node.status.phase in UNRESPONSIVE_PHASES:
             self._unresponsive.add(node.name)
         else:
@@ -265,11 +265,11 @@ def _list_needed_images(tx: Tx) -> frozenset[str]:
     return frozenset[str]().union(*map(_images_of, users))
 
 
-def _has_dropped_image(before: Resource[Any, Any], after: Resource[Any, Any]) -> bool:
+def _has_dropped_image(before: ManagedResource[Any, Any], after: ManagedResource[Any, Any]) -> bool:
     return bool((images := _images_of(before)) and images - _images_of(after))
 
 
-def _images_of(resource: Resource[Any, Any]) -> set[str]:
+def _images_of(resource: ManagedResource[Any, Any]) -> set[str]:
     """Templates are included because their images are pre-pulled on spare nodes."""
     if isinstance(resource, Template):
         return set(resource.spec.all_images)

@@ -21,7 +21,7 @@ from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import AUDIT, Event
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED
@@ -54,12 +54,12 @@ def record_server_action(tx: Tx, verb: str, *, by: str, reason: str = "", **extr
 def record_write(
     tx: Tx,
     caller: Caller,
-    resource: Resource[Any, Any],
+    resource: ManagedResource[Any, Any],
     outcome: str,
     *,
     spec_changed: bool = True,
     repeats: int | None = None,
-    before: Resource[Any, Any] | None = None,
+    before: ManagedResource[Any, Any] | None = None,
 ) -> None:
     """Audit a write, add the new generation to the resource's history, and set up its undo guard.
 
@@ -86,7 +86,7 @@ def record_write(
             guard_rollout(tx, caller, resource)
 
 
-def _describe_metadata_change(before: Resource[Any, Any], after: Resource[Any, Any]) -> tuple[str, str]:
+def _describe_metadata_change(before: ManagedResource[Any, Any], after: ManagedResource[Any, Any]) -> tuple[str, str]:
     """Return the verb and the reason. Protecting, pausing and declaring a node lost are stored as annotations."""
     old, new = before.annotations, after.annotations
     unnamed = {key for key in {*old, *new} if old.get(key) != new.get(key)}
@@ -110,7 +110,7 @@ def _describe_metadata_change(before: Resource[Any, Any], after: Resource[Any, A
     return ", and ".join(verbs), reason
 
 
-def _last_good_generations(tx: Tx, resource: Resource[Any, Any]) -> Iterator[int]:
+def _last_good_generations(tx: Tx, resource: ManagedResource[Any, Any]) -> Iterator[int]:
     """Yield the generations that an unfinished rollout needs for an undo, and for the jobs that are added."""
     if isinstance(resource, Bundle | NodeService) and (cause := resource.status.rollout.cause) is not None:
         yield cause.last_good.generation

@@ -12,7 +12,7 @@ from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.resources.wire import to_wire
 from rmctl.store import nodes, resources
 from rmctl.store.capacity import unheard
@@ -27,7 +27,7 @@ def recovery_hint(ref: Ref) -> str:
     return f"restore a backup with rmctl restore, or remove it with {command('delete', ref, '--force --reason WHY')}"
 
 
-def show(tx: Tx, resource: Resource[Any, Any]) -> Document:
+def show(tx: Tx, resource: ManagedResource[Any, Any]) -> Document:
     """Return a resource in wire format, adding the last heartbeat and agent version if it is a node.
 
     Heartbeats are stored separately, so that they do not bump the node's revision. A workload on an unheard node is
@@ -37,18 +37,18 @@ def show(tx: Tx, resource: Resource[Any, Any]) -> Document:
     return document if tx.writable else doubted(document, read_unheard(tx, resource.ref.kind))
 
 
-def with_live_status(tx: Tx, resource: Resource[Any, Any]) -> Resource[Any, Any]:
+def with_live_status(tx: Tx, resource: ManagedResource[Any, Any]) -> ManagedResource[Any, Any]:
     """Like `show`, but return a typed resource."""
     return _with_status(resource, show(tx, resource)) if resource.ref.kind == "node" else as_shown(tx, [resource])[0]
 
 
-def as_shown(tx: Tx, stored: Iterable[Resource[Any, Any]]) -> list[Resource[Any, Any]]:
+def as_shown(tx: Tx, stored: Iterable[ManagedResource[Any, Any]]) -> list[ManagedResource[Any, Any]]:
     """Apply `doubted` to typed resources. Pass every workload through this before presenting it."""
     workloads = unheard.workloads(tx)
     return [_with_status(each, doubted(to_wire(each), workloads)) if each.ref in workloads else each for each in stored]
 
 
-def _with_status(resource: Resource[Any, Any], document: Document) -> Resource[Any, Any]:
+def _with_status(resource: ManagedResource[Any, Any], document: Document) -> ManagedResource[Any, Any]:
     return replace(resource, status=resource.status.model_validate(document["status"]))
 
 

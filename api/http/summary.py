@@ -12,7 +12,7 @@ from rmctl.api.http.presenters.job import JobPresenter
 from rmctl.api.http.presenters.registry import present
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.registry import stored_kind
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 from rmctl.resources.wire import from_wire
 
 
@@ -24,7 +24,7 @@ def presenter_of(document: Document, now: float) -> Presenter[Any]:
         typed = kind.spec.model_validate(spec), kind.status.model_validate(status)
     except ValidationError:
         common = {name: status[name] for name in ("observedGeneration", "conditions") if name in status}
-        return Presenter(from_wire(document, Resource, Spec(), Status.model_validate(common)), now)
+        return Presenter(from_wire(document, ManagedResource, Spec(), Status.model_validate(common)), now)
     return present(from_wire(document, kind.resource, *typed), now)
 
 

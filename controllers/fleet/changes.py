@@ -15,7 +15,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.machine import LaunchBackoff, LaunchRequest
 from rmctl.resources.records.move_slot import MoveSlot
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.resources.values import changed
 from rmctl.store import queue, resources
 from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, preemption
@@ -35,13 +35,13 @@ class Reserve:
     labels: Mapping[str, str] = field(default_factory=dict)
     resumes: bool = False
 
-    def apply(self, tx: Tx, owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, owner: ManagedResource[Any, Any]) -> None:
         self._check_reservation(tx, owner)
         ledger.reserve(tx, self.allocation, self.labels, resumes=self.resumes)
         if not self.allocation.service:
             spares.consume(tx, self.allocation.node)
 
-    def _check_reservation(self, tx: Tx, owner: Resource[Any, Any]) -> None:
+    def _check_reservation(self, tx: Tx, owner: ManagedResource[Any, Any]) -> None:
         """Raise InsufficientCapacity if the allocation is for another reservation that has changed since planning."""
         allocation = self.allocation
         if allocation.owner.kind != "reservation" or allocation.uid == owner.uid:
@@ -58,7 +58,7 @@ class Release:
 
     allocation_id: str
 
-    def apply(self, tx: Tx, owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, owner: ManagedResource[Any, Any]) -> None:
         """Release the allocation, and enqueue the reservation that was waiting for its job to stop, if any."""
         released = ledger.release(tx, self.allocation_id, owner.uid)
         if released is not None and released.inside is not None and (released.ends_at or tx.now + 1) <= tx.now:
@@ -74,7 +74,7 @@ class Prolong:
     allocation: Allocation
     ends_at: float | None
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         ledger.prolong(tx, changed(self.allocation, ends_at=self.ends_at))
 
 
@@ -89,7 +89,7 @@ class Preempt:
     reservation: Ref
     at: float | None = None
 
-    def apply(self, tx: Tx, owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, owner: ManagedResource[Any, Any]) -> None:
         """Raises InsufficientCapacity if the other reservation has not agreed to yield, or no longer agrees."""
         other = resources.find(tx, self.reservation)
         booked = () if other is None else ledger.list_allocations(tx, uid=other.uid)
@@ -112,7 +112,7 @@ class Absorb:
 
     allocations: tuple[str, ...]
 
-    def apply(self, tx: Tx, owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, owner: ManagedResource[Any, Any]) -> None:
         preemption.absorb(tx, owner.uid, self.allocations)
 
 
@@ -125,7 +125,7 @@ class RequireVacant:
 
     node: str
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         ledger.check_vacant(tx, self.node)
 
 
@@ -135,7 +135,7 @@ class RequireUnconsumed:
 
     node: str
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         spares.check_unconsumed(tx, self.node)
 
 
@@ -149,7 +149,7 @@ class TakeSlot:
     slot: MoveSlot
     limit: int | None = None
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         if self.limit is None:
             move_slots.wait(tx, self.slot)
         else:
@@ -163,7 +163,7 @@ class PassTurn:
     slot: MoveSlot
     limit: int
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         move_slots.pass_turn(tx, self.slot, self.limit)
 
 
@@ -173,7 +173,7 @@ class FreeSlot:
 
     uid: str
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         move_slots.free(tx, self.uid)
 
 
@@ -189,7 +189,7 @@ class SetCapacity:
     amounts: Mapping[str, tuple[int, int]]
     devices: tuple[Device, ...] = ()
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         ledger.set_capacity(tx, self.node, self.pool, dict(self.amounts))
         device_bookings.set_devices(tx, self.node, self.devices)
 
@@ -202,7 +202,7 @@ class Block:
     reason: str
     cause: str = ""
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         ledger.block(tx, self.node, self.reason, self.cause)
 
 
@@ -212,7 +212,7 @@ class Unblock:
     reason: str
     cause: str = ""
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         ledger.unblock(tx, self.node, self.reason, self.cause)
 
 
@@ -223,7 +223,7 @@ class MakeSpare:
     node: str
     fields: Document
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         spares.convert(tx, self.node, self.fields)
 
 
@@ -234,7 +234,7 @@ class TagSpare:
     node: str
     fields: Document | None
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         spares.tag(tx, self.node, self.fields)
 
 
@@ -245,7 +245,7 @@ class RequestDrain:
     node: str
     spec: Document
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         drains.request(tx, self.node, self.spec)
 
 
@@ -254,7 +254,7 @@ class CancelDrain:
     node: str
     reason: str
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         drains.cancel(tx, self.node, self.reason)
 
 
@@ -264,7 +264,7 @@ class AddNode:
 
     machine: LaunchRequest
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         machines.record_launch(tx, self.machine)
 
 
@@ -274,7 +274,7 @@ class Avoid:
 
     place: LaunchBackoff
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         machines.mark_unavailable(tx, self.place)
 
 
@@ -284,5 +284,5 @@ class AwaitOffer:
 
     pool: str
 
-    def apply(self, tx: Tx, owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, owner: ManagedResource[Any, Any]) -> None:
         tx.notify(JobOutranked(self.pool, owner.uid))

@@ -15,7 +15,7 @@ from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import listing, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -77,7 +77,7 @@ def _bundles(tx: Tx) -> Iterator[Ref]:
             yield Ref("bundle", name, project)
 
 
-def _ended_at(resource: Resource[Any, Any]) -> float:
+def _ended_at(resource: ManagedResource[Any, Any]) -> float:
     transitions = (condition.last_transition_time for condition in resource.status.conditions)
     return max(transitions, default=resource.created_at)
 

@@ -26,7 +26,7 @@ from rmctl.resources.quoting import quoted
 from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_volumes import find_job
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, nodes, queue, resources
 from rmctl.store.capacity import volumes as stored_copies
 from rmctl.store.db.transaction import Tx
@@ -51,7 +51,7 @@ class EnsureVolume:
 
     ref: Ref
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         ensure(tx, self.ref)
 
 
@@ -61,7 +61,7 @@ class MoveVolume:
 
     ref: Ref
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         with suppress(VolumeRefused):
             begin(tx, self.ref, "move", automatic=True)
 
@@ -346,6 +346,6 @@ def reclaim(tx: Tx, ref: Ref) -> bool:
     return True
 
 
-def _store(tx: Tx, volume: Volume, status: VolumeStatus) -> Resource[Any, Any]:
+def _store(tx: Tx, volume: Volume, status: VolumeStatus) -> ManagedResource[Any, Any]:
     queue.enqueue(tx, volume.ref)
     return resources.replace_status(tx, volume, status)

@@ -53,7 +53,7 @@ from rmctl.resources.records.effect import (
     Rejected,
     Unknown,
 )
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 
 START, STOP = "StartJob", "StopJob"
 PREPARE, BEGIN = "PrepareJob", "StartPreparedJob"
@@ -442,7 +442,7 @@ def _with_reference(effect: EffectRecord, response: ApplyResult) -> ApplyResult:
     return Applied(effect.request["image" if effect.kind == PULL else "instance"], response.detail)
 
 
-def _is_abandoned(effect: EffectRecord, node: Resource[Any, Any], reader: FleetReader) -> bool:
+def _is_abandoned(effect: EffectRecord, node: ManagedResource[Any, Any], reader: FleetReader) -> bool:
     """Return True if the server can stop waiting for the outcome of an effect on a disconnected node.
 
     That is the case if the node never booted, no longer exists, or has been declared lost. However, a lost node may

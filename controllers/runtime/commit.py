@@ -8,7 +8,7 @@ from rmctl.controllers.runtime.decision import Apply, Decision, Delete
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import EFFECTS_FINALIZER
 from rmctl.resources.registry import stored_kind
-from rmctl.resources.resource import Resource, Status
+from rmctl.resources.resource import ManagedResource, Status
 from rmctl.store import effects, events, queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
@@ -19,7 +19,7 @@ CONTROLLER = "controller"
 """The field manager name for fields that controllers apply to their children."""
 
 
-def commit(tx: Tx, claim: QueueClaim, resource: Resource[Any, Any], decision: Decision) -> None:
+def commit(tx: Tx, claim: QueueClaim, resource: ManagedResource[Any, Any], decision: Decision) -> None:
     """Store a reconcile's decision, provided that its claim and the resource version it read are still valid.
 
     Raises ClaimLost, Conflict, InsufficientCapacity or EffectMismatch, in which case nothing is stored.
@@ -41,7 +41,7 @@ def commit(tx: Tx, claim: QueueClaim, resource: Resource[Any, Any], decision: De
         queue.requeue(tx, claim, decision.requeue_after)
 
 
-def _store(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> Resource[Any, Any] | None:
+def _store(tx: Tx, resource: ManagedResource[Any, Any], decision: Decision) -> ManagedResource[Any, Any] | None:
     """Write the decision, and return the resource unless it was removed.
 
     If the resource has changed, `commit` turns any error here into a Conflict.
@@ -60,7 +60,7 @@ def _store(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> Resource
         cited = event_ids[decision.events.index(decision.cite)]
         status = status.model_copy(update={"decision": str(cited)})
     finalizers = _finalizers(tx, resource, decision, opened=any(not effect.final for effect in records))
-    stored: Resource[Any, Any] | None = resource
+    stored: ManagedResource[Any, Any] | None = resource
     is_last_write = resource.deleting and not finalizers and stored_kind(resource.ref.kind).omits_final_revision
     if decision.postponed:
         resources.check(tx, resource)
@@ -73,7 +73,7 @@ def _store(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> Resource
     return stored
 
 
-def _finalizers(tx: Tx, resource: Resource[Any, Any], decision: Decision, *, opened: bool) -> tuple[str, ...]:
+def _finalizers(tx: Tx, resource: ManagedResource[Any, Any], decision: Decision, *, opened: bool) -> tuple[str, ...]:
     """Return the decision's finalizers, plus the runtime's own finalizer while any effect is open."""
     desired = resource.finalizers if decision.finalizers is None else decision.finalizers
     others = tuple(name for name in desired if name != EFFECTS_FINALIZER)
@@ -83,7 +83,7 @@ def _finalizers(tx: Tx, resource: Resource[Any, Any], decision: Decision, *, ope
     return (*others, EFFECTS_FINALIZER) if opened else others
 
 
-def _sync_child(tx: Tx, owner: Resource[Any, Any], change: Apply | Delete) -> None:
+def _sync_child(tx: Tx, owner: ManagedResource[Any, Any], change: Apply | Delete) -> None:
     if isinstance(change, Apply) and change.owned and not owner.status.observed_generation:
         resources.assume_missing(tx, change.ref)  # the owner's first reconcile
     existing = resources.find(tx, change.ref)
@@ -108,7 +108,7 @@ def _sync_child(tx: Tx, owner: Resource[Any, Any], change: Apply | Delete) -> No
             return
 
 
-def _reapply(tx: Tx, existing: Resource[Any, Any], change: Apply) -> None:
+def _reapply(tx: Tx, existing: ManagedResource[Any, Any], change: Apply) -> None:
     """Update a child, preserving fields set by others and removing fields that this controller no longer applies."""
     last_applied: Document = (managed_fields.find(tx, existing.uid, CONTROLLER) or {}).get("spec", {})
     unmanaged = {key: value for key, value in existing.document.items() if key not in last_applied}

@@ -7,10 +7,10 @@ from typing import Any, Protocol, TypeVar
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store.db.transaction import Tx
 
-R = TypeVar("R", bound=Resource[Any, Any], contravariant=True)
+R = TypeVar("R", bound=ManagedResource[Any, Any], contravariant=True)
 V = TypeVar("V")
 
 

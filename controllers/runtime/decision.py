@@ -10,7 +10,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.event import Event
-from rmctl.resources.resource import Resource, Spec, Status, Unchanged
+from rmctl.resources.resource import ManagedResource, Spec, Status, Unchanged
 from rmctl.store import effects, resources
 from rmctl.store.db.transaction import Tx
 
@@ -18,7 +18,7 @@ from rmctl.store.db.transaction import Tx
 class Change(Protocol):
     """An immutable description of a write to something other than the reconciled resource or its children."""
 
-    def apply(self, tx: Tx, owner: Resource[Any, Any], /) -> None:
+    def apply(self, tx: Tx, owner: ManagedResource[Any, Any], /) -> None:
         """Perform the write on behalf of the reconciled resource. A StoreError rejects the whole decision."""
         ...
 
@@ -58,7 +58,7 @@ class Label:
     key: str
     value: str | None
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         other = resources.find(tx, self.ref)
         if other is not None:
             labels = {key: value for key, value in other.labels.items() if key != self.key}
@@ -71,7 +71,7 @@ class ForgetEffects:
 
     records: tuple[EffectRecord, ...]
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         for record in self.records:
             effects.forget(tx, record)
 

@@ -15,7 +15,7 @@ from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.custom import DefinedStatus
 from rmctl.resources.records.event import Event
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, queue, resources
 from rmctl.store.db.transaction import Tx, translate_error
 from rmctl.store.environment import Environment
@@ -146,7 +146,7 @@ def record_failure(tx: Tx, claim: QueueClaim, error: Exception) -> None:
     resources.replace_status(tx, resource, status, is_frozen=True)
 
 
-def _is_ready_current(resource: Resource[Any, Any]) -> bool:
+def _is_ready_current(resource: ManagedResource[Any, Any]) -> bool:
     ready = conditions.find(resource.status.conditions, "Ready")
     return ready is not None and ready.observed_generation >= resource.generation
 
@@ -156,7 +156,7 @@ def _cause(error: Exception) -> str:
     return f"{error.what} exceeds the limit of {error.limit} bytes" if isinstance(error, TooLarge) else str(error)
 
 
-def _add_event(tx: Tx, claim: QueueClaim, event: Event) -> Resource[Any, Any] | None:
+def _add_event(tx: Tx, claim: QueueClaim, event: Event) -> ManagedResource[Any, Any] | None:
     """Record the event and return the resource, or return None if the resource is deleted or damaged."""
     try:
         resource = resources.find(tx, claim.ref)

@@ -9,13 +9,13 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.origin import Origin, Revision
 from rmctl.resources.registry import BY_CLASS
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, resources
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations
 
-R = TypeVar("R", bound=Resource[Any, Any])
+R = TypeVar("R", bound=ManagedResource[Any, Any])
 
 
 class Reader:
@@ -27,7 +27,7 @@ class Reader:
         """The time of the server's start or its last wall clock jump. Heartbeat timeouts count from this time."""
         self._tx = tx
 
-    def find(self, ref: Ref) -> Resource[Any, Any] | None:
+    def find(self, ref: Ref) -> ManagedResource[Any, Any] | None:
         return resources.find(self._tx, ref)
 
     def by_name(self, kind: type[R], name: str, project: str = "") -> R | None:
@@ -44,11 +44,11 @@ class Reader:
         """Return the kind's resources in all projects, sorted by project and name."""
         return _only(kind, resources.list_all(self._tx, BY_CLASS[kind].name))
 
-    def origin(self, resource: Resource[Any, Any]) -> Origin:
+    def origin(self, resource: ManagedResource[Any, Any]) -> Origin:
         """Return how the resource's current generation was written."""
         return generations.origin(self._tx, resource)
 
-    def revisions(self, resource: Resource[Any, Any], since: int) -> Sequence[Revision]:
+    def revisions(self, resource: ManagedResource[Any, Any], since: int) -> Sequence[Revision]:
         """Return a resource's specs from generation `since` to the current one."""
         return generations.since(self._tx, resource, since)
 

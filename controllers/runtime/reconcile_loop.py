@@ -36,7 +36,7 @@ from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.controllers.runtime.time_budget import TimeBudget
 from rmctl.resources import conditions
 from rmctl.resources.instants import earliest
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment, Task
@@ -232,7 +232,7 @@ class ReconcileLoop:
         conflicts: int,
         tx: Tx,
         fields: LogFields,
-    ) -> tuple[Resource[Any, Any] | None, Decision | None]:
+    ) -> tuple[ManagedResource[Any, Any] | None, Decision | None]:
         resource = resources.find(tx, claim.ref)
         if resource is not None:
             fields["generation"] = resource.generation
@@ -251,7 +251,7 @@ class ReconcileLoop:
         return resource, replace(decision, enqueue=(*decision.enqueue, *released)) if released else decision
 
 
-def _describe_wait(resource: Resource[Any, Any], decision: Decision) -> LogFields:
+def _describe_wait(resource: ManagedResource[Any, Any], decision: Decision) -> LogFields:
     ready = conditions.find(resources.status_to_store(resource, decision.status).conditions, "Ready")
     return {"requeue_after": decision.requeue_after, "reason": "" if ready is None else ready.reason}
 

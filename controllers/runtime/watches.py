@@ -17,12 +17,12 @@ from typing import Any, Generic, TypeVar, get_args
 
 from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import listing, queue, referrers, resources
 from rmctl.store.db.transaction import Tx, Write
 from rmctl.store.maintenance import removal
 
-AnyResource = Resource[Any, Any]
+AnyResource = ManagedResource[Any, Any]
 R = TypeVar("R", bound=AnyResource)
 
 

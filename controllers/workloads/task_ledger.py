@@ -14,7 +14,7 @@ from rmctl.resources.kinds.job_tasks import DEFAULT_RETRIES
 from rmctl.resources.records.exits import REQUEUE_CAUSES, ExitCause
 from rmctl.resources.records.task_report import TaskResult
 from rmctl.resources.records.task_rows import Attempt, Slot, TaskCounts, TaskRow, TaskState
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import nodes, tasks
 from rmctl.store.db.transaction import Tx
 
@@ -31,7 +31,7 @@ class StoreTasks:
     slots: tuple[Slot, ...]
     removed: tuple[Slot, ...]
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         tasks.put_rows(tx, self.counts.uid, self.rows)
         for slot in self.slots:
             tasks.put_slot(tx, slot)
@@ -48,7 +48,7 @@ class DropTasks:
 
     start: int
 
-    def apply(self, tx: Tx, owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, owner: ManagedResource[Any, Any]) -> None:
         tasks.drop_from(tx, owner.uid, self.start)
 
 

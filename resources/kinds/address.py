@@ -9,7 +9,7 @@ from pydantic import AfterValidator, Field, model_validator
 from rmctl.resources.kinds.route import Name
 from rmctl.resources.model import Frozen, Instant, Text
 from rmctl.resources.records.floating import check_ip
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 AddressObstacle = Literal["NotSetUp", "Unheard", "NoProxy", "NoKeepalived", "Drained"]
 
@@ -65,5 +65,5 @@ class AddressStatus(Status):
     """When the holder of an Elastic IP was last confirmed with AWS."""
 
 
-class Address(Resource[AddressSpec, AddressStatus]):
+class Address(ManagedResource[AddressSpec, AddressStatus]):
     """An address resource."""

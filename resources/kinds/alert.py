@@ -12,7 +12,7 @@ from pydantic import AfterValidator, Field, model_validator
 from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.model import Bool, BrokenRule, Frozen, Instant, Int, Number, Text
 from rmctl.resources.quoting import quoted
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 from rmctl.resources.selectors import valid_selector
 
 DEFAULT_DELAYS: dict[str, float] = {
@@ -203,5 +203,5 @@ class AlertStatus(Status):
     """The delivery state of each destination."""
 
 
-class Alert(Resource[AlertSpec, AlertStatus]):
+class Alert(ManagedResource[AlertSpec, AlertStatus]):
     """An alert resource."""

@@ -28,7 +28,7 @@ from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Time
 from rmctl.resources.names import VOLUME_RULE, volume_name
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.image_pin import ImagePin
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 Flag = Literal["allow", "forbid"]
 Claim = tuple[Literal["route", "address"], str]
@@ -347,7 +347,7 @@ class BundleStatus(Status):
         return self.rollout.is_bystander(generation)
 
 
-class Bundle(Resource[BundleSpec, BundleStatus]):
+class Bundle(ManagedResource[BundleSpec, BundleStatus]):
     """A bundle resource."""
 
     @property

@@ -8,7 +8,7 @@ from pydantic import ConfigDict
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.model import Frozen
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 RESERVED = ("observedGeneration", "conditions", "workflowRun")
 """Status fields that are managed by the runtime."""
@@ -47,7 +47,7 @@ class DefinedStatus(Status):
         return dict(self.__pydantic_extra__ or {})
 
 
-class Defined(Resource[DefinedSpec, DefinedStatus]):
+class Defined(ManagedResource[DefinedSpec, DefinedStatus]):
     """A resource of a custom kind."""
 
 

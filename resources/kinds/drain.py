@@ -10,7 +10,7 @@ from pydantic import Field
 from rmctl.resources.kinds.migration import JobName, Strategy
 from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Text
 from rmctl.resources.names import Ref, job_ref
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 DRAIN_TIMEOUT_MS = 600_000
 DrainPhase = Literal["migrating", "waiting", "terminating", "done", "partial", "failed"]
@@ -201,7 +201,7 @@ class DrainStatus(Status):
         return all(job.obstacle != "NoSecret" and not job.start_problem for job in self.jobs)
 
 
-class Drain(Resource[DrainSpec, DrainStatus]):
+class Drain(ManagedResource[DrainSpec, DrainStatus]):
     """A drain resource."""
 
     @property

@@ -12,7 +12,7 @@ from rmctl.resources.kinds.route import HTTP, Name, PortNumber, RouteEntry, chec
 from rmctl.resources.model import Bool, Frozen, Text
 from rmctl.resources.names import route_name
 from rmctl.resources.quoting import quoted
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 from rmctl.resources.selectors import valid_selector
 
 SERVICE = "rmctl-edge"
@@ -125,5 +125,5 @@ class EdgeStatus(Status):
     """The thumbprint of the ACME account's key, with which the proxies answer challenges."""
 
 
-class Edge(Resource[EdgeSpec, EdgeStatus]):
+class Edge(ManagedResource[EdgeSpec, EdgeStatus]):
     """An edge resource."""

@@ -12,7 +12,7 @@ from rmctl.resources.kinds.migration import JobName, Strategy
 from rmctl.resources.model import Count, Frozen, Instant, Text, Timestamp
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 INTERRUPTION_FINALIZER = "rmctl/interruption"
 INTERRUPTION_LABEL = "interruption"
@@ -106,7 +106,7 @@ class InterruptionStatus(Status):
     reclaim. `withdrawn`: an operator uncordoned the node."""
 
 
-class Interruption(Resource[InterruptionSpec, InterruptionStatus]):
+class Interruption(ManagedResource[InterruptionSpec, InterruptionStatus]):
     """An interruption resource."""
 
     @property

@@ -36,7 +36,7 @@ from rmctl.resources.ports import is_range
 from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause, legacy_cause
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 REFUSAL_SECONDS = 3600.0
 RETRY_INTERVAL_SECONDS = 300.0
@@ -933,7 +933,7 @@ class JobStatus(Status):
         return max(self.attempt, self.issued) + 1
 
 
-class Job(Resource[JobSpec, JobStatus]):
+class Job(ManagedResource[JobSpec, JobStatus]):
     """A job resource."""
 
     def blocker_for(self, reason: str) -> str:

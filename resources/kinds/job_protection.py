@@ -8,7 +8,7 @@ from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import timestamp, whole_milliseconds
 from rmctl.resources.model import Frozen, Instant
 from rmctl.resources.quoting import quoted
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 
 PROTECTED_UNTIL = "rmctl/protected-until"
 """The annotation of a protected bundle or job. Its value is an RFC 3339 time."""
@@ -24,7 +24,7 @@ class Protection(Frozen):
     """The resource that has the annotation: the job itself, or its bundle."""
 
 
-def protection_of(resource: Resource[Any, Any]) -> Protection | None:
+def protection_of(resource: ManagedResource[Any, Any]) -> Protection | None:
     """Return the resource's own protection, even if it has ended. An earlier release may have stored any text."""
     if (text := resource.annotations.get(PROTECTED_UNTIL)) is None:
         return None

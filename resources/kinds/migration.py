@@ -10,7 +10,7 @@ from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.job import MOVE_ENDS, MovePhase
 from rmctl.resources.model import Bool, Frozen, Instant, Text
 from rmctl.resources.names import job_key
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 MIGRATION_FINALIZER = "rmctl/migration"
 JOB_UID_LABEL = "rmctl/job-uid"
@@ -109,5 +109,5 @@ class MigrationStatus(Status):
         return self.phase in MOVE_ENDS
 
 
-class Migration(Resource[MigrationSpec, MigrationStatus]):
+class Migration(ManagedResource[MigrationSpec, MigrationStatus]):
     """A migration resource."""

@@ -9,7 +9,7 @@ from pydantic import Field
 from rmctl.resources.kinds.pool import InstanceShape, Machine, RootVolume
 from rmctl.resources.model import Bool, Frozen, Instant, Number, Text
 from rmctl.resources.records.allocation import is_available
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 NodePhase = Literal["prospective", "booting", "running", "silent", "stopping", "terminated", "released", "lost"]
 
@@ -274,7 +274,7 @@ class NodeStatus(Status):
         return self.reclaimed or (self.terminate is not None and (self.machine is None or self.machine.trouble is None))
 
 
-class Node(Resource[NodeSpec, NodeStatus]):
+class Node(ManagedResource[NodeSpec, NodeStatus]):
     """A node resource."""
 
     @property

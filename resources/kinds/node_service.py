@@ -14,7 +14,7 @@ from rmctl.resources.kinds.job_entry import REFUSED_FIELDS, JobEntry, PartialReq
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
 from rmctl.resources.model import Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.records.image_pin import ImagePin
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 from rmctl.resources.selectors import parse, valid_selector
 
 PROJECT = "default"
@@ -178,7 +178,7 @@ class NodeServiceStatus(Status):
         return self.rollout.is_bystander(generation)
 
 
-class NodeService(Resource[NodeServiceSpec, NodeServiceStatus]):
+class NodeService(ManagedResource[NodeServiceSpec, NodeServiceStatus]):
     """A node service resource."""
 
 

@@ -17,7 +17,7 @@ from rmctl.resources.kinds.pool_improvement import ImprovementStatus, Reason
 from rmctl.resources.kinds.pool_queue import PoolQueueStatus, QueuePolicy, broken_queue_rules
 from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by
 from rmctl.resources.records.permissions import check_permission
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 RETIRED_VOLUME_DAYS = 7
 LEAD_SECONDS = 300.0
@@ -585,7 +585,7 @@ class PoolStatus(Status):
     """The actions of `disruption.improve`."""
 
 
-class Pool(Resource[PoolSpec, PoolStatus]):
+class Pool(ManagedResource[PoolSpec, PoolStatus]):
     """A pool resource."""
 
 

@@ -12,7 +12,7 @@ from rmctl.resources.instants import MAX_TIMESTAMP, OUT_OF_RANGE
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Text, Timestamp
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 RESERVATION_FINALIZER = "rmctl/bookings"
 MAX_DURATION_SECONDS = 100 * 366 * 86400
@@ -155,7 +155,7 @@ def ref_within(project: str, name: str) -> Ref:
     return Ref("reservation", bare_name, other_project or project)
 
 
-class Reservation(Resource[ReservationSpec, ReservationStatus]):
+class Reservation(ManagedResource[ReservationSpec, ReservationStatus]):
     """A reservation resource."""
 
     @property

@@ -15,7 +15,7 @@ from rmctl.resources.model import Bool, Frozen, Instant, Int, Text
 from rmctl.resources.names import LABEL, MAX_LABEL, MAX_SUBDOMAIN, label_problem
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.certificate import StoredCertificate
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 MAX_HOSTS = 200
 MAX_PATH_LENGTH = 200
@@ -288,5 +288,5 @@ class RouteStatus(Status):
     """The nodes that have confirmed the route's current configuration."""
 
 
-class Route(Resource[RouteSpec, RouteStatus]):
+class Route(ManagedResource[RouteSpec, RouteStatus]):
     """A route resource."""

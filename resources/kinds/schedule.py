@@ -9,7 +9,7 @@ from pydantic import Field
 from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.kinds.triggers import Wakes
 from rmctl.resources.model import Instant
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 
 class ScheduleSpec(Spec):
@@ -33,5 +33,5 @@ class ScheduleStatus(Status):
     """When the schedule last fired."""
 
 
-class Schedule(Resource[ScheduleSpec, ScheduleStatus]):
+class Schedule(ManagedResource[ScheduleSpec, ScheduleStatus]):
     """A schedule resource."""

@@ -9,7 +9,7 @@ from pydantic import Field, JsonValue
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Text, duplicates
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 SPARES_FINALIZER = "rmctl/spares"
 """Delays a spare pool's deletion while any of its spares may still exist."""
@@ -124,7 +124,7 @@ class SparePoolStatus(Status):
         return self.effective - self.prospective
 
 
-class SparePool(Resource[SparePoolSpec, SparePoolStatus]):
+class SparePool(ManagedResource[SparePoolSpec, SparePoolStatus]):
     """A spare pool resource."""
 
 

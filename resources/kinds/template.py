@@ -13,7 +13,7 @@ from rmctl.resources.kinds.job_entry import NO_SCHEDULE, REFUSED_FIELDS, GivenWo
 from rmctl.resources.kinds.job_files import MAX_TEMPLATE_BYTES, size_problem, total_size
 from rmctl.resources.model import Text
 from rmctl.resources.records.images import short_reference
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 
 class TemplateSpec(GivenWork, Spec):
@@ -53,5 +53,5 @@ class TemplateStatus(Status):
     KIND/NAME."""
 
 
-class Template(Resource[TemplateSpec, TemplateStatus]):
+class Template(ManagedResource[TemplateSpec, TemplateStatus]):
     """A template resource."""

@@ -13,7 +13,7 @@ from rmctl.resources.kinds.job_entry import Command, JobName
 from rmctl.resources.model import Bool, Frozen, Instant, Number, Text, updated
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.image_volumes import find_job
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 VOLUME_FINALIZER = "rmctl/copies"
 ABORTED = "it was aborted"
@@ -340,7 +340,7 @@ class VolumeStatus(Status):
         return next((operation for operation in operations if operation.id == operation_id), None)
 
 
-class Volume(Resource[VolumeSpec, VolumeStatus]):
+class Volume(ManagedResource[VolumeSpec, VolumeStatus]):
     """A volume resource."""
 
     @property

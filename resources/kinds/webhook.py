@@ -9,7 +9,7 @@ from pydantic import Field
 from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.kinds.triggers import Wakes
 from rmctl.resources.model import Frozen, Instant, Int, Text
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 
 class Header(Frozen):
@@ -50,5 +50,5 @@ class WebhookStatus(Status):
     """When the last delivery arrived."""
 
 
-class Webhook(Resource[WebhookSpec, WebhookStatus]):
+class Webhook(ManagedResource[WebhookSpec, WebhookStatus]):
     """A webhook resource."""

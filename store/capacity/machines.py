@@ -10,7 +10,7 @@ from sqlalchemy.dialects.sqlite import insert
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.machine import LaunchBackoff, LaunchRequest, TierCost
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, resources
 from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.db.statements import prepared
@@ -90,7 +90,7 @@ def adopt(tx: Tx, machine: LaunchRequest, launch: Effect, provider_id: str, uid:
     effects.resolve(tx, node.uid, launch.key, adopted=provider_id, reason="")
 
 
-def _create(tx: Tx, machine: LaunchRequest, uid: str | None = None) -> Resource[Any, Any]:
+def _create(tx: Tx, machine: LaunchRequest, uid: str | None = None) -> ManagedResource[Any, Any]:
     node = resources.create(
         tx,
         Ref("node", machine.node),

@@ -8,12 +8,12 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store.db.query_results import FetchedRows, QueryResults
 from rmctl.store.db.scopes import Scope
 from rmctl.store.db.statements import Statement
 
-AnyResource = Resource[Any, Any]
+AnyResource = ManagedResource[Any, Any]
 Mark = tuple[int, int]
 MAX_ENTRIES = 4096
 """The maximum number of cached resources, and separately of cached lists per table."""

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store.db.query_results import FetchedRows, QueryResults
 from rmctl.store.db.scopes import Scope
 from rmctl.store.db.statements import LOOKUPS_PER_QUERY, Statement
@@ -30,7 +30,7 @@ class ReadSet:
     def __init__(self) -> None:
         self.lookups: defaultdict[Statement, list[Lookup]] = defaultdict(list)
         self.positions: defaultdict[Statement, dict[Values, int]] = defaultdict(dict)
-        self.resources: dict[str, Resource[Any, Any]] = {}
+        self.resources: dict[str, ManagedResource[Any, Any]] = {}
         """Resources by UID. Their specs and statuses are reused without parsing if the stored JSON is unchanged."""
 
     def add(self, query: Statement, parameters: dict[str, Any]) -> None:

@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.sql import Executable
 
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store.db.cache import KEY_COLUMNS, NO_CACHE, Cache
 from rmctl.store.db.query_results import FetchedRows
 from rmctl.store.db.read_ahead import Lookup, ReadAhead
@@ -39,16 +39,16 @@ A creation counts as `spec`. A `metadata` write changes only labels, annotations
 class WatchTable(Protocol):
     """Kind-specific reactions to resource writes. The store is kind-agnostic, so it receives these when opened."""
 
-    def written(self, tx: Tx, write: Write, resource: Resource[Any, Any], before: Any = None) -> None:
+    def written(self, tx: Tx, write: Write, resource: ManagedResource[Any, Any], before: Any = None) -> None:
         """React to a write. `before` is the previous version, or None for a creation or removal."""
 
-    def finalizers(self, tx: Tx, resource: Resource[Any, Any]) -> tuple[str, ...]:
+    def finalizers(self, tx: Tx, resource: ManagedResource[Any, Any]) -> tuple[str, ...]:
         """Return the finalizers to add to a resource when its deletion is requested."""
 
-    def frozen_status(self, tx: Tx, resource: Resource[Any, Any]) -> Any:
+    def frozen_status(self, tx: Tx, resource: ManagedResource[Any, Any]) -> Any:
         """Return the status of a resource that is paused, or whose reconcile has failed, apart from its conditions."""
 
-    def owner_delay_seconds(self, owner: Resource[Any, Any], before: Any, after: Any) -> float | None:
+    def owner_delay_seconds(self, owner: ManagedResource[Any, Any], before: Any, after: Any) -> float | None:
         """Return how soon to reconcile the owner after a child's status changes, or None if it is unaffected."""
 
 

@@ -8,20 +8,20 @@ from sqlalchemy import select
 
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.workflow_run import ACTIVE
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, nodes, resources, workflow_runs
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
 
 
-def cancel_runs(tx: Tx, resource: Resource[Any, Any]) -> None:
+def cancel_runs(tx: Tx, resource: ManagedResource[Any, Any]) -> None:
     for run in workflow_runs.list_of(tx, resource.uid):
         if run.state in ACTIVE:
             workflow_runs.cancel(tx, run, f"{resource.ref.kind}/{resource.key} is being deleted")
 
 
-def remove(tx: Tx, resource: Resource[Any, Any]) -> None:
+def remove(tx: Tx, resource: ManagedResource[Any, Any]) -> None:
     """Delete a resource that has no children or open effects. Running instances are retained for the audit to find."""
     alive = [instance for instance in nodes.list_instances(tx, uid=resource.uid) if instance.alive]
     cancel_runs(tx, resource)  # an earlier deletion may have started cleanup runs

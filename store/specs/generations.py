@@ -17,7 +17,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.origin import Origin, Revision
 from rmctl.resources.registry import KINDS
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import deleted_resources as deleted_table
 from rmctl.store.db.tables import generations as table
@@ -32,7 +32,7 @@ DELETED_RETENTION_SECONDS = 86_400.0
 OPERATIONS = frozenset(kind.name for kind in KINDS if kind.one_shot)
 WITHOUT_HISTORY = OPERATIONS | {kind.name for kind in KINDS if not kind.applied}
 NOT_RESTORED = WITHOUT_HISTORY | {kind.name for kind in KINDS if kind.has_agent}
-AnyResource = Resource[Any, Any]
+AnyResource = ManagedResource[Any, Any]
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.registry import BY_NAME
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -125,10 +125,10 @@ def _ledger(tx: Tx) -> Iterator[str]:
             yield f"CLAIM {allocation.id} has no owner"
 
 
-def _all(tx: Tx) -> list[Resource]:  # type: ignore[type-arg]
+def _all(tx: Tx) -> list[ManagedResource]:  # type: ignore[type-arg]
     return [resource for kind in BY_NAME for resource in resources.list_all(tx, kind)]
 
 
-def _ready(resource: Resource) -> str:  # type: ignore[type-arg]
+def _ready(resource: ManagedResource) -> str:  # type: ignore[type-arg]
     condition = conditions.find(resource.status.conditions, "Ready")
     return "" if condition is None else condition.status

@@ -25,7 +25,7 @@ from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources import conditions
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import catalogs, events, nodes, resources
 from rmctl.store.capacity import machines
 from rmctl.store.maintenance import memory_audit
@@ -92,8 +92,8 @@ class Server:
 
         return until(read, lambda condition: condition is not None and condition.reason == reason).message
 
-    def launched(self, count: int = 1) -> tuple[Resource[Any, Any], ...]:
-        def read() -> tuple[Resource[Any, Any], ...]:
+    def launched(self, count: int = 1) -> tuple[ManagedResource[Any, Any], ...]:
+        def read() -> tuple[ManagedResource[Any, Any], ...]:
             with self.store.read() as tx:
                 return resources.list_all(tx, "node")
 

@@ -13,7 +13,7 @@ from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.cloud import tags_of
 from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, resources
 from rmctl.store.capacity.capacity_audit import Finding
 from tests.simulation.cloud import Fault, Odds
@@ -48,12 +48,12 @@ def launch_orphan(stage: CloudStage, *, fleet: str = FLEET, node: str = "m7", ui
     return str(instance.provider_id)
 
 
-def nodes(stage: CloudStage) -> dict[str, Resource[Any, Any]]:
+def nodes(stage: CloudStage) -> dict[str, ManagedResource[Any, Any]]:
     with stage.store.read() as tx:
         return {node.name: node for node in resources.list_all(tx, "node")}
 
 
-def launch_of(stage: CloudStage, node: Resource[Any, Any]) -> tuple[str, str | None]:
+def launch_of(stage: CloudStage, node: ManagedResource[Any, Any]) -> tuple[str, str | None]:
     with stage.store.read() as tx:
         launch = effects.find(tx, node.uid, "run/1")
     assert launch is not None

@@ -25,7 +25,7 @@ MODEL = '''"""The lease kind: a time-limited claim by a holder."""
 from __future__ import annotations
 
 from rmctl.resources.model import Number, Text
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import ManagedResource, Spec, Status
 
 
 class LeaseSpec(Spec):
@@ -38,7 +38,7 @@ class LeaseStatus(Status):
     nodes: int = 0
 
 
-class Lease(Resource[LeaseSpec, LeaseStatus]):
+class Lease(ManagedResource[LeaseSpec, LeaseStatus]):
     """A stored lease."""
 '''
 CONTROLLER = '''"""The lease controller: holds a lease until it expires."""

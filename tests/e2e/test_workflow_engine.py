@@ -14,7 +14,7 @@ from rmctl.api.http.problems import Problem
 from rmctl.controllers.definitions.workflows.scheduler import MAX_DEATHS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.workflow_run import RunRecord, RunRequest
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import pauses, queue, resources, workflow_runs, workflow_steps
 from tests.support.definition_host import HostHarness, a_host_harness, has_exited, run_until_second_step
 from tests.support.waiting import until
@@ -69,7 +69,7 @@ def put(harness: HostHarness, text: str) -> None:
 def request_run(harness: HostHarness, **more: Any) -> str:
     """Creates a site, requests a `build` run for it, and returns the run ID."""
     ref = harness.create("site", "s")
-    owner: Resource[Any, Any] = harness.get(ref)
+    owner: ManagedResource[Any, Any] = harness.get(ref)
     harness.store.write(lambda tx: queue.remove(tx, ref))
     request = RunRequest("k", "build", {"directory": str(harness.directory), **more})
     return harness.store.write(lambda tx: workflow_runs.ensure(tx, owner, request)).run_id

@@ -13,7 +13,7 @@ from rmctl.cli.client import paths
 from rmctl.resources.health import Health, health_of
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import events
 from rmctl.store.db.transaction import Tx
@@ -59,7 +59,7 @@ class AdviceLaws(Laws):
 
         super().__init__(world)
         self._terminal = Terminal(world)
-        self._unchecked: dict[str, Resource[Any, Any]] = {}
+        self._unchecked: dict[str, ManagedResource[Any, Any]] = {}
         self._explained: set[Health] = set()
         self._accepted: set[tuple[str, ...]] = set()
         self._last_event = 0
@@ -119,7 +119,7 @@ class AdviceLaws(Laws):
         self._last_event = max((row.id for row in rows), default=self._last_event)
         return [each for row in rows for each in _in_text(Ref(row.kind, row.name, row.project), row.type, row.message)]
 
-    def _in_why(self, tx: Tx, resource: Resource[Any, Any]) -> Iterator[Advice]:
+    def _in_why(self, tx: Tx, resource: ManagedResource[Any, Any]) -> Iterator[Advice]:
         ref, reason = resource.ref, health_of(resource).reason
         scope = f"/namespaces/{ref.project}" if ref.project else ""
         report = self._terminal.get(tx, f"{ROOT}{scope}/{BY_NAME[ref.kind].plural}/{ref.name}/why")
@@ -154,7 +154,7 @@ def _may_advise(note: object) -> bool:
     return isinstance(note, EventRecorded) and not note.type.startswith(("Effect", "Resource", "Spec", "Audit"))
 
 
-def _in_conditions(resource: Resource[Any, Any]) -> Iterator[Advice]:
+def _in_conditions(resource: ManagedResource[Any, Any]) -> Iterator[Advice]:
     for condition in resource.status.conditions:
         yield from _in_text(resource.ref, condition.reason, condition.message)
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from tests.simulation.cloud import CloudWorld
 from tests.simulation.idle_laws import IdleLaws
 from tests.simulation.instance_laws import InstanceLaws
@@ -24,7 +24,7 @@ class CloudLaws:
         self.idle = IdleLaws(world, cloud)
         self.instances = InstanceLaws(world, cloud)
 
-    def written(self, resource: Resource[Any, Any]) -> None:
+    def written(self, resource: ManagedResource[Any, Any]) -> None:
         self.supply.written(resource)
         self.idle.written(resource)
         self.instances.written(resource)

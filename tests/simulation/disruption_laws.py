@@ -15,7 +15,7 @@ from rmctl.resources.kinds.job import Job, Permit
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.records.effect import EffectRecord
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, nodes
 from rmctl.store.db.transaction import Tx
 from tests.simulation import surplus_laws
@@ -59,7 +59,7 @@ class DisruptionLaws:
         """Instances that have existed while their replica was active."""
         self._runs: dict[tuple[object, ...], str] = {}
 
-    def written(self, resource: Resource[Any, Any]) -> None:
+    def written(self, resource: ManagedResource[Any, Any]) -> None:
         match resource:
             case Bundle() | NodeService():
                 self._owner_restarts.add((resource.uid, resource.spec.restarted_at))

@@ -12,7 +12,7 @@ from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.allocation import DRAINING, Allocation
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -45,7 +45,7 @@ class DrainLaws:
         self._forced_out: set[str] = set()
         """The nodes that were marked for termination after a forced drain had timed out."""
 
-    def written(self, resource: Resource[Any, Any]) -> None:
+    def written(self, resource: ManagedResource[Any, Any]) -> None:
         match resource:
             case Drain():
                 self._check_times(resource)

@@ -14,7 +14,7 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import Resource, Unchanged
+from rmctl.resources.resource import ManagedResource, Unchanged
 from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -58,7 +58,7 @@ STABLE_BUNDLE_REASONS = frozenset(
         "WaitingForReservation",
     }
 )
-AnyResource = Resource[Any, Any]
+AnyResource = ManagedResource[Any, Any]
 
 
 class FinalChecks:

@@ -11,7 +11,7 @@ from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from tests.simulation.cloud import CloudWorld, SimInstance
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class IdleLaws:
         """Keyed by the UID of a job with volumes. The job may have written to them without ever becoming ready."""
         self._idle_since: dict[str, float] = {}
 
-    def written(self, resource: Resource[Any, Any]) -> None:
+    def written(self, resource: ManagedResource[Any, Any]) -> None:
         match resource:
             case Pool():
                 self._pool = resource
@@ -126,6 +126,6 @@ class IdleLaws:
         return [job.name for job in jobs if (job.status.data_node or self._last_started_on.get(job.uid)) == node]
 
 
-def _is_true(resource: Resource[Any, Any], condition_type: str) -> bool:
+def _is_true(resource: ManagedResource[Any, Any], condition_type: str) -> bool:
     condition = conditions.find(resource.status.conditions, condition_type)
     return condition is not None and condition.status == "True"

@@ -15,7 +15,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.model import updated
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from tests.simulation.cloud import CloudWorld, SimInstance
 from tests.simulation.hardware import GPU_MODEL, TYPES, offered_types
 
@@ -35,7 +35,7 @@ class InstanceLaws:
         self._tiers: list[Tier] = []
         """Every version of every tier."""
 
-    def written(self, resource: Resource[Any, Any]) -> None:
+    def written(self, resource: ManagedResource[Any, Any]) -> None:
         match resource:
             case Pool():
                 self._pool = resource
@@ -129,7 +129,7 @@ class InstanceLaws:
                 if shared and (degraded is None or degraded.status != "True"):
                     yield f"both replicas of {bundle.ref} run in {sorted(shared)}, but it is not degraded"
 
-    def _zones_of(self, bundle: Resource[Any, Any], role: str) -> set[str]:
+    def _zones_of(self, bundle: ManagedResource[Any, Any], role: str) -> set[str]:
         nodes = {
             job.status.node
             for job in self._world.watcher.jobs.values()

@@ -16,7 +16,7 @@ from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.route import HTTP, Route
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.records.proxies import CONFIG
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from tests.simulation.agent import HEARTBEAT_SECONDS
 from tests.simulation.failover_laws import active_role
 from tests.simulation.list_laws import ENDPOINT
@@ -25,7 +25,7 @@ from tests.simulation.machine import Process
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-AnyResource = Resource[Any, Any]
+AnyResource = ManagedResource[Any, Any]
 
 
 class MachineView:

@@ -11,7 +11,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, job_name_on
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation.machine import always_exits
@@ -33,7 +33,7 @@ class ServiceLaws:
     def current(self) -> list[NodeService]:
         return list(self._services.values())
 
-    def written(self, resource: Resource[Any, Any]) -> None:
+    def written(self, resource: ManagedResource[Any, Any]) -> None:
         match resource:
             case NodeService():
                 self._services[resource.name] = resource
@@ -42,7 +42,7 @@ class ServiceLaws:
             case _:
                 pass
 
-    def deleted(self, resource: Resource[Any, Any]) -> None:
+    def deleted(self, resource: ManagedResource[Any, Any]) -> None:
         self._services.pop(resource.name, None)
 
     def reserved(self, allocation: Allocation) -> None:

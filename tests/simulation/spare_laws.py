@@ -11,7 +11,7 @@ from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.spare_pool import SparePool
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -35,7 +35,7 @@ class SpareLaws:
         self._nodes: dict[str, Node] = {}
         self._uncordoned_at: dict[str, float] = {}
 
-    def written(self, resource: Resource[Any, Any]) -> None:
+    def written(self, resource: ManagedResource[Any, Any]) -> None:
         match resource:
             case SparePool():
                 self._target = resource.spec.target_count

@@ -18,7 +18,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, PoolSpec, Tier
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from tests.simulation.cloud import CloudWorld, SimInstance
 from tests.simulation.hardware import STOCK_IMAGE_ID, SUBNET_ZONES, TYPES, InstanceType, offered_types, zones_of
 
@@ -62,7 +62,7 @@ class SupplyLaws:
         """The nodes launched for each job UID, except those that failed or were reclaimed on the provider's side."""
         self._waiting_since: dict[str, float] = {}
 
-    def written(self, resource: Resource[Any, Any]) -> None:
+    def written(self, resource: ManagedResource[Any, Any]) -> None:
         match resource:
             case Pool():
                 if self._pool is None:

@@ -33,7 +33,7 @@ from rmctl.controllers.planning.explanation import explain
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.copies import Snapshot
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.resources.version import VERSION
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -96,7 +96,7 @@ class Terminal:
                 return " ".join(error.lines())
         return ""
 
-    def outcome(self, tx: Tx, line: str, ref: Ref) -> Resource[Any, Any] | None:
+    def outcome(self, tx: Tx, line: str, ref: Ref) -> ManagedResource[Any, Any] | None:
         """Return the resource as the command would leave it, whether or not the command is accepted."""
         self.refusal(tx, line)
         return resources.find(self._threads.draft or tx, ref)

@@ -21,7 +21,7 @@ from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, queue
 from rmctl.store.db import tables
 from rmctl.store.db.statements import prepared
@@ -173,7 +173,7 @@ class Watcher:
             for laws in self._world.feature_laws:
                 laws.notified(note)
 
-    def _written(self, resource: Resource[Any, Any]) -> None:
+    def _written(self, resource: ManagedResource[Any, Any]) -> None:
         self.kinds.add(resource.ref.kind)
         observed = resource.status.observed_generation
         if observed > resource.generation:

@@ -10,7 +10,7 @@ from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation.moving import Movers
@@ -397,7 +397,7 @@ class Client:
         self.write(put)
 
 
-def _set_active(tx: Tx, job: Resource[Any, Any], *, active: bool, now: bool) -> None:
+def _set_active(tx: Tx, job: ManagedResource[Any, Any], *, active: bool, now: bool) -> None:
     """Mimic `rmctl start` or `rmctl stop`. With `now`, the running instance is stopped too."""
     extra = {"restartedAt": rfc3339(tx.now)} if now else {}
     resources.replace(tx, job, document={**job.document, "active": active, **extra})

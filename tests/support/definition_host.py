@@ -16,7 +16,7 @@ from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources import conditions
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, events, queue, resources
 from tests.support.stores import open_store
 from tests.support.waiting import until
@@ -94,7 +94,7 @@ class HostHarness:
     def enqueue(self, ref: Ref) -> None:
         self.store.write(lambda tx: queue.enqueue(tx, ref))
 
-    def get(self, ref: Ref) -> Resource[Any, Any]:
+    def get(self, ref: Ref) -> ManagedResource[Any, Any]:
         with self.store.read() as tx:
             return resources.get(tx, ref)
 

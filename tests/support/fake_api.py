@@ -20,7 +20,7 @@ from rmctl.api.http.explain.why import build_report, report_document
 from rmctl.api.http.resources import tables
 from rmctl.api.http.summary import presenter_of
 from rmctl.controllers.registry import WATCHES
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
@@ -126,7 +126,11 @@ class FakeApi:
 
 def _insert(documents: list[dict[str, Any]], tx: Tx) -> None:
     """Insert the documents, skipping any that are too incomplete for their kind's model."""
-    typed = [resource for document in documents if type(resource := presenter_of(document, 0).resource) is not Resource]
+    typed = [
+        resource
+        for document in documents
+        if type(resource := presenter_of(document, 0).resource) is not ManagedResource
+    ]
     uids: dict[str | None, str] = {}
     for resource in sorted(typed, key=lambda resource: resource.owner is not None):
         owner, labels, status = uids.get(resource.owner), resource.labels, resource.status

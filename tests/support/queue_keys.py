@@ -9,7 +9,7 @@ from rmctl.controllers.runtime.decision import Decision
 from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.controllers.runtime.time_budget import TimeBudget
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
 from rmctl.store.queue import Lease, QueueClaim
@@ -37,7 +37,7 @@ def claim_key(tx: Tx, ref: Ref) -> QueueClaim:
     return next(claim for claim in queue.claim(tx, queue.MAIN, 100, backoff) if claim.ref == ref)
 
 
-def commit_decision(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> None:
+def commit_decision(tx: Tx, resource: ManagedResource[Any, Any], decision: Decision) -> None:
     commit(tx, claim_key(tx, resource.ref), resource, decision)
 
 

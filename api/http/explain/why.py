@@ -31,7 +31,7 @@ from rmctl.resources.incidents import state_of
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.resources.records.messages import on_one_line, shortened
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, events, resources
 from rmctl.store.db.transaction import Tx
 
@@ -64,7 +64,7 @@ class Why(RouteGroup):
         return messages.json_response(report_document(for_limited_caller(report) if caller.is_limited else report))
 
 
-def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_ONLY) -> Report:
+def build_report(tx: Tx, resource: ManagedResource[Any, Any], sources: Sources = STORE_ONLY) -> Report:
     """Combine the presenter's findings with the sections common to all kinds: children, conditions, effects, events."""
     resource, owned = with_live_status(tx, resource), as_shown(tx, resources.children(tx, resource.uid))
     presenter = present(resource, tx.now)
@@ -102,7 +102,7 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
     )
 
 
-def _conditions(resource: Resource[Any, Any], headline: str, omitted: tuple[str, ...]) -> Section:
+def _conditions(resource: ManagedResource[Any, Any], headline: str, omitted: tuple[str, ...]) -> Section:
     """List the conditions, omitting Ready=True, Moving (which is shown separately), and any quoted in the summary."""
     rows = tuple(
         (condition.type, condition.status, condition.reason, shortened(_without_reason(condition)))

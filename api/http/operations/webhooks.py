@@ -33,7 +33,7 @@ from rmctl.resources.kinds.webhook import Webhook
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.registry import resolve
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
@@ -107,7 +107,7 @@ class WebhookRoutes(RouteGroup):
             )
         return PlainTextResponse("accepted\n", 202)
 
-    def _verify(self, webhook: Resource[Any, Any], headers: Mapping[str, str], body: bytes) -> str:
+    def _verify(self, webhook: ManagedResource[Any, Any], headers: Mapping[str, str], body: bytes) -> str:
         """Return the delivery ID, or "" if it has none. Raises a problem if the signature or timestamp is invalid."""
         source, secrets = webhook.spec.secret, self._services.secrets
         value = None if secrets is None else secrets.value(webhook.project, source.secret, source.key)
@@ -195,7 +195,7 @@ def _payload(media: str, body: bytes) -> Document:
     return document if isinstance(document, dict) else {}
 
 
-def _target_resources(webhook: Resource[Any, Any], document: Document) -> list[Ref]:
+def _target_resources(webhook: ManagedResource[Any, Any], document: Document) -> list[Ref]:
     """Return the resources to enqueue for this delivery. Their names may come from the payload."""
     keys = [(target.kind, fill_placeholders(target.key, document)) for target in webhook.spec.wakes]
     return [ref_of(resolve(kind), key, webhook.project) for kind, key in keys if key]
@@ -242,7 +242,7 @@ class DeliveryCounter:
         self._counts: dict[tuple[Ref, str], DeliveryCounts] = {}
         self._writing: asyncio.Task[None] | None = None
 
-    def count(self, webhook: Resource[Any, Any], at: float, outcome: Outcome) -> None:
+    def count(self, webhook: ManagedResource[Any, Any], at: float, outcome: Outcome) -> None:
         count = self._counts.setdefault((webhook.ref, webhook.uid), DeliveryCounts())
         count.numbers[outcome] += 1
         count.last_at = max(count.last_at, at)

@@ -20,10 +20,10 @@ from rmctl.resources.kinds.job_entry import PartialRequirements
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.quantities import format_requirements
 from rmctl.resources.records.messages import shortened
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store.db.transaction import Tx
 
-R = TypeVar("R", bound=Resource[Any, Any])
+R = TypeVar("R", bound=ManagedResource[Any, Any])
 Tiers = Mapping[str, str]
 """Maps each pool to its fixed tier, which holds the pool's registered nodes."""
 NO_TIERS: Tiers = {}

@@ -13,7 +13,7 @@ from rmctl.api.http import presenters
 from rmctl.api.http.presenters.array import ArrayPresenter
 from rmctl.api.http.presenters.base import Presenter
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 
 
 def _discover() -> dict[str, type[Presenter[Any]]]:
@@ -29,7 +29,7 @@ def presenter_class(kind: str) -> type[Presenter[Any]]:
     return PRESENTERS.get(kind, Presenter)
 
 
-def present(resource: Resource[Any, Any], now: float) -> Presenter[Any]:
+def present(resource: ManagedResource[Any, Any], now: float) -> Presenter[Any]:
     if isinstance(resource, Job) and resource.spec.tasks is not None:
         return ArrayPresenter(resource, now)
     return presenter_class(resource.ref.kind)(resource, now)

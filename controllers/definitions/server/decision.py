@@ -24,7 +24,7 @@ from rmctl.resources.reasons import CommonReason
 from rmctl.resources.records.effect import EFFECTS_FINALIZER
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.workflow_run import RunRecord
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 
 MAX_CONDITIONS = 100
 MAX_EVENTS = 100
@@ -67,7 +67,7 @@ def parse_response(message: Document) -> ReconcileResponse:
 
 
 def decision_of(
-    resource: Resource[Any, Any],
+    resource: ManagedResource[Any, Any],
     response: ReconcileResponse,
     *,
     again: bool,
@@ -87,7 +87,9 @@ def decision_of(
     )
 
 
-def explain_blocked_deletion(resource: Resource[Any, Any], decision: Decision, abandoned: Sequence[str]) -> Decision:
+def explain_blocked_deletion(
+    resource: ManagedResource[Any, Any], decision: Decision, abandoned: Sequence[str]
+) -> Decision:
     """If a deletion is blocked only by effects with unknown outcomes, report the commands that unblock it.
 
     `abandoned` lists the keys of such effects that the definition no longer requests.
@@ -124,7 +126,7 @@ def _earliest_timer(response: ReconcileResponse, now: float, random: RandomSourc
     return min(times, default=None)
 
 
-def stalled(resource: Resource[Any, Any], reason: CommonReason, message: str, *, after: float) -> Decision:
+def stalled(resource: ManagedResource[Any, Any], reason: CommonReason, message: str, *, after: float) -> Decision:
     """Return the decision for a resource whose definition is missing or cannot be loaded."""
     new = (condition("Ready", False, reason, message), condition("Stalled", True, reason, message))
     run = resource.status.workflow_run
@@ -134,7 +136,7 @@ def stalled(resource: Resource[Any, Any], reason: CommonReason, message: str, *,
     )
 
 
-def merge_conditions(resource: Resource[Any, Any], new: tuple[Condition, ...]) -> tuple[Condition, ...]:
+def merge_conditions(resource: ManagedResource[Any, Any], new: tuple[Condition, ...]) -> tuple[Condition, ...]:
     """Merge new conditions with the existing ones. Existing conditions from an older generation become Unknown."""
     replaced = {entry.type for entry in new}
     old = [entry for entry in resource.status.conditions if entry.type not in replaced and entry.type != "Stalled"]

@@ -14,7 +14,7 @@ from rmctl.resources.quoting import describe_type
 from rmctl.resources.records.effect import Absent, Applied, Deferred, Effect, EffectRecord, Rejected, Unknown
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.workflow_run import ACTIVE, RunRecord, RunRequest
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, events, pauses, queue, resources, workflow_runs
 from rmctl.store.db.transaction import Tx
 from rmctl.store.effects import EffectClaim, claim_one, truncate_error
@@ -46,7 +46,7 @@ class EffectBroker:
         store: Store,
         environment: Environment,
         claim: QueueClaim,
-        resource: Resource[Any, Any],
+        resource: ManagedResource[Any, Any],
         lease: float,
         has_workflow: Callable[[str, str], bool],
     ) -> None:

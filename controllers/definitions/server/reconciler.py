@@ -34,7 +34,7 @@ from rmctl.resources.kind import Undefined
 from rmctl.resources.names import Ref
 from rmctl.resources.reasons import CommonReason
 from rmctl.resources.records.event import Event
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, events, queue, resources, workflow_runs
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
@@ -178,7 +178,7 @@ class DefinitionReconciler:
         return "requeued"
 
     def _decide(
-        self, claim: QueueClaim, resource: Resource[Any, Any], unfinished: Unfinished, fields: LogFields
+        self, claim: QueueClaim, resource: ManagedResource[Any, Any], unfinished: Unfinished, fields: LogFields
     ) -> tuple[Decision | Failure, bool]:
         """Return the result, and whether the next reconcile retries an effect."""
         try:
@@ -295,12 +295,12 @@ def _next_due(notifications: Sequence[object]) -> float | None:
     )
 
 
-def _find_unfinished(tx: Tx, resource: Resource[Any, Any]) -> Unfinished:
+def _find_unfinished(tx: Tx, resource: ManagedResource[Any, Any]) -> Unfinished:
     open_effects = [effect.key for effect in effects.list_open(tx, resource.uid)]
     return Unfinished(open_effects, workflow_runs.active_keys(tx, resource.uid))
 
 
-def reconcile_message(resource: Resource[Any, Any], unfinished: Unfinished) -> Document:
+def reconcile_message(resource: ManagedResource[Any, Any], unfinished: Unfinished) -> Document:
     metadata = {
         "uid": resource.uid,
         "kind": resource.ref.kind,
@@ -322,7 +322,9 @@ def reconcile_message(resource: Resource[Any, Any], unfinished: Unfinished) -> D
     return {"do": "reconcile", "resource": document, "open": unfinished.effects, "runs": unfinished.runs}
 
 
-def _commit(tx: Tx, claim: QueueClaim, resource: Resource[Any, Any], decision: Decision, *, is_retry: bool) -> None:
+def _commit(
+    tx: Tx, claim: QueueClaim, resource: ManagedResource[Any, Any], decision: Decision, *, is_retry: bool
+) -> None:
     """Commit a decision, and choose the key's next lane. A change keeps its priority until it has to wait."""
     commit(tx, claim, resource, decision)
     continues_change = claim.lane == queue.CHANGED and decision.requeue_after == 0

@@ -23,7 +23,7 @@ from rmctl.resources.kinds.job import Job, Permit
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, queue, resources
 from rmctl.store.db.transaction import Tx
 
@@ -36,7 +36,7 @@ class GrantPermit:
     permit: Permit
     leaves_none_ready: bool
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         job = resources.get(tx, self.ref)
         assert isinstance(job, Job)
         resources.replace_status(tx, job, updated(job.status, disruption=self.permit))

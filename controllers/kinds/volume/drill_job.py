@@ -29,7 +29,7 @@ from rmctl.resources.records.container_options import DEFAULT_CAPABILITIES
 from rmctl.resources.records.copies import RESTIC
 from rmctl.resources.records.image_volumes import is_below
 from rmctl.resources.records.images import split_mode
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.resources.substitution import FLOATING_ADDRESS, NODE_ADDRESS, OWN_PORT
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -60,7 +60,7 @@ class CreateJob:
     ref: Ref
     spec: Document
 
-    def apply(self, tx: Tx, owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, owner: ManagedResource[Any, Any]) -> None:
         labels = {BUNDLE_LABEL: self.spec["bundle"]}
         resources.create(tx, self.ref, self.spec, labels=labels, finalizers=(INSTANCE_FINALIZER,), owner=owner.uid)
 
@@ -69,7 +69,7 @@ class CreateJob:
 class DeleteJob:
     job: Job
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         resources.request_deletion(tx, self.job)
 
 

@@ -30,7 +30,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import LaunchRequest
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import catalogs, effects, events, nodes, pauses, queue, resources
 from rmctl.store.capacity import machines
 from rmctl.store.capacity.capacity_audit import Finding
@@ -230,12 +230,14 @@ def _is_orphan(tx: Tx, machine: CloudInstance, settle_seconds: float) -> bool:
     return not is_recent
 
 
-def _launched(tx: Tx, node: Resource[Any, Any]) -> str | None:
+def _launched(tx: Tx, node: ManagedResource[Any, Any]) -> str | None:
     launch = effects.find(tx, node.uid, LAUNCH_KEY)
     return None if launch is None or launch.state != "applied" else launch.external_ref
 
 
-def _ended_machine(tx: Tx, node: Resource[Any, Any], states: Mapping[str, str], settle_seconds: float) -> str | None:
+def _ended_machine(
+    tx: Tx, node: ManagedResource[Any, Any], states: Mapping[str, str], settle_seconds: float
+) -> str | None:
     """Return the provider id of the node's instance if it has ended unexpectedly and this is not yet recorded.
 
     `states` maps each listed instance to its state. A new instance can take a while to appear in listings, so an
@@ -252,7 +254,7 @@ def _ended_machine(tx: Tx, node: Resource[Any, Any], states: Mapping[str, str], 
     return launch.external_ref if state == "ended" or (state == "unlisted" and not is_recent) else None
 
 
-def _is_end_recorded(node: Resource[Any, Any], facts: NodeFacts | None) -> bool:
+def _is_end_recorded(node: ManagedResource[Any, Any], facts: NodeFacts | None) -> bool:
     """Return True if the node is already marked as having lost its instance.
 
     The mark counts only if it is newer than the node's last heartbeat time, which is reset when the server restarts.

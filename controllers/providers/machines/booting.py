@@ -31,7 +31,7 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, events, nodes, resources
 from rmctl.store.capacity import machines
 from rmctl.store.db.transaction import Tx
@@ -104,7 +104,7 @@ class BootWatch:
             self._writer.write(partial(_add_to_pool, pool=node.spec.pool, event=event))
 
 
-def record_end(tx: Tx, node: Resource[Any, Any], message: str, ended: CloudInstance | None) -> None:
+def record_end(tx: Tx, node: ManagedResource[Any, Any], message: str, ended: CloudInstance | None) -> None:
     """Record on the node that its instance no longer exists. `ended` is the instance, if it is still listed."""
     reason = "" if ended is None else ended.message[:MAX_REASON_CHARS]
     details = {END_CODE_ANNOTATION: ended and ended.reason, END_MESSAGE_ANNOTATION: reason}
@@ -120,7 +120,7 @@ def record_zone(tx: Tx, machine: CloudInstance) -> None:
         resources.replace(tx, node, annotations={**node.annotations, ZONE_ANNOTATION: machine.zone})
 
 
-def lacks_zone(node: Resource[Any, Any]) -> bool:
+def lacks_zone(node: ManagedResource[Any, Any]) -> bool:
     return not node.spec.zone and ZONE_ANNOTATION not in node.annotations
 
 

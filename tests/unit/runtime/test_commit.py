@@ -16,7 +16,7 @@ from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EFFECTS_FINALIZER, Effect
 from rmctl.resources.records.event import Event
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, events, queue, resources
 from rmctl.store.errors import ClaimLost
 from rmctl.store.queue import QueueClaim
@@ -40,7 +40,7 @@ def claimed(store: Store) -> QueueClaim:
     return claim
 
 
-def deleting(store: Store, *, finalizers: tuple[str, ...]) -> Resource[Any, Any]:
+def deleting(store: Store, *, finalizers: tuple[str, ...]) -> ManagedResource[Any, Any]:
     """Creates the pool with these finalizers and requests its deletion."""
     created = store.write(lambda tx: resources.create(tx, POOL, a_pool(), finalizers=finalizers))
     pool = store.write(lambda tx: resources.request_deletion(tx, created))

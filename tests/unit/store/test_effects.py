@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import update
 
 from rmctl.resources.records.effect import Applied, Deferred, Effect, Rejected, Unknown
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, resources
 from rmctl.store.db.tables import effects as table
 from rmctl.store.effects import EffectClaim
@@ -21,11 +21,11 @@ START = Effect("StartJob", "start/1/1", "agents", {"command": ["sleep"]}, target
 
 
 @pytest.fixture
-def owner(store: Store) -> Resource:
+def owner(store: Store) -> ManagedResource:
     return store.write(lambda tx: resources.create(tx, POOL, a_pool()))
 
 
-def record(store: Store, owner: Resource, effect: Effect = START):
+def record(store: Store, owner: ManagedResource, effect: Effect = START):
     return store.write(lambda tx: effects.record(tx, owner, effect))
 
 
@@ -33,13 +33,13 @@ def claim(store: Store, clock: FakeClock) -> list[EffectClaim]:
     return list(store.write(lambda tx: effects.claim(tx, "agents", limit=5, token=clock.token)))
 
 
-def find_effect(store: Store, owner: Resource, key: str = "start/1/1"):
+def find_effect(store: Store, owner: ManagedResource, key: str = "start/1/1"):
     with store.read() as tx:
         return effects.find(tx, owner.uid, key)
 
 
 @pytest.mark.req("T30", "CF1")
-def test_a_new_effect_is_fully_recorded_as_pending(store: Store, owner: Resource) -> None:
+def test_a_new_effect_is_fully_recorded_as_pending(store: Store, owner: ManagedResource) -> None:
     recorded = record(store, owner)
     assert (
         recorded.state,
@@ -70,7 +70,7 @@ def test_a_new_effect_is_fully_recorded_as_pending(store: Store, owner: Resource
         (Effect("StopJob", "start/1/1", "agents", {"command": ["sleep"]}, target="node-a"), "kind"),
     ],
 )
-def test_a_key_belongs_to_one_request(store: Store, owner: Resource, other: Effect, field: str) -> None:
+def test_a_key_belongs_to_one_request(store: Store, owner: ManagedResource, other: Effect, field: str) -> None:
     recorded = record(store, owner)
     with pytest.raises(
         EffectMismatch, match=f"^start/1/1 is already recorded with a different {field}: use a new key$"
@@ -80,14 +80,16 @@ def test_a_key_belongs_to_one_request(store: Store, owner: Resource, other: Effe
 
 
 @pytest.mark.req("T32")
-def test_an_identical_request_from_a_later_generation_reuses_the_record(store: Store, owner: Resource) -> None:
+def test_an_identical_request_from_a_later_generation_reuses_the_record(store: Store, owner: ManagedResource) -> None:
     recorded = record(store, owner)
     later = store.write(lambda tx: resources.replace(tx, owner, document=a_pool(maxRestartsPerHour=1)))
     assert record(store, later) == recorded
 
 
 @pytest.mark.req("T33")
-def test_each_claim_counts_an_attempt_and_excludes_others(store: Store, owner: Resource, clock: FakeClock) -> None:
+def test_each_claim_counts_an_attempt_and_excludes_others(
+    store: Store, owner: ManagedResource, clock: FakeClock
+) -> None:
     record(store, owner)
     (first,) = claim(store, clock)
     assert (first.record.attempts, claim(store, clock)) == (1, [])
@@ -116,7 +118,7 @@ def test_each_provider_response_maps_to_a_state(store, owner, clock, answer, sta
 
 
 @pytest.mark.req("T35")
-def test_a_deferred_effect_waits_for_its_delay(store: Store, owner: Resource, clock: FakeClock) -> None:
+def test_a_deferred_effect_waits_for_its_delay(store: Store, owner: ManagedResource, clock: FakeClock) -> None:
     record(store, owner)
     (held,) = claim(store, clock)
     store.write(lambda tx: effects.record_result(tx, held, Deferred("throttled", 7.0)))
@@ -157,7 +159,7 @@ def test_a_final_state_does_not_change_even_under_a_valid_claim(store, owner, cl
     assert find_effect(store, owner) == stored
 
 
-def test_a_long_error_message_is_truncated(store: Store, owner: Resource, clock: FakeClock) -> None:
+def test_a_long_error_message_is_truncated(store: Store, owner: ManagedResource, clock: FakeClock) -> None:
     record(store, owner)
     (held,) = claim(store, clock)
     stored = store.write(lambda tx: effects.record_result(tx, held, Rejected("x" * 9000)))
@@ -166,7 +168,7 @@ def test_a_long_error_message_is_truncated(store: Store, owner: Resource, clock:
 
 @only_sqlite
 def test_claiming_an_effect_avoids_returning_for_older_sqlite_versions(
-    store: Store, owner: Resource, clock: FakeClock
+    store: Store, owner: ManagedResource, clock: FakeClock
 ) -> None:
     recorded, statements = record(store, owner), []
     store.writer._connection.driver.set_trace_callback(statements.append)
@@ -178,7 +180,7 @@ def test_claiming_an_effect_avoids_returning_for_older_sqlite_versions(
 
 @pytest.mark.parametrize("result", [Deferred("node-a is not connected", 60.0), Unknown("no response")])
 def test_an_effect_withdrawn_during_an_attempt_skips_the_retry_delay(
-    store: Store, owner: Resource, clock: FakeClock, result: Deferred | Unknown
+    store: Store, owner: ManagedResource, clock: FakeClock, result: Deferred | Unknown
 ) -> None:
     record(store, owner)
     (first,) = claim(store, clock)
@@ -191,7 +193,7 @@ def test_an_effect_withdrawn_during_an_attempt_skips_the_retry_delay(
 
 
 def test_an_effect_withdrawn_during_a_failed_observation_skips_the_retry_delay(
-    store: Store, owner: Resource, clock: FakeClock
+    store: Store, owner: ManagedResource, clock: FakeClock
 ) -> None:
     record(store, owner)
     (first,) = claim(store, clock)

@@ -9,7 +9,7 @@ from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kind import Kind, KindSchema, Undefined
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
-from rmctl.resources.resource import Resource
+from rmctl.resources.resource import ManagedResource
 from rmctl.resources.wire import status_document
 
 MAX_COLUMNS = 5
@@ -24,7 +24,7 @@ class CustomColumn(NamedTuple):
     part: str
     field: str
 
-    def read(self, resource: Resource[Any, Any]) -> str:
+    def read(self, resource: ManagedResource[Any, Any]) -> str:
         """Return the field's value as a string, or an empty string if it is absent."""
         value = (resource.document if self.part == "spec" else status_document(resource.status)).get(self.field)
         return "" if value is None else value if isinstance(value, str) else canonical(value)
