@@ -12,6 +12,8 @@ from rmctl.resources.version import VERSION
 LABEL = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?", re.ASCII)
 KIND = re.compile(r"[a-z][a-z0-9-]{0,62}", re.ASCII)
 KIND_RULE = "expected at most 63 lower-case letters, digits and hyphens, starting with a letter"
+ONE_OFF_JOB = "run"
+"""The name of the only job entry in a bundle that `rmctl run` or `sbatch` has created."""
 CUSTOM_PREFIX = "custom-"
 BUILT_IN_PREFIX = "builtin-"
 """These prefixes distinguish a custom kind from a built-in kind with the same name."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 
 LONG_WORD = re.compile(r"(?<!\S)\S{400,}")
+ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-9;:<=>?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\^_])")
+CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 def describe_type(value: object) -> str:
@@ -37,6 +39,17 @@ def printable(text: str, limit: int = 80) -> str:
     if not escaped.isprintable():
         escaped = "".join(c if c.isprintable() else c.encode("unicode_escape", "replace").decode() for c in escaped)
     return escaped + ("…" if len(text) > limit else "")
+
+
+def without_terminal_codes(text: str) -> str:
+    """Remove escape sequences, and all control characters except tabs and newlines."""
+    return CONTROL_CHARACTER.sub("", ESCAPE_SEQUENCE.sub("", text))
+
+
+def inline_output(output: str) -> str:
+    """Return a program's output as one printable line, for use within a message."""
+    visible = "".join(character if character.isprintable() else " " for character in output)
+    return " ".join(visible.replace("`", "'").split())  # in messages, backticks mark a suggested command
 
 
 def elided(text: str, limit: int) -> str:

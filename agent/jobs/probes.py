@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import select
 import signal
 import subprocess
@@ -32,6 +33,7 @@ from rmctl.agent.shim.processes import find_job_processes, never_ready, not_aliv
 from rmctl.agent.start_request import LOOPBACK, Probe
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.resources.ports import find_overlap
+from rmctl.resources.quoting import inline_output
 from rmctl.resources.substitution import SECRET_VARIABLE
 
 PROBE_ID = "RM_PROBE"
@@ -45,6 +47,8 @@ DEFAULT_READY_DELAY_SECONDS = 1.0
 """A job without a readiness probe becomes ready after this long."""
 STARTUP_PROBE_INTERVAL_SECONDS = 1.0
 """The maximum interval between readiness probes until the job is ready, regardless of the configured period."""
+UNSENDABLE_IN_HEADER = re.compile(r"\n[^ \t]|\r[^ \t\n]|[^\x00-\xff]")
+"""`http.client` accepts a line break only if the next line is indented."""
 BODY_BYTES = 200
 """How much of a failing HTTP probe's response is reported."""
 EXHAUSTION_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.ENOBUFS)
@@ -158,10 +162,13 @@ def _http(probe: Probe, shown_url: str, target: ProbeTarget) -> ProbeResult:
         host = LOOPBACK if find_overlap(f"{target.port}/tcp", target.loopback_ports) else target.address
         origin = f"http://{url_host(host)}:{target.port}"
         url, shown_url = origin + url, origin + shown_url
+    headers = {name: text.strip() for name, text in probe.headers.items()}  # a secret often ends in a newline
+    for name, text in headers.items():
+        if UNSENDABLE_IN_HEADER.search(text):
+            return f"cannot send the header {name}: its value has a line break or a character outside Latin-1"
     try:
         parts = urlsplit(url)
         path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
-        headers = {name: text.strip() for name, text in probe.headers.items()}  # a secret often ends in a newline
         with closing(_connection(parts, probe, target)) as connection:
             connection.request("GET", path, headers=headers)
             with connection.getresponse() as response:
@@ -208,8 +215,7 @@ def _excerpt(response: HTTPResponse, target: ProbeTarget) -> str:
     except (OSError, HTTPException):
         return ""
     text = encoded.apply(target.mask.apply(data))[:BODY_BYTES].decode(errors="replace")
-    printable = "".join(character if character.isprintable() else " " for character in text)
-    return " ".join(printable.replace("`", "'").split())  # in messages, backticks mark a suggested command
+    return inline_output(text)
 
 
 async def _exec(argv: tuple[str, ...], target: ProbeTarget, timeout_seconds: float) -> ProbeResult:

@@ -47,6 +47,11 @@ def set_(
         raise UsageError(problem, hint=f"`{command}` prompts for the value, or reads it from stdin")
     path = _path(session, name, key)
     value = _read_value(f"{name} {key}")
+    if value.startswith("\N{BYTE ORDER MARK}"):
+        warn(
+            "the value starts with a byte order mark (BOM), which becomes part of the secret; "
+            "if that is not intended, save the value as UTF-8 without one, and set it again"
+        )
     response = session.client.send("PUT", path, {"value": value})
     if output_format:
         emit(response, output_format)

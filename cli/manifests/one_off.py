@@ -7,11 +7,12 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from rmctl.cli.errors import UsageError
+from rmctl.resources.names import ONE_OFF_JOB
 from rmctl.resources.records.blobs import ROOT
 from rmctl.resources.records.images import JOB_DIRECTORY
 
 Document = dict[str, Any]
-JOB_NAME = "run"
+JOB_NAME = ONE_OFF_JOB
 GPUS = re.compile(r"(?:([A-Za-z0-9][-A-Za-z0-9_.]*):)?([0-9]{1,9})")
 DEFAULT_VCPU = 0.5
 KEEP_SECONDS = 3600.0

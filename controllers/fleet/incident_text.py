@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from rmctl.controllers.messages import counted
 from rmctl.resources.durations import format_age
 from rmctl.resources.incidents import Incident, State
-from rmctl.resources.names import job_key, to_display_name
+from rmctl.resources.names import ONE_OFF_JOB, job_key, to_display_name
 from rmctl.resources.registry import BUILT_IN, stored_kind
 
 MAX_NAMED_NODES = 3
@@ -108,6 +108,8 @@ def _outage(bundle: State, incident: Incident) -> str:
     is_redundant = incident.root_of[bundle.ref].ref == job and not bundle.has_running_jobs
     if key is None or key.job == key.bundle or is_redundant:
         return f"{_name(bundle)} is {'partly down' if bundle.has_running_jobs else 'down'}"
+    if key.job == ONE_OFF_JOB and not bundle.has_running_jobs:
+        return f"{_name(bundle)} is not running"
     return f"{_name(bundle)} has no {key.job}"
 
 

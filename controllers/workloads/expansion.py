@@ -41,7 +41,7 @@ from rmctl.resources.labels import (
     uses_label,
 )
 from rmctl.resources.model import updated
-from rmctl.resources.names import ROLES, JobKey
+from rmctl.resources.names import ONE_OFF_JOB, ROLES, JobKey
 from rmctl.resources.ports import find_overlap
 from rmctl.resources.substitution import OWN_PORT, reference_names
 from rmctl.resources.validation import FieldError, Invalid, parse
@@ -458,7 +458,7 @@ def _is_legacy_run(spec: BundleSpec, entry: JobEntry) -> bool:
 
     A bundle that sets `runToCompletion` explicitly never matches.
     """
-    if entry.job_name != "run" or len(spec.jobs) != 1 or spec.delete_after_seconds is None:
+    if entry.job_name != ONE_OFF_JOB or len(spec.jobs) != 1 or spec.delete_after_seconds is None:
         return False
     fields = entry.model_dump(mode="json", by_alias=True, exclude_unset=True)
     return (

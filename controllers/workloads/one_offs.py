@@ -12,11 +12,12 @@ from rmctl.controllers.workloads.expansion import RUN_KEEP_MIB, ExpectedJob, Kep
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.names import ONE_OFF_JOB
 
 
 def is_one_off(spec: JobSpec) -> bool:
     """Return True if the job has the fields that every version of `rmctl run` sets. Arrays never repeat tasks."""
-    is_run = spec.run_to_completion and spec.entry == "run" and spec.log.keep_mib == RUN_KEEP_MIB
+    is_run = spec.run_to_completion and spec.entry == ONE_OFF_JOB and spec.log.keep_mib == RUN_KEEP_MIB
     return is_run and spec.requirements.on_runtime_failure == "drop" and spec.tasks is None and spec.schedule is None
 
 

@@ -230,3 +230,11 @@ def test_an_https_probe_sends_a_secret_and_why_shows_its_masked_response(shop: F
     until(lambda: " ".join(shop.rmctl("why", "job/tls/primary/api").out.split()), lambda text: shown in text)
     assert files_with_password(shop) == [shop.directory / "secrets" / "default" / "shop.json"]
     assert shop.rmctl("delete", "bundle/tls").code == 0
+
+
+def test_a_byte_order_mark_is_stored_with_a_warning(shop: Fleet) -> None:
+    marked = shop.rmctl("secret", "set", "saved", "password", stdin="\ufeffhunter22\r\n")
+    assert "warning: the value starts with a byte order mark" in marked.err
+    plain = shop.rmctl("secret", "set", "saved", "password", stdin="hunter22\r\n")
+    assert "byte order mark" not in plain.err
+    assert plain.out == "secret/saved password configured\n"

@@ -12,6 +12,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.alert import Alert, ReportedProblem
 from rmctl.resources.names import Ref
+from rmctl.resources.quoting import without_terminal_codes
 from rmctl.resources.records.problem import Problem
 
 MAX_DESCRIBED_PROBLEMS = 10
@@ -48,8 +49,8 @@ def build_message(
         ),
     ]
     return {
-        "subject": f"rmctl: {subject}",
-        "text": text or TEST_MESSAGE,
+        "subject": f"rmctl: {without_terminal_codes(subject)}",
+        "text": without_terminal_codes(text) or TEST_MESSAGE,
         "items": items,
     }
 
@@ -122,7 +123,7 @@ def _item(problem: Problem) -> Document:
         "resource": name_of(problem),
         "condition": problem.condition,
         "reason": problem.reason,
-        "message": problem.message,
+        "message": without_terminal_codes(problem.message),
         "since": rfc3339(problem.since),
     }
     if problem.root is not None and problem.root.ref != problem.ref:

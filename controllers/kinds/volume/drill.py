@@ -18,6 +18,7 @@ from rmctl.resources.kinds.drill import DrillFailure, DrillProgress, Proof, Veri
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import ABORTED, SERVER_RESTORED, Copy, Operation
 from rmctl.resources.model import updated
+from rmctl.resources.quoting import inline_output, without_terminal_codes
 from rmctl.resources.reasons import VolumeReason
 from rmctl.resources.records.copies import CheckResult
 from rmctl.resources.records.copy_requests import CheckCopy
@@ -73,7 +74,7 @@ def _check(builder: DecisionBuilder, operation: Operation, verify: Verify, copy:
         return _fail(builder, operation, record.error or "its node rejected the command")
     result = CheckResult.parse(record.external_ref or "")
     progress = operation.drill and updated(operation.drill, passed=not result.problem, output=result.output)
-    last_line = result.output.strip().rpartition("\n")[2][:200]
+    last_line = inline_output(without_terminal_codes(result.output).strip().rpartition("\n")[2])[:200]
     error = result.problem and result.problem + (last_line and f": {last_line}")
     return builder.with_status(operation=updated(operation, drill=progress, error=error))
 

@@ -6,7 +6,6 @@ volume key. If an instance keeps running but never connects, only its console ou
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -29,6 +28,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
+from rmctl.resources.quoting import without_terminal_codes
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import ManagedResource
@@ -41,7 +41,6 @@ POLL_SECONDS = 10.0
 CONSOLE_LINES = 15
 MAX_LINE_CHARS = 300
 MAX_REASON_CHARS = 1000
-TERMINAL_CODES = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 @dataclass(frozen=True)
@@ -156,7 +155,7 @@ def _record_early_end(tx: Tx, uid: str, ended: CloudInstance) -> None:
 
 
 def _tail(output: str) -> list[str]:
-    lines = (TERMINAL_CODES.sub("", line).rstrip() for line in output.splitlines())
+    lines = (without_terminal_codes(line).rstrip() for line in output.splitlines())
     return [line[:MAX_LINE_CHARS] for line in lines if line][-CONSOLE_LINES:]
 
 

@@ -196,3 +196,11 @@ async def test_a_container_is_shown_only_the_responses_from_its_own_ports(tmp_pa
         target = ProbeTarget(tmp_path, {}, "127.0.0.1", 0, wrapper=("runner",), host_ports=ports)
         result = await run_probe(Probe(http=f"http://127.0.0.1:{port}/"), target)
     assert result.endswith('503: "details"' if is_own else "503")
+
+
+@pytest.mark.parametrize("secret", ["hunter\n22", "hunter\r22", "hunter€22"])
+async def test_a_header_that_cannot_be_sent_is_named_without_its_value(tmp_path: Path, secret: str) -> None:
+    probe = Probe(http="/", headers={"Accept": "*/*", "Authorization": "Bearer ${env.T}"})
+    references = {"node.address": "127.0.0.1", "env.T": secret}
+    result = await run_probe(probe, ProbeTarget(tmp_path, {}, "127.0.0.1", 0, references=references))
+    assert result == "cannot send the header Authorization: its value has a line break or a character outside Latin-1"

@@ -292,3 +292,12 @@ def test_many_incidents_are_resolved_ten_per_message():
     watch.problems.clear()
     resolves = [("resolve", number) for number in range(1, 13)]
     assert [pages(watch) for _ in range(3)] == [resolves[:10], resolves[10:], []]
+
+
+@pytest.mark.parametrize("output", ["\x1b[31m0 rows\x1b[0m", "\x1b]0;title\x070 rows", "0 rows\x08\x9b"])
+def test_a_message_has_none_of_the_terminal_codes_in_a_programs_output(watch, output):
+    site = Ref("bundle", "site", "default")
+    watch.problems.append(Problem(site, "u-site", "Available", "NoCopyRunning", f"failed: {output}", watch.now, {}))
+    (sent,) = watch.after(30).run()
+    assert sent.request["text"].endswith(": failed: 0 rows\n  rmctl why bundle/site")
+    assert sent.request["items"][0]["message"] == "failed: 0 rows"

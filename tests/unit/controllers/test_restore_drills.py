@@ -10,9 +10,9 @@ from rmctl.api.agents.messages import command_to_wire
 from rmctl.controllers.fleet import volume_requests
 from rmctl.resources.kinds.volume import VolumeSpec, VolumeStatus
 from rmctl.resources.records.agent_report import Driver
-from rmctl.resources.records.copies import VOLUMES_DRIVER
+from rmctl.resources.records.copies import VOLUMES_DRIVER, CheckResult
 from rmctl.resources.records.copy_requests import CheckCopy, FillCopy
-from rmctl.resources.records.effect import NO_IMAGE, Deferred, Rejected
+from rmctl.resources.records.effect import NO_IMAGE, Applied, Deferred, Rejected
 from rmctl.resources.validation import Invalid, parse
 from tests.support.builders import a_job_entry, a_pool
 from tests.support.elastic_fleet import DRIVERS, ElasticFleet, a_tier, ref_of
@@ -243,3 +243,11 @@ def test_a_drill_says_how_long_it_retries_its_command(fleet: ElasticFleet) -> No
     hang(fleet)
     run(fleet, "verify")
     assert "waiting up to 10m for count to succeed" in fleet.condition(PG)[1]
+
+
+def test_the_output_in_a_drills_error_is_plain_text_and_suggests_no_command(fleet: ElasticFleet) -> None:
+    shop(fleet)
+    protect(fleet)
+    result = CheckResult("the command failed", "\x1b[31mrun `rmctl delete`\n\x1b[0m")
+    fleet.copy_result = lambda _, sent: Applied(result.encode()) if isinstance(sent.request, CheckCopy) else None
+    assert run(fleet, "verify").error == "the command failed: run 'rmctl delete'"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from rmctl.controllers.fleet.incident_text import describe
 from rmctl.resources.conditions import Cause, condition, merge, within_project
 from rmctl.resources.health import Health
 from rmctl.resources.incidents import Link, State, find_incidents
@@ -114,3 +115,10 @@ def test_a_cause_in_another_project_is_not_stored() -> None:
         for cause, project in ((PROXY, "shop"), (EDGE, "shop"), (DB, "shop"), (PROXY, ""))
     ]
     assert causes == [None, Cause.of(EDGE), Cause.of(DB), Cause.of(PROXY)]
+
+
+def test_the_job_of_a_one_off_command_is_not_named() -> None:
+    pool, run = Ref("pool", "lab"), Ref("job", "mine.primary.run", "lab")
+    bundle = state(Ref("bundle", "mine", "lab"), "NoFit", run, available="False")
+    (incident,) = find_incidents((state(pool, "NoNodes"), state(run, "NoFit", pool), bundle), None)
+    assert describe(incident, None).endswith(". mine is not running.")

@@ -9,8 +9,8 @@ from typing import NamedTuple
 from markupsafe import Markup, escape
 
 from rmctl.api.http.pages.render import escape_invisible
+from rmctl.resources.quoting import ESCAPE_SEQUENCE
 
-ESCAPES = re.compile(r"\x1b(?:\[[0-9;:<=>?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\^_])")
 MAX_ESCAPE_LENGTH = 200
 """Longer escape sequences are displayed as text."""
 
@@ -38,13 +38,13 @@ class OutputCleaner:
 def _incomplete_suffix(text: str) -> str:
     """Return the trailing text that could be the start of an escape sequence or a CRLF."""
     start = text.rfind("\x1b", max(0, len(text) - MAX_ESCAPE_LENGTH))
-    if start >= 0 and ESCAPES.match(text, start) is None:
+    if start >= 0 and ESCAPE_SEQUENCE.match(text, start) is None:
         return text[start:]
     return "\r" if text.endswith("\r") else ""
 
 
 def _clean(text: str) -> str:
-    plain = ESCAPES.sub("", text).replace("\r\n", "\n").replace("\r", "\n")
+    plain = ESCAPE_SEQUENCE.sub("", text).replace("\r\n", "\n").replace("\r", "\n")
     return str(escape_invisible(plain))
 
 
