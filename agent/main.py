@@ -57,6 +57,7 @@ from rmctl.agent.shim.processes import boot_id
 from rmctl.agent.tasks import supervised
 from rmctl.agent.volumes.helper import find_tools
 from rmctl.api.proto import agent_pb2 as wire
+from rmctl.resources.commands import command
 from rmctl.resources.names import label_problem
 from rmctl.resources.quantities import format_milli
 from rmctl.resources.records.agent_report import MAX_DRIVER_NAMES, Instance
@@ -73,7 +74,7 @@ DATA_DIRECTORY_MISSING = "its agent's data directory {data} is missing"
 MAX_ORPHANS = 10_000
 MAX_JOB_DIRECTORIES = 10_000
 """The maximum number of job directories in one Hello. Heartbeats report the rest."""
-NOT_JOINED = "node {node} has not joined yet and there is no join token: set RM_JOIN_TOKEN=$(rmctl node token {node})"
+NOT_JOINED = "node {node} has not joined yet and there is no join token: set RM_JOIN_TOKEN=$({issue_token})"
 
 log = structlog.get_logger()
 
@@ -177,7 +178,8 @@ class Agent:
         self._lock = _lock_directory(settings.data)
         self._credential_file = settings.data / "credential"
         if self._token is None and not self._credential_file.exists():
-            raise InvalidSettings(NOT_JOINED.format(node=settings.node), JoinRejected.exit_code)
+            problem = NOT_JOINED.format(node=settings.node, issue_token=command("node token", settings.node))
+            raise InvalidSettings(problem, JoinRejected.exit_code)
         self._credential = identity.load_credential(self._credential_file)
         self._journal = Journal(settings.data / "journal")
         self._outbox = Outbox(self._journal)

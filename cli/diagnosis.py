@@ -90,7 +90,7 @@ def _servers(members: list[dict[str, Any]]) -> Finding:
     if stopped:
         parts.append(f"stopped: {', '.join(stopped)}")
     if lost:
-        parts.append(f"lost: {', '.join(lost)}; see {quoted('why server', quote(lost[0]))}")
+        parts.append(f"lost: {', '.join(lost)}; see {quoted('why server', lost[0])}")
     return Finding("warn" if lost else "ok", "servers", "; ".join(parts))
 
 
@@ -219,7 +219,7 @@ def connections(facts: dict[str, Any]) -> Iterator[Finding]:
     for mismatch, problem in MISMATCHES.items():
         if rejected := [node for node, reason in disconnected.items() if reason == mismatch]:
             names = abridged(rejected, MAX_NAMED_AGENTS)
-            yield Finding("FAIL", "nodes", f"{problem}: {names}; see `rmctl why node/{rejected[0]}`")
+            yield Finding("FAIL", "nodes", f"{problem}: {names}; see {quoted('why', f'node/{rejected[0]}')}")
     if others := [node for node, reason in disconnected.items() if reason not in MISMATCHES]:
         count = f"{len(others)} of {len(facts['agents'])}"
         names = abridged(others, MAX_NAMED_AGENTS)

@@ -8,6 +8,7 @@ from rmctl.cli.client.kinds import find_kind
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.terminal import out, print_info
 from rmctl.controllers.definitions.files.discovery import RESERVED_NAMES
+from rmctl.resources.commands import quoted
 from rmctl.resources.names import KIND
 
 DEFINITION = '''\
@@ -172,5 +173,5 @@ def write(directory: Path, kind: str) -> int:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text.format(**substitutions), encoding="utf-8")
         out(str(path.relative_to(directory)))
-    print_info(f"Next: start `rmctl server` in this directory, then run `rmctl apply -f {kind}.yaml --wait`")
+    print_info(f"Next: start `rmctl server` in this directory, then run {quoted('apply -f', f'{kind}.yaml', '--wait')}")
     return 0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import gc
 import re
-import shlex
 from collections.abc import Iterator, Sequence
 from importlib import import_module
 from typing import Annotated, Any
@@ -87,7 +86,7 @@ def _suggest_file_flag(session: Session, name: str, command: Any, args: Sequence
     takes_files = any("--filename" in option.opts for option in command.params)
     if not takes_files or not args or args[0].startswith("-"):
         return ""
-    return session.command(name, "-f", shlex.join(args))
+    return session.command(name, "-f", *args)
 
 
 def command_group() -> typer.Typer:

@@ -67,7 +67,7 @@ def migrate_command(job: Job) -> str:
 
 def node_lost_command(node: str) -> str:
     """Return the command that declares a node permanently lost."""
-    return f"`rmctl node lost {node}`"
+    return quoted("node lost", node)
 
 
 def starting_over(node: str) -> str:

@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 from rmctl.placement.amounts import Amounts
 from rmctl.placement.devices.matching import Ask, DeviceRequest, device_request
 from rmctl.placement.errors import InvalidRequest
+from rmctl.resources.commands import quoted
 from rmctl.resources.ports import is_host_port
 from rmctl.resources.records.floating import ADDRESS_DRIVER_PREFIX
 from rmctl.resources.records.permissions import EDGE
@@ -231,7 +232,7 @@ def label_text(key: str, value: str) -> str:
         return "support for the edge (upgrade its agent; with --containers-only, add --allow edge)"
     if key.startswith(prefix := driver_label(ADDRESS_DRIVER_PREFIX)):
         ip = key.removeprefix(prefix).replace("-", ".")
-        return f"the setup for {ip} (run `rmctl node address {ip}` there, as root)"
+        return f"the setup for {ip} (run {quoted('node address', ip)} there, as root)"
     noun, name = "label", key
     for prefix, word in ((CAPABILITY_PREFIX, "capability"), (DRIVER_PREFIX, "driver")):
         if key.startswith(prefix):

@@ -1,7 +1,9 @@
-"""Builds suggested commands from references, so that they act on the right project when pasted."""
+"""Builds suggested commands, so that they are safe to paste into a shell and act on the right project."""
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from rmctl.resources.names import Ref, to_display_name
@@ -16,20 +18,29 @@ class Name(NamedTuple):
         return to_display_name(self.ref.kind, self.ref.name)
 
 
-def command(*words: str | Ref | Name, project: str = "") -> str:
+def command(verb: str, *arguments: str | Ref | Name, project: str = "") -> str:
     """Return an rmctl command line, such as `rmctl -n lab restart bundle/f --failed`.
 
     The project is that of the references. `project` is for a command without one, such as `rmctl get jobs`.
     """
-    refs = [word.ref if isinstance(word, Name) else word for word in words if not isinstance(word, str)]
+    refs = [word.ref if isinstance(word, Name) else word for word in arguments if not isinstance(word, str)]
     project = next((ref.project for ref in refs if ref.project), project)
     scope = () if project in ("", "default") else ("-n", project)
-    return " ".join(filter(None, map(str, ("rmctl", *scope, *words))))
+    return command_line(scope, verb, arguments)
 
 
-def quoted(*words: str | Ref | Name, project: str = "") -> str:
+def command_line(global_flags: Iterable[str], verb: str, arguments: Iterable[object]) -> str:
+    """Quote each argument as one word of a POSIX shell, and omit the empty ones.
+
+    Only `verb` may hold several words, as in `node join NAME --pool`, so it must not contain a user's text.
+    """
+    words = ("rmctl", *global_flags, *verb.split(), *map(str, arguments))
+    return shlex.join(word for word in words if word)
+
+
+def quoted(verb: str, *arguments: str | Ref | Name, project: str = "") -> str:
     """Return `command` in backticks, for use within a sentence."""
-    return f"`{command(*words, project=project)}`"
+    return f"`{command(verb, *arguments, project=project)}`"
 
 
 def set_secret(project: str, secret: str, key: str) -> str:

@@ -39,10 +39,7 @@ REPORTED_PREFIXES = (CAPABILITY_PREFIX, DRIVER_PREFIX, DRIVER_KIND_PREFIX, PERMI
 """Each Hello replaces the labels with these prefixes."""
 UNCHANGED_NODE_DELAY_SECONDS = 5.0
 """How long to delay reconciling a node that reconnects unchanged, so that the server can accept all agents first."""
-REJOIN = (
-    'stop the agent, delete the file "credential" in its data directory, and start it with a token from '
-    "`rmctl node token {node}`"
-)
+REJOIN = 'stop the agent, delete the file "credential" in its data directory, and start it with a token from {issue}'
 """An agent with a valid credential ignores join tokens. Rejoining keeps the node's jobs and volumes."""
 ADDRESS_UNCHANGED = (
     "the agent reports address {new}, but the node keeps its original address, {old}, so routes and other jobs cannot "
@@ -233,14 +230,14 @@ def _store_facts(
     """
     inventory, address_problem = hello.inventory, ""
     if before is not None and not is_joining:
-        known = before.inventory
+        known, issue_token = before.inventory, quoted("node token", hello.node)
         if inventory.address != known.address:
             new, old = inventory.address or "none", known.address or "none"
-            address_problem = ADDRESS_UNCHANGED.format(new=new, old=old, node=hello.node)
+            address_problem = ADDRESS_UNCHANGED.format(new=new, old=old, issue=issue_token)
             warn(tx, hello.node, "NodeAddressKept", address_problem)
         if inventory.capacity_milli > known.capacity_milli:
             new, old = format_milli(inventory.capacity_milli), format_milli(known.capacity_milli)
-            warn(tx, hello.node, "NodeCapacityKept", CAPACITY_UNCHANGED.format(new=new, old=old, node=hello.node))
+            warn(tx, hello.node, "NodeCapacityKept", CAPACITY_UNCHANGED.format(new=new, old=old, issue=issue_token))
         inventory = replace(
             inventory,
             capacity_milli=min(inventory.capacity_milli, known.capacity_milli),

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from rmctl.api.agents.messages import Hello
 from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY
+from rmctl.resources.commands import command
 from rmctl.resources.names import Ref
 from rmctl.store import nodes, resources
 from rmctl.store.auth import node_credentials
@@ -19,7 +20,7 @@ INVALID_CREDENTIAL = "the node's credential or join token is not valid"
 OTHER_NODE = (
     "this credential is not for node {node}: the agent's data directory belongs to node {owner}. If the machine was "
     "renamed, start the agent with --node {owner}. If the directory is a copy, as in a machine image, join with an "
-    "empty one: rmctl node join {node}"
+    "empty one: {join}"
 )
 
 
@@ -42,7 +43,7 @@ class Unauthenticated:
 
     @property
     def text(self) -> str:
-        return f"{INVALID_CREDENTIAL}; create a new join token: rmctl node token {self.node}"
+        return f"{INVALID_CREDENTIAL}; create a new join token: {command('node token', self.node)}"
 
 
 @dataclass(frozen=True)
@@ -62,7 +63,9 @@ def identify(
     owner = node_credentials.node_of(tx, hello.credential) if hello.credential else None
     if owner is not None:
         if owner != hello.node:
-            return PermissionDenied(OTHER_NODE.format(node=hello.node, owner=owner))
+            return PermissionDenied(
+                OTHER_NODE.format(node=hello.node, owner=owner, join=command("node join", hello.node))
+            )
         return Identified(joined=False)
     launched_here = machine_token is not None and _is_launched_machine(tx, hello, machine_token)
     if launched_here:

@@ -24,7 +24,9 @@ CORRUPT = "its database row is corrupt"
 
 def recovery_hint(ref: Ref) -> str:
     """Return a hint on how to recover from a corrupt row."""
-    return f"restore a backup with rmctl restore, or remove it with {command('delete', ref, '--force --reason WHY')}"
+    return (
+        f"restore a backup with rmctl restore, or remove it with {command('delete', ref, '--force', '--reason', 'WHY')}"
+    )
 
 
 def show(tx: Tx, resource: ManagedResource[Any, Any]) -> Document:

@@ -68,7 +68,7 @@ def _missing_volumes(session: Session, bundle: Manifest, manifests: Sequence[Man
             entries[index] = entry["name"]
         elif used.name not in given and volumes.find(session, used) is None:
             if is_external:
-                adopt = session.command("volume adopt", used, "--node NODE --engine-volume", used.name)
+                adopt = session.command("volume adopt", used, "--node", "NODE", "--engine-volume", used.name)
                 raise UsageError(f"the external {used} does not exist", hint=f"apply or import it, or run {adopt}")
             metadata = {"name": used.name, "labels": {COMPOSE_LABEL: bundle.name}}
             yield Manifest(

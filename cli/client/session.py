@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import time
 from contextlib import suppress
 from functools import cached_property
@@ -16,6 +17,7 @@ from rmctl.cli.client.kinds import JOB, KindName, resolve_kind
 from rmctl.cli.errors import ApiStatusError, Stalled, TimedOut, UsageError
 from rmctl.cli.flags import Flags
 from rmctl.cli.output.terminal import use_utf8
+from rmctl.resources.commands import command_line
 from rmctl.resources.names import label_problem
 
 if TYPE_CHECKING:
@@ -80,14 +82,13 @@ class Session:
         """The project set by an option or by the context, if any."""
         return self.flags.project or self.context.project
 
-    def command(self, *words: str | Target, project: str = "") -> str:
+    def command(self, verb: str, *arguments: str | Target, project: str = "") -> str:
         """Return a command to suggest, with the flags that it needs to be pasted as is.
 
         The project is that of a target, or else `project`, or else the session's.
         """
-        chosen = next((word.project for word in words if not isinstance(word, str) and word.project), project)
-        flags = (self._context_flag, self._project_flag(chosen or self.project))
-        return " ".join(filter(None, ("rmctl", *flags, *map(str, words))))
+        chosen = next((word.project for word in arguments if not isinstance(word, str) and word.project), project)
+        return command_line((*self._context_flag, *self._project_flag(chosen or self.project)), verb, arguments)
 
     def scope_commands(self, text: str, project: str = "", opening: str = "rmctl ") -> str:
         """Add what the server cannot know to the commands that it suggests about a resource in `project`.
@@ -96,12 +97,12 @@ class Session:
         """
         chosen = project or self.project
         is_unnamed = chosen == DEFAULT_PROJECT or ("client" in vars(self) and self.client.server.is_older)
-        flag = self._project_flag(chosen) if is_unnamed else ""
+        flag = self._project_flag(chosen) if is_unnamed else ()
         first, *commands = text.split(opening)
         for index, rest in enumerate(commands):
             if rest.startswith("-n ") or rest[:1].islower():
-                flags = (self._context_flag, "" if rest.startswith("-n ") else flag)
-                commands[index] = " ".join((*filter(None, flags), rest))
+                flags = self._context_flag if rest.startswith("-n ") else (*self._context_flag, *flag)
+                commands[index] = " ".join((*map(shlex.quote, flags), rest))
         return opening.join((first, *commands))
 
     def scope_message(self, message: str, project: str = "") -> str:
@@ -109,11 +110,11 @@ class Session:
         return self.scope_commands(message, project, "`rmctl ")
 
     @property
-    def _context_flag(self) -> str:
-        return f"--context {self.flags.context}" if self.flags.context else ""
+    def _context_flag(self) -> tuple[str, ...]:
+        return ("--context", self.flags.context) if self.flags.context else ()
 
-    def _project_flag(self, project: str) -> str:
-        return "" if project == (self.context.project or DEFAULT_PROJECT) else f"-n {project}"
+    def _project_flag(self, project: str) -> tuple[str, ...]:
+        return () if project == (self.context.project or DEFAULT_PROJECT) else ("-n", project)
 
     @cached_property
     def client(self) -> Client:

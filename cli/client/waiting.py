@@ -230,7 +230,7 @@ def _empty_pool_hint(job: Document, is_limited: bool) -> str:
     """Suggest a command if the job's pool has no nodes."""
     if job.get("kind") != JOB.name or ready(job).reason != "NoFit" or blocker(job).get("reason") != "NoNodes":
         return ""
-    join = f"rmctl node join NAME --pool {job['spec']['pool']}"
+    join = command("node join NAME --pool", job["spec"]["pool"])
     return f". Next: {ask_administrator(join) if is_limited else join}"
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import compress
@@ -357,8 +356,8 @@ def _next_after_apply(session: Session, items: Sequence[Item]) -> str:
     projects = {str(item["project"]) for item in changed if item.get("project")}
     if len(projects) > 1:
         return f"Next: {session.command('get resources -A')}"
-    subject = f"{item_name(changed[0])} -w" if len(changed) == 1 else "resources"
-    return f"Next: {session.command('get', subject, project=min(projects, default=''))}"
+    arguments = (item_name(changed[0]), "-w") if len(changed) == 1 else ("resources",)
+    return f"Next: {session.command('get', *arguments, project=min(projects, default=''))}"
 
 
 def diff(
@@ -668,7 +667,7 @@ def _next_after_plan(session: Session, items: Sequence[Item], arguments: Sequenc
         return "Nothing would change" + (", apart from the rollout in progress." if is_rolling_out else ".")
     placements = [placement for item in items for placement in item.get("placements") or ()]
     unschedulable = sum(not is_schedulable(placement) for placement in placements)
-    apply_command = session.command("apply", safe(shlex.join(arguments)))
+    apply_command = safe(session.command("apply", *arguments))
     if not unschedulable:
         return f"Next: {apply_command}"
     count = f"{unschedulable} of {len(placements)} job{'s' * (len(placements) != 1)} would be unschedulable"

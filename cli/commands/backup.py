@@ -7,7 +7,6 @@ import hashlib
 import os
 from contextlib import ExitStack
 from pathlib import Path
-from shlex import quote
 from tempfile import TemporaryDirectory
 from typing import Annotated
 
@@ -20,6 +19,7 @@ from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import out, print_info, safe
 from rmctl.cli.server.store_url import STORE_HELP, store_problem
+from rmctl.resources.commands import command
 
 CHUNK_BYTES = 1024 * 1024
 BACKUP_MODE = 0o600
@@ -59,11 +59,8 @@ def backup(
     size, resources, revision = (result[key] for key in ("bytes", "resources", "revision"))
     stored = f"{resources} resource{'s' * (resources != 1)}"
     out(safe(f"{file} written and verified: {size} bytes, {stored}, revision {revision}"))
-    print_info(
-        safe(
-            f"Back up DIR/secrets too, or secrets will be lost. To restore: rmctl restore {quote(str(file))} --data DIR"
-        )
-    )
+    restore_command = command("restore", str(file), "--data", "DIR")
+    print_info(f"Back up DIR/secrets too, or secrets will be lost. To restore: {restore_command}")
     return 0
 
 

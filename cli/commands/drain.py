@@ -27,6 +27,7 @@ from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
 from rmctl.cli.views.previews import refuse_incomplete
 from rmctl.cli.views.wire import Document, metadata, ready, status, uid_of
 from rmctl.controllers.messages import counted
+from rmctl.resources.commands import command
 from rmctl.resources.names import JobKey
 from rmctl.resources.reasons import PROTECTED
 
@@ -254,18 +255,15 @@ def _start(session: Session, body: Mapping[str, Any], output_format: str, *, wai
         labels = {"created": "started", "tightened": "tightened", "unchanged": "already in progress"}
         for item in items:
             out(f"drain/{safe(item['node'])} {labels.get(item['outcome'], item['outcome'])}")
-        print_info(session.scope_commands(f"Next: rmctl get drain/{items[0]['node']} -w"))
+        print_info("Next: " + session.command("get", f"drain/{items[0]['node']}", "-w"))
         return 0
     uids = {str(metadata(item["drain"])["uid"]): str(item["node"]) for item in items}
     try:
         finished = _follow(session, uids, live=not output_format)
     except KeyboardInterrupt:
         first = next(iter(uids.values()))
-        print_info(
-            session.scope_commands(
-                f"the drain continues; watch with rmctl get drain/{first} -w, or cancel with rmctl uncordon {first}"
-            )
-        )
+        watch, cancel = session.command("get", f"drain/{first}", "-w"), session.command("uncordon", first)
+        print_info(f"the drain continues; watch with {watch}, or cancel with {cancel}")
         raise
     if output_format:
         emit_all(finished, output_format)
@@ -275,7 +273,7 @@ def _start(session: Session, body: Mapping[str, Any], output_format: str, *, wai
             out(f"node/{safe(str(metadata(document)['name']))} drained")
     if problems:
         name = next(str(metadata(document)["name"]) for document in finished if _problem(document))
-        raise NotDrained(problems, hint=f"rmctl describe drain/{name}")
+        raise NotDrained(problems, hint=command("describe", f"drain/{name}"))
     return 0
 
 

@@ -12,6 +12,7 @@ from rmctl.cli.client.kinds import find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.terminal import out, print_info
+from rmctl.resources.commands import command
 from rmctl.resources.names import label_problem
 
 BUNDLE = """\
@@ -81,5 +82,5 @@ def init(
         raise UsageError(messages.BAD_NAME.format(kind=resolved.name, name=name, problem=problem))
     project = f"\n  project: {session.project}" if session.explicit_project else ""
     out(STARTERS[resolved.name].format(name=name, project=project).rstrip("\n"))
-    print_info(f"Next: rmctl init {resolved.name} {name} > {name}.yaml, then rmctl plan -f {name}.yaml")
+    print_info(f"Next: {command('init', resolved.name, name)} > {name}.yaml, then {command('plan -f', f'{name}.yaml')}")
     return 0

@@ -63,9 +63,8 @@ def interrupt(
     for item in items:
         out(f"node/{safe(item['node'])} {OUTCOMES.get(item['outcome'], item['outcome'])}")
     first = items[0]["node"]
-    print_info(
-        session.scope_commands(f"Next: rmctl get interruption/{first} -w, or rmctl uncordon {first} to withdraw it")
-    )
+    watch, withdraw = session.command("get", f"interruption/{first}", "-w"), session.command("uncordon", first)
+    print_info(f"Next: {watch}, or {withdraw} to withdraw it")
     return 0
 
 

@@ -116,7 +116,7 @@ def logs(
         return print_timed(session, _job_lister(session, job, selector or "", role, all_members=all_members), request)
     if job is None:
         return _print_selected(session, selector or "", role, query, tail, follow=follow)
-    merge = session.command("logs", job, "--all-members", f"--role {role}" if role else "", "-f" if follow else "")
+    merge = session.command("logs", job, "--all-members", *(("--role", role) if role else ()), "-f" if follow else "")
     key = find_job(session, job, role, hint=f"`{merge}` prints the output of all of them")
     if failed:
         return _print_failed_tasks(session, key, query, tail)

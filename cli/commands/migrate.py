@@ -152,7 +152,7 @@ def _follow(session: Session, target: Target, output_format: str) -> int:
             if status(migration).get("outcome"):
                 break
     except KeyboardInterrupt:
-        abort = session.command("migration abort", target.name, "--reason TEXT")
+        abort = session.command("migration abort", target.name, "--reason", "TEXT")
         advice = f"watch with `{session.command('get', target, '-w')}`, or abort with `{abort}`"
         print_info(f"rmctl: stopped watching; the migration continues: {advice}")
         return INTERRUPTED

@@ -21,6 +21,7 @@ from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import out, print_info, safe, warn
 from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import ready
+from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 
 CONFLICT = 409
@@ -78,7 +79,7 @@ def join(
         check_capability(provided)
     parse_resources(resource or ())
     response = _issue_token(session, name, pool, label or [])
-    argv = ["rmctl", "agent", "--node", name]
+    argv = ["--node", name]
     # The new node may have an earlier release, which knows --cpu only as --capacity.
     options = (("--pool", pool), ("--capacity", capacity), ("--zone", zone), ("--address", address))
     for flag, value in (*options, *(("--capability", provided) for provided in capability or ())):
@@ -90,11 +91,11 @@ def join(
     )
     server = ",".join(response.get("servers", ())) or server
     argv += ["--server", server] if server else []
-    command = f"RM_JOIN_TOKEN={shlex.quote(str(response['token']))} {shlex.join(argv)}"
+    join_command = f"RM_JOIN_TOKEN={shlex.quote(str(response['token']))} {command('agent', *argv)}"
     if output_format:
-        emit_json({**response, "command": command})
+        emit_json({**response, "command": join_command})
     else:
-        out(safe(command))
+        out(safe(join_command))
         print_info("Run this on the new node. The token can be used only once.")
         if listeners and all(map(_is_local, listeners)):
             print_info(LOCAL_ONLY)
@@ -123,14 +124,12 @@ def lost(
             CONFLICT,
             "Conflict",
             f"{target} is still responding ({state.reason})",
-            hint=f"to stop scheduling jobs on it, run rmctl cordon {name}",
+            hint=f"to stop scheduling jobs on it, run {command('cordon', name)}",
         )
     annotations = {LOST: rfc3339(session.now()), LOST_REASON: reason or None}
     updated = patch_resource(session, target, {"metadata": {"annotations": annotations}})
     output_format = session.output("json", "yaml", "name")
-    return print_changed(
-        output_format, [target], [updated], "declared lost", session.scope_commands(f"rmctl get node/{name} -w")
-    )
+    return print_changed(output_format, [target], [updated], "declared lost", session.command("get", target, "-w"))
 
 
 def _is_local(listener: str) -> bool:
@@ -156,5 +155,5 @@ def cordon(
     """Mark nodes as unschedulable. Jobs already on them keep running."""
     session: Session = context.obj
     targets = nodes(names)
-    undo = session.scope_commands(f"rmctl uncordon {targets[0].name}")
+    undo = session.command("uncordon", targets[0].name)
     return patch_all(session, targets, {"cordoned": True, "cordonReason": reason}, "cordoned", undo)

@@ -20,6 +20,7 @@ from rmctl.cli.output.terminal import out, out_lines, print_info, safe
 from rmctl.cli.typer_app import SETTINGS
 from rmctl.cli.views.summary import PROJECT
 from rmctl.cli.views.wire import ReferenceClock, metadata, subject
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.records.messages import shortened
 
@@ -58,7 +59,7 @@ def show_records(session: Session, args: Sequence[str], output_format: str, *, a
         rows = [(project, *row) for project, row in zip((PROJECT, *projects), rows, strict=True)]
     out_lines(table_lines(rows))
     if remaining := metadata(response).get("remainingItemCount"):
-        print_info(f"{remaining} more not shown; use rmctl get {args[0]} KIND/NAME to filter by resource")
+        print_info(f"{remaining} more not shown; use {command('get', args[0], 'KIND/NAME')} to filter by resource")
     return 0
 
 

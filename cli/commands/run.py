@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -33,6 +32,7 @@ from rmctl.cli.output.durations import parse_duration, parse_time_limit
 from rmctl.cli.output.progress import LineProgress
 from rmctl.cli.output.terminal import on_terminal, out, print_info, safe_lines, warn
 from rmctl.cli.views.wire import Document, blocker, ready, spec, status
+from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.endings import ending_of, has_completed
 from rmctl.resources.owners import PERSONAL_PREFIX
@@ -263,7 +263,7 @@ def _warn_of_directives(one_off: OneOff) -> None:
             if path.is_file():
                 with path.open("rb") as file:
                     if re.search(rb"^#SBATCH", file.read(MAX_SCRIPT_HEADER_BYTES), re.MULTILINE):
-                        advice = f"submit it with `{shlex.join(('rmctl', 'sbatch', str(path)))}`"
+                        advice = f"submit it with {quoted('sbatch', str(path))}"
                         warn(f"the #SBATCH lines of {word} are ignored, and no SLURM_* variables are set; {advice}")
 
 

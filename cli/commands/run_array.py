@@ -90,9 +90,8 @@ def follow_array(session: Session, bundle: Target) -> int:
     counts = status(job).get("tasks") or {}
     out(f"{bundle}  {_totals(counts)}")
     if has_completed(job):
-        print_info(
-            f"Next: {session.command('tasks', bundle.name)}, or {session.command('logs', bundle.name, '--task INDEX')}"
-        )
+        logs = session.command("logs", bundle.name, "--task", "INDEX")
+        print_info(f"Next: {session.command('tasks', bundle.name)}, or {logs}")
         return 0
     verdict = status(job).get("verdict") or {}
     is_stopped_early = bool(counts.get("pending")) and verdict.get("reason") == "TasksFailed"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import posixpath
-import shlex
 from collections.abc import Callable, Sequence
 
 from rmctl.cli.client.one_offs import job_of
@@ -70,5 +69,7 @@ def _download_all(session: Session, one_off: OneOff, bundle: Target) -> bool:
 
 
 def _copy_command(session: Session, one_off: OneOff, bundle: Target, path: str) -> str:
-    source = shlex.quote(f"{bundle.name}/{JOB_NAME}:{path}")
-    return session.command("cp", *((source, ".") if one_off.array is None else ("--task all", source, bundle.name)))
+    source = f"{bundle.name}/{JOB_NAME}:{path}"
+    if one_off.array is None:
+        return session.command("cp", source, ".")
+    return session.command("cp --task all", source, bundle.name)

@@ -16,6 +16,7 @@ from rmctl.cli.errors import FOUND_DIFFERENCES, UsageError
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, print_info, safe
 from rmctl.cli.typer_app import command_group
+from rmctl.resources.commands import command
 
 app = command_group()
 DECISIONS = ("PlacementDecision", "PlacementFailed")
@@ -80,7 +81,7 @@ def replay(
         out(safe(f"  decided   {decided.get('sentence', '')}"))
         out(safe(f"  replayed  {(result.get('replayed') or {}).get('sentence', '')}"))
         if not result["equal"]:
-            print_info(f"Next: rmctl dev replay {event} -o json")
+            print_info(f"Next: {command('dev replay', event, '-o', 'json')}")
     return 0 if result.get("equal") else FOUND_DIFFERENCES
 
 

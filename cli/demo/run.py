@@ -29,6 +29,7 @@ from rmctl.cli.output.progress import open_progress
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import colorize, out, print_info, safe
 from rmctl.cli.views.wire import condition, ready, status, subject, time_of_day, title
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.extras import install_hint
 from rmctl.resources.instants import instant
@@ -250,7 +251,7 @@ def _print_suggestions(session: Session, address: str, listen: str, *, forge: bo
     checkout = os.environ.get("RMCTL_SERVER") == address
     examples = EXAMPLES.relative_to(Path.cwd()) if EXAMPLES.is_relative_to(Path.cwd()) else EXAMPLES
     commands = [
-        (f"rmctl apply -f {safe(quote(str(examples / 'bundle.json')))}", "run two more web servers"),
+        (safe(command("apply -f", str(examples / "bundle.json"))), "run two more web servers"),
         ("rmctl get resources", "list everything"),
         ("rmctl why job/ultra-hd/primary/encode", "see why a job is pending"),
         ("kill -9 $(rmctl get job/hello/primary/web -o jsonpath={.status.pid})", "crash a job"),
@@ -262,7 +263,7 @@ def _print_suggestions(session: Session, address: str, listen: str, *, forge: bo
     out("Try this in a second terminal, in the same directory:")
     out()
     out('  alias rmctl="$PWD/dev rmctl"' if checkout else f"  export RMCTL_SERVER={safe(quote(address))}")
-    for line in table_lines([(command, f"# {purpose}") for command, purpose in commands]):
+    for line in table_lines([(example, f"# {purpose}") for example, purpose in commands]):
         out(f"  {line}")
     out()
     out(f"Web UI (single-use link; run rmctl open for another): http://{listen}/ui?token={token}")

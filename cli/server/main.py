@@ -11,11 +11,11 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
-from shlex import quote
 from typing import TYPE_CHECKING
 
 from rmctl.cli import messages
 from rmctl.cli.client.address import MAX_SOCKET_PATH_BYTES, data_directory
+from rmctl.resources.commands import command
 
 if TYPE_CHECKING:
     from rmctl.cli.server.settings import ServerSettings
@@ -108,7 +108,7 @@ def _serve(
     try:
         asyncio.run(serve())
     except Corrupt as error:
-        advice = f"run rmctl doctor --data {quote(str(data))} to list all corrupt rows"
+        advice = f"run {command('doctor --data', str(data))} to list all corrupt rows"
         return _fail(f"{error}; {advice}, or restore a backup with rmctl restore", 5)
     except Failed as error:
         return _fail(str(error) if settings.store else f"{data / 'state.db'}: {error}", 5)

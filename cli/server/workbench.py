@@ -16,6 +16,7 @@ from rmctl.controllers.definitions.files.loading import SUFFIX
 from rmctl.controllers.definitions.runner.dev_session import serve
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import command
 from rmctl.resources.names import display_ref
 
 PATH = "/apis/rmctl/v1/definitions/workbench"
@@ -29,7 +30,7 @@ def run_workbench(session: Session, kinds: Sequence[str]) -> int:
     files = {kind: Path.cwd() / ".rm" / DIRECTORY / f"{kind}{SUFFIX}" for kind in kinds}
     for kind, path in files.items():
         if not path.is_file():
-            raise UsageError(f"--dev {kind}: {path} not found", hint=f"rmctl init resource-manager {kind}")
+            raise UsageError(f"--dev {kind}: {path} not found", hint=command("init resource-manager", kind))
     if len(files) != 1:
         raise UsageError("--dev accepts only one kind; use a separate terminal for each kind")
     ((kind, path),) = files.items()

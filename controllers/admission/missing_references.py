@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rmctl.controllers.admission.lookups import Lookups
-from rmctl.resources.commands import set_secret
+from rmctl.resources.commands import command, set_secret
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job_entry import GivenWork, SecretKey
 from rmctl.resources.kinds.node import SpareSpec
@@ -24,9 +24,9 @@ UPLOAD_HINT = "use `from` instead, so that `rmctl apply` uploads it"
 def check_own_pool(spec: BundleSpec | NodeServiceSpec, lookups: Lookups) -> list[FieldError]:
     """Check `spec.pool`. If the manifest omits it, the error explains that the name is a default."""
     problems = check_pool("spec.pool", spec.pool, lookups)
-    if not problems or "pool" in spec.model_fields_set:
+    if not problems or spec.pool is None or "pool" in spec.model_fields_set:
         return problems
-    create = f"create the pool: rmctl init pool {spec.pool} | rmctl apply -f -"
+    create = f"create the pool: {command('init pool', spec.pool)} | rmctl apply -f -"
     pools = ", ".join(sorted(lookups.pools()))
     hint = f"set spec.pool to one of {pools}, or {create}" if pools else create
     return [FieldError("spec.pool", f'not set, and the default pool "{spec.pool}" does not exist', hint)]

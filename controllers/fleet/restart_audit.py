@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from rmctl.controllers.fleet import refused_agents
 from rmctl.controllers.messages import counted
+from rmctl.resources.commands import quoted
 from rmctl.resources.names import Ref, display_ref
 from rmctl.store import effects, nodes, pauses, resource_rows, resources, tasks
 from rmctl.store.capacity.capacity_audit import Finding
@@ -45,7 +46,7 @@ def record_leftovers(tx: Tx, node: str, jobs: Sequence[tuple[str, str]]) -> None
 def _missing_nodes(tx: Tx) -> Iterator[Finding]:
     for node in refused_agents.list_names(tx):
         problem = "is not in the backup, so its agent is refused, and its jobs can run twice until it rejoins"
-        yield Finding("unheard", node, f"{problem}. Restart the agent with a token from `rmctl node token {node}`")
+        yield Finding("unheard", node, f"{problem}. Restart the agent with a token from {quoted('node token', node)}")
 
 
 def _starts(tx: Tx, since: float, unconnected: Collection[str]) -> Iterator[Finding]:

@@ -8,6 +8,7 @@ from typing import Final
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import Node
@@ -38,7 +39,7 @@ def node_condition(node: Node, data: Sequence[NodeData]) -> Condition:
     kinds = Counter("volume" if item.ref.kind == "volume" else "job" for item in data)
     totals = " and ".join(counted(count, kind) for kind, count in kinds.items())
     message = (
-        f"is retained because it holds the data of {totals}. Run `rmctl why node/{node.name}` to see how to release it"
+        f"is retained because it holds the data of {totals}. Run {quoted('why', node.ref)} to see how to release it"
     )
     return condition(RETAINED, True, "Volumes", message)
 
@@ -48,7 +49,7 @@ def pool_conditions(nodes: Iterable[Node]) -> Iterator[Condition]:
     if names:
         listed = ", ".join(names[:MAX_NAMED_NODES]) + (", …" if len(names) > MAX_NAMED_NODES else "")
         message = f"{counted(len(names), 'idle instance')} retained past idleSeconds because of volumes: {listed}"
-        yield condition(RETAINED, True, "Volumes", f"{message}. See `rmctl why node/{names[0]}`")
+        yield condition(RETAINED, True, "Volumes", f"{message}. See {quoted('why', f'node/{names[0]}')}")
 
 
 def is_retained(conditions: Iterable[Condition]) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources import spec_index
 from rmctl.resources.canonical_json import Document, digest_of, fingerprint, without
+from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.address import Address, AddressObstacle, AddressSpec
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, Claim
 from rmctl.resources.kinds.edge import Edge
@@ -88,10 +89,10 @@ def _describe_obstacle(ip: str | None, obstacle: AddressObstacle, nodes: Sequenc
     names = abridged(nodes, MAX_NAMED_NODES)
     is_, has = ("is", "has") if len(nodes) == 1 else ("are", "have")
     match obstacle:
-        case "NotSetUp" if ip is None:
-            return f"{names} {is_} not among the instances that rmctl has launched on AWS"
         case "NotSetUp":
-            return f"{names} {has} not been set up: run `rmctl node address {ip}` there, as root"
+            if ip is None:
+                return f"{names} {is_} not among the instances that rmctl has launched on AWS"
+            return f"{names} {has} not been set up: run {quoted('node address', ip)} there, as root"
         case "Unheard":
             return f"{names} {is_} not being heard"
         case "NoProxy":
@@ -99,7 +100,7 @@ def _describe_obstacle(ip: str | None, obstacle: AddressObstacle, nodes: Sequenc
         case "NoKeepalived":
             return f"keepalived is not running on {names}: run `systemctl start {unit_name(ip or '')}` there"
         case "Drained":
-            return f"{names} {is_} drained: run `rmctl uncordon {nodes[0]}`"
+            return f"{names} {is_} drained: run {quoted('uncordon', nodes[0])}"
 
 
 def entrance_label(entrance: str) -> str:

@@ -196,7 +196,7 @@ def _site(tx: Tx, name: str) -> Site:
 
 def _check_replaceable(ref: Ref, site: Site) -> None:
     if not (site.connected or site.abandoned):
-        hint = f"rmctl node lost {site.name}   # if it will not come back"
+        hint = f"{command('node lost', site.name)}   # if it will not come back"
         raise VolumeRefused(ref, f"may still be in use on {site.name}, which is not responding", hint)
     if site.is_old and not site.abandoned:
         raise VolumeRefused(ref, f"is on {site.name}, whose agent is too old to replace its data; upgrade the agent")
@@ -242,7 +242,7 @@ def _adoptable_copy(tx: Tx, volume: Volume, copy_id: str | None) -> Copy:
         states = ("retired", "unclaimed", "current") if status.unclaimed else ("retired",)
         copy = next((copy for copy in status.copies if copy.id == copy_id and copy.state in states), None)
     if isinstance(copy, adoption.Undecided):
-        raise VolumeRefused(ref, copy.problem, command("volume adopt", Name(ref), "--copy ID"))
+        raise VolumeRefused(ref, copy.problem, command("volume adopt", Name(ref), "--copy", "ID"))
     if copy is None:
         which = "" if copy_id is None else f" {quoted(copy_id)}"
         raise VolumeRefused(ref, f"has no retired or unclaimed copy{which}", command("describe", ref))
@@ -325,7 +325,7 @@ def check_unused(tx: Tx, volume: Volume) -> None:
             reset = command("volume reset", Name(volume.ref))
             hint = f"{reset}   # to start it empty"
             if volume.image_job is not None:
-                hint = f"{command('delete', volume.ref, '--copy ID')}   # to remove a retired copy"
+                hint = f"{command('delete', volume.ref, '--copy', 'ID')}   # to remove a retired copy"
             elif volume.spec.backup is not None:
                 hint = f"to turn off its backups, apply it without spec.backup; to start it empty, run `{reset}`"
             raise VolumeRefused(volume.ref, f"is in use by {job.ref}", hint)

@@ -15,6 +15,7 @@ from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.service_jobs import is_present, selects
 from rmctl.resources import deletion
 from rmctl.resources.canonical_json import Document, fingerprint
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Cause, condition
 from rmctl.resources.health import health_of
 from rmctl.resources.kinds.address import Address
@@ -142,7 +143,7 @@ def _state(
     if not status.desired and view.absent:
         return "NoNodes", f"has no running proxy: {abridged(list(map(_explain_absence, view.absent)), MAX_NAMED_NODES)}"
     if not status.desired:
-        remedy = f"label one, as in `rmctl label node/NAME {edge.spec.nodes}`" if edge.spec.nodes else "join one"
+        remedy = f"label one, as in {quoted('label node/NAME', edge.spec.nodes)}" if edge.spec.nodes else "join one"
         return "NoNodes", f'has no node that matches "{edge.spec.nodes}": {remedy}'
     if edge.spec.address and view.serving and not view.holders:
         problem = "does not exist" if view.address is None else health_of(view.address).message or "has no holder yet"

@@ -19,6 +19,7 @@ from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks
 from rmctl.controllers.scheduling.placement_requests import policy_of
 from rmctl.resources import conditions
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339, whole_milliseconds
@@ -413,7 +414,7 @@ def _conditions(
         else:
             yield condition("Ready", True, "HasCapacity", ", ".join(parts) + all_notes)
     else:
-        join = f"has no nodes. Run `rmctl node join NAME --pool {pool.name}` to get a join command"
+        join = f"has no nodes. Run {quoted('node join NAME --pool', pool.name)} to get a join command"
         yield condition("Ready", False, "NoNodes", join + notes)
     if waiting:
         yield condition("CapacityShort", True, _shortage(pool, view, open_tiers), waiting + notes + backoffs)

@@ -17,6 +17,7 @@ from rmctl.controllers.planning.loss_preview import Loss, NothingToLose, preview
 from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.controllers.planning.survival import Case, Failure, Outcome, SurvivalCheck
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.loss_terms import describe_kept_instances, qualified
@@ -164,7 +165,7 @@ def describe_failures(failed: Sequence[Forecast]) -> str:
     casualties = next(describe_casualties(worst.broken))
     if rest := sum(each.obstacle != worst.broken[0].obstacle for each in worst.broken):
         casualties += f"; so would {counted(rest, 'other job')}"
-    sentences = (f"{losing}: {casualties}", worst.caveat, f"See `rmctl plan --lose {first.name}`")
+    sentences = (f"{losing}: {casualties}", worst.caveat, f"See {quoted('plan --lose', first.name)}")
     return ". ".join(filter(None, sentences))
 
 

@@ -102,7 +102,7 @@ def suggest_backfill(
     if not (is_overtaken and fits_when_empty([request], fleet, policy)):
         return ()
     text = f"{pool.ref} had queue.backfill, which holds freed capacity for it; later, smaller jobs are overtaking it"
-    return (Suggestion(text, command("patch", pool.ref, "--patch", """'{"spec": {"queue": {"backfill": true}}}'""")),)
+    return (Suggestion(text, command("patch", pool.ref, "--patch", '{"spec": {"queue": {"backfill": true}}}')),)
 
 
 def _is_smaller(held: Allocation, request: Request) -> bool:

@@ -171,7 +171,7 @@ def uncordon_node(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
     for node, rejections in diagnosis.nodes:
         if node.no_schedule == ("cordoned",) and [rejection.filter for rejection in rejections] == ["schedulable"]:
             fleet = diagnosis.fleet.with_node(replace(node, no_schedule=()))
-            yield diagnosis.trial(f"{node.name} was not cordoned", f"rmctl uncordon {node.name}", fleet=fleet)
+            yield diagnosis.trial(f"{node.name} was not cordoned", command("uncordon", node.name), fleet=fleet)
 
 
 def label_node(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
@@ -359,7 +359,7 @@ def _label_text(key: str, value: str) -> str:
 
 def join_command(node: NodeView) -> str | None:
     """Return the command that joins the node, or None if the node needs a label that no option can set."""
-    args = ["rmctl node join", node.name, "--cpu", format_milli(node.capacity.capacity_milli)]
+    args = [node.name, "--cpu", format_milli(node.capacity.capacity_milli)]
     for key, (value, _) in node.labels.items():
         if key in DEFAULT_LABELS:
             continue
@@ -369,12 +369,13 @@ def join_command(node: NodeView) -> str | None:
             return None
         else:
             args += ["--label", f"{key}={value}"]
-    args += [f"--resource {name}={number}" for name, number in node.capacity.counted]
+    for name, number in node.capacity.counted:
+        args += ["--resource", f"{name}={number}"]
     if node.zone:
         args += ["--zone", node.zone]
     if node.pool != DEFAULT_POOL:
         args += ["--pool", node.pool]
-    return " ".join(args)
+    return command("node join", *args)
 
 
 def enlarge_tier(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
@@ -411,7 +412,7 @@ def _with_tier(policy: PoolPolicy, changed: TierPolicy) -> PoolPolicy:
 
 
 def _edit_pool(diagnosis: Diagnosis) -> str:
-    return f"rmctl edit pool/{diagnosis.request.pool}"
+    return command("edit", f"pool/{diagnosis.request.pool}")
 
 
 def relax_constraint(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:

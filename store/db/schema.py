@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
@@ -24,6 +23,7 @@ from sqlalchemy import (
 from sqlalchemy.exc import DatabaseError
 from sqlalchemy.schema import CreateTable
 
+from rmctl.resources.commands import command
 from rmctl.store.db.tables import meta, metadata
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Newer, Refused
@@ -143,7 +143,7 @@ def check_revision(path: Path, recorded: int) -> int:
         has_changes = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'changes'").fetchone()
         newest = connection.execute("SELECT max(revision) FROM changes").fetchone()[0] or 0 if has_changes else 0
     if uses_wal and newest < recorded:
-        restore = shlex.join(["rmctl", "restore", str(path), "--replace", "--data", str(path.parent)])
+        restore = command("restore", str(path), "--replace", "--data", str(path.parent))
         raise Refused(
             f"{path} has lost its latest changes: it ends at revision {newest}, but revision {recorded} was stored. "
             f"They were in {path.name}-wal: put that file back, or restore a backup. "

@@ -93,7 +93,7 @@ class ExecRoutes(RouteGroup):
                 message = (
                     f"the agent on {instance.node} disconnected before {program} finished; it may have partially run"
                 )
-                raise Problem(502, "AgentDisconnected", message, hint=f"rmctl why node/{instance.node}")
+                raise Problem(502, "AgentDisconnected", message, hint=commands.command("why", f"node/{instance.node}"))
             case Unknown(reason=reason):
                 raise Problem(504, "Timeout", f"{reason}; {program} may have run")
             case _:

@@ -139,7 +139,7 @@ def _check_controllable(job: Job, request: Control, now: float) -> None:
     if request.action == "requeue" and spec.is_over(now):
         raise conflict(job.ref, f"{problem}: it has reached its endDateTime")
     if request.action == "requeue" and spec.tasks is not None and request.task is None:
-        raise conflict(job.ref, "is an array, so a requeue needs a task", hint=command("requeue", name, "--task N"))
+        raise conflict(job.ref, "is an array, so a requeue needs a task", hint=command("requeue", name, "--task", "N"))
 
 
 def _control_gang(tx: Tx, job: Job, members: list[Job], request: Control, by: str) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 from collections import defaultdict
 from collections.abc import Sequence
-from shlex import quote
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -75,7 +74,7 @@ def _document(member: Member, members: Sequence[Member], renewed_at: float, conn
 
 
 def _removal(member: Member) -> str:
-    return command("delete server", quote(member.name))
+    return command("delete server", member.name)
 
 
 def _remove(tx: Tx, name: str, own: ServerInfo, by: str) -> None:

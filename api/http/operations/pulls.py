@@ -26,6 +26,7 @@ from rmctl.controllers.providers.agent_commands import PullImage
 from rmctl.controllers.workloads.image_pins import is_registry_tag
 from rmctl.placement import CONTAINER
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import JobSpec
@@ -148,7 +149,9 @@ def _entries_of(tx: Tx, document: int, bundle: Bundle) -> Iterator[Entry]:
         own = sorted({job.status.node or "" for job in jobs if job.spec.entry == name})
         chosen = [node for node in own if _can_pull(tx, node)] or _find_other_node(tx, bundle)
         if own and not chosen:
-            raise _failure(Source(own[0], spec.image, None), f"it is not connected; see `rmctl why node/{own[0]}`")
+            raise _failure(
+                Source(own[0], spec.image, None), f"it is not connected; see {quoted('why', f'node/{own[0]}')}"
+            )
         key = None if spec.container is None else spec.container.login
         login = None if key is None else (bundle.project, key.secret, key.key)
         if chosen:  # otherwise the entry waits for a new node, which has no image yet

@@ -14,6 +14,7 @@ from rmctl.controllers.admission.gpu_selection import count_gpus, find_selection
 from rmctl.controllers.cloud.instance_types import empty_patterns
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import quoted
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.devices import Device
 from rmctl.resources.records.floating import address_driver, default_router_id, router_id_driver
@@ -125,7 +126,7 @@ def router_id_clashes(tx: Tx) -> Iterator[str]:
         reported = {node: own[router_id_driver(ip)] for node, own in drivers.items() if router_id_driver(ip) in own}
         if len(set(reported.values())) > 1:
             ids = ", ".join(f"{router_id} on {node}" for node, router_id in sorted(reported.items()))
-            remedy = f"run `rmctl node address {ip} --router-id N` with the same N on each"
+            remedy = f"run {quoted('node address', ip, '--router-id', 'N')} with the same N on each"
             yield f"{address.ref} has different router IDs ({ids}), so several nodes can hold it; {remedy}"
         for router_id in set(reported.values()):
             users.setdefault(router_id, []).append(f"{address.ref} ({ip})")

@@ -350,7 +350,7 @@ def _newest_ready(live: AnyResource, history: Sequence[Generation]) -> Generatio
         kept = ", ".join(sorted(map(str, changed_fields(earlier[0].document, live.document))))
         problem = f"differs from generation {earlier[0].number} only in {kept}, which an undo keeps"
         raise conflict(live.ref, problem, hint=command("edit", live.ref))
-    hint = f"{command('history', live.ref)}, then {command('undo', live.ref, '--to GENERATION')}"
+    hint = f"{command('history', live.ref)}, then {command('undo', live.ref, '--to', 'GENERATION')}"
     previous = next(iter(different), None)
     if previous is not None and previous.undone_at is None:
         undo = command("undo", live.ref, "--to", str(previous.number))

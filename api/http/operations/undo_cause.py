@@ -146,7 +146,7 @@ def _irreversible(owner: Owner, cause: RolloutCause) -> Problem:
         problem = f"its rollout was caused by {lost}, whose history does not contain the last good version"
     ref = lost or owner.ref
     return conflict(
-        owner.ref, problem, hint=f"{command('history', ref)}, then {command('undo', ref, '--to GENERATION')}"
+        owner.ref, problem, hint=f"{command('history', ref)}, then {command('undo', ref, '--to', 'GENERATION')}"
     )
 
 

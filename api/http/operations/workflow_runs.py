@@ -16,6 +16,7 @@ from rmctl.api.http.resources.records import get_run, owner_document
 from rmctl.api.http.services import Caller
 from rmctl.controllers.definitions.sdk import outcomes
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.workflow_run import ACTIVE, RunRecord
 from rmctl.store import changes, resources, workflow_runs, workflow_steps
@@ -85,7 +86,7 @@ def control_run(tx: Tx, body: Document, reason: str, by: str) -> Document:
         case "resume":
             if run.state != "waiting":
                 message = f'run "{display_id}" is {run.state}; only a waiting run can be resumed'
-                retry = f"to retry its failed step, run `rmctl runs fork {run.run_id} --reason WHY`"
+                retry = f"to retry its failed step, run `{command('runs fork', run.run_id, '--reason', 'WHY')}`"
                 raise Problem(409, "Conflict", message, hint=retry if run.state == "failed" else "")
             _check_outcome(tx, run, body)
             value = outcomes.encode(body.get("value"), [])

@@ -262,7 +262,7 @@ async def _confirm_cordon(request: Request, target: Target) -> Confirmation:
 
 async def _cordon(request: Request, target: Target, form: Form) -> str:
     await patch(request, target, {"spec": {"cordoned": True, "cordonReason": form.get("reason") or None}})
-    return f"{target.title} is cordoned. To undo: `rmctl uncordon {target.name}`."
+    return f"{target.title} is cordoned. To undo: {quoted('uncordon', target.name)}."
 
 
 async def _confirm_uncordon(request: Request, target: Target) -> Confirmation:
@@ -273,7 +273,7 @@ async def _confirm_uncordon(request: Request, target: Target) -> Confirmation:
 
 async def _uncordon(request: Request, target: Target, _form: Form) -> str:
     await call(request, "POST", f"{ROOT}/nodes/uncordon", {"nodes": [target.name]})
-    return f"{target.title} is schedulable again. To undo: `rmctl cordon {target.name}`."
+    return f"{target.title} is schedulable again. To undo: {quoted('cordon', target.name)}."
 
 
 async def _confirm_drain(request: Request, target: Target) -> Confirmation:
@@ -319,7 +319,7 @@ async def _drain(request: Request, target: Target, form: Form) -> str:
     if form.get("reason"):
         body["reason"] = form["reason"]
     await call(request, "POST", f"{ROOT}/nodes/drain", body)
-    return f"{target.title} is being drained. To undo: `rmctl uncordon {target.name}`."
+    return f"{target.title} is being drained. To undo: {quoted('uncordon', target.name)}."
 
 
 async def _confirm_pause(request: Request, target: Target) -> Confirmation:
@@ -383,7 +383,7 @@ async def _confirm_migrate(request: Request, target: Target) -> Confirmation:
 
 async def _migrate(request: Request, target: Target, form: Form) -> str:
     await _create_migration(request, target, form, {})
-    return f"{target.title} is being moved. To undo: {quoted('migration abort', Name(target.ref), '--reason WHY')}."
+    return f"{target.title} is being moved. To undo: {quoted('migration abort', Name(target.ref), '--reason', 'WHY')}."
 
 
 async def _create_migration(request: Request, target: Target, form: Form, query: Mapping[str, str]) -> tuple[str, ...]:

@@ -16,6 +16,7 @@ from markupsafe import Markup, escape
 from starlette.responses import Response
 
 from rmctl.api.http import roles
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.registry import BY_NAME, kind_named, kind_of_plural
@@ -123,6 +124,7 @@ def _templates() -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
+    environment.globals["command"] = command
     environment.filters |= {
         "pretty": pretty,
         "age": pass_context(_age),

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from rmctl.api.http.pages.parts.charts import WIDTH, Segment
 from rmctl.api.http.pages.render import HOME, page_url
 from rmctl.api.http.summary import counted
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.names import display_ref
 from rmctl.resources.records.messages import shortened
@@ -119,9 +120,9 @@ def _step(step: StepRecord, start: float, end: float, now: float) -> Step:
 def _commands(tx: Tx, run: RunRecord, steps: tuple[StepRecord, ...]) -> tuple[str, ...]:
     if run.state == "waiting":
         pending_step = next((step for step in steps if step.name == run.waits_for), None)
-        approved = f"rmctl runs resume {run.run_id} --reason WHY"
+        approved = command("runs resume", run.run_id, "--reason", "WHY")
         resume = approved if pending_step is not None and pending_step.checkpoint else f"{approved} --value JSON"
-        return resume, f"rmctl runs cancel {run.run_id} --reason WHY"
+        return resume, command("runs cancel", run.run_id, "--reason", "WHY")
     if run.state in ACTIVE:
-        return (f"rmctl runs cancel {run.run_id} --reason WHY",)
-    return (f"rmctl runs fork {run.run_id} --reason WHY",) if workflow_runs.is_retriable(tx, run) else ()
+        return (command("runs cancel", run.run_id, "--reason", "WHY"),)
+    return (command("runs fork", run.run_id, "--reason", "WHY"),) if workflow_runs.is_retriable(tx, run) else ()

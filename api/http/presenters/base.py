@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, ClassVar, Generic, Literal, NamedTuple, TypeVar
 
@@ -149,7 +148,7 @@ class Presenter(Generic[R]):
         runs = Section("child-runs", "Child runs", workflow_runs.rows(tx, self.resource.uid, failed))
         steps = workflow_runs.resume_commands(tx, self.resource.uid)
         if failed is not None and failed.error == self.ready.message:  # otherwise it may belong to an older spec
-            steps += (f"rmctl runs fork {failed.run_id[:8]} --reason WHY",)
+            steps += (command("runs fork", failed.run_id[:8], "--reason", "WHY"),)
         if isinstance(self.resource, Defined) and self.is_stalled and not self.resource.deleting:
             steps += (self.command("reconcile"),)  # nothing else tells the definition that an external cause is fixed
         return Findings([runs], (*steps, self.command("describe")))
@@ -163,7 +162,7 @@ class Presenter(Generic[R]):
         return f"{self.resource.generation}, observed {self.resource.status.observed_generation}"
 
     def command(self, verb: str) -> str:
-        return command(verb, shlex.quote(self.title), project=self.resource.project)
+        return command(verb, self.title, project=self.resource.project)
 
     def true_condition(self, type_: str) -> Condition | None:
         """Return the condition of this type if its status is True, otherwise None."""

@@ -87,14 +87,14 @@ class DrainPresenter(Presenter[Drain]):
             return (command("describe", node.ref),)
         if status.phase in ("waiting", "partial", "failed") and not status.cancelled:
             if status.address is not None:
-                return (command("why", status.address.ref), f"rmctl uncordon {name}")
-            return (self._remedy(), f"rmctl uncordon {name}")
-        return (f"rmctl uncordon {name}",) if status.is_finished else (command("get", self.resource.ref, "-w"),)
+                return (command("why", status.address.ref), command("uncordon", name))
+            return (self._remedy(), command("uncordon", name))
+        return (command("uncordon", name),) if status.is_finished else (command("get", self.resource.ref, "-w"),)
 
     def _remedy(self) -> str:
         status = self.resource.status
         if status.force_helps:
-            return f"rmctl drain {self.resource.spec.node} --force --reason TEXT"
+            return command("drain", self.resource.spec.node, "--force", "--reason", "TEXT")
         if any(job.obstacle == "NoSecret" for job in status.jobs):
             return "rmctl secret set NAME KEY"
         blocked = next(job for job in status.jobs if job.start_problem)

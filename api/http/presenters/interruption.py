@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
 from rmctl.api.http.presenters.drain import DrainPresenter
 from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.drain import Drain
@@ -56,7 +57,8 @@ class InterruptionPresenter(Presenter[Interruption]):
         ]
         if not resources.contains(tx, Ref("node", node)):
             return Findings(sections, ("rmctl get nodes",))
-        return Findings(sections, (f"rmctl why node/{node}" if status.outcome else f"rmctl get drain/{node} -w",))
+        step = command("why", f"node/{node}") if status.outcome else command("get", f"drain/{node}", "-w")
+        return Findings(sections, (step,))
 
 
 def cause_row(cause: DrainPresenter | InterruptionPresenter) -> tuple[str, ...]:

@@ -491,13 +491,13 @@ def _steps_for_reason(tx: Tx, job: Job) -> tuple[str, ...]:
         case "Exited":
             return (command("logs", Name(job.ref)), command("restart", job.ref))
         case "NoFit" if job.spec.node_service:
-            return (f"rmctl why node/{job.spec.node}",)
+            return (command("why", f"node/{job.spec.node}"),)
         case "NoFit" if machines.backoffs_for(tx, job).rows:
-            return (f"rmctl describe pool/{job.spec.pool}",)
+            return (command("describe", f"pool/{job.spec.pool}"),)
         case "NoFit" if not _has_nodes(tx, job.spec.pool):
             return (_add_capacity_command(tx, job),)
         case "Provisioning" if job.status.node:
-            return (f"rmctl get node/{job.status.node} -w",)
+            return (command("get", f"node/{job.status.node}", "-w"),)
         case "NoFit" | "Provisioning":
             return (command("edit", job.belongs_to), _add_capacity_command(tx, job))
         case _ if health.meaning.is_refusal:

@@ -54,7 +54,7 @@ def next_steps(migration: Migration, job: Job | None) -> tuple[str, ...]:
     watch = command("get", migration.ref, "-w")
     if is_irreversible(status):
         return (watch,)
-    return (watch, command("migration abort", Name(migration.ref), "--reason TEXT"))
+    return (watch, command("migration abort", Name(migration.ref), "--reason", "TEXT"))
 
 
 def timing(phase: PhaseTimes, now: float) -> tuple[str, str]:

@@ -14,7 +14,7 @@ from rmctl.controllers.fleet.retained_volumes import is_retained
 from rmctl.controllers.kinds.node.capacity import GPU, holds_by_device
 from rmctl.controllers.kinds.node.schedulable import is_drained
 from rmctl.controllers.messages import counted
-from rmctl.resources.commands import command
+from rmctl.resources.commands import command, quoted
 from rmctl.resources.counted import BUILT_IN
 from rmctl.resources.devices import WHOLE
 from rmctl.resources.durations import format_duration
@@ -118,7 +118,7 @@ class NodePresenter(Presenter[Node]):
         ]
         if not termination and self.ready.status == "True" and (error := effects.find_disk_error(tx, node.name)):
             return _explain_full_disk(node, error, sections)
-        steps = (f"rmctl drain {node.name}",) if drain_advice else _next_steps(tx, node)
+        steps = (command("drain", node.name),) if drain_advice else _next_steps(tx, node)
         return Findings(sections, steps, _termination_failure(node, termination) if termination else "")
 
     def _usage(self) -> str:
@@ -199,7 +199,7 @@ def _next_steps(tx: Tx, node: Node) -> tuple[str, ...]:
     if node.status.terminate is not None:
         return (command("get", node.ref, "-w"),)
     if node_data.is_draining(node) and node.status.jobs and not is_drained(node):
-        return (f"rmctl get drain/{node.name} -w",)
+        return (command("get", f"drain/{node.name}", "-w"),)
     return node_data.uncordon_steps(node)
 
 
@@ -235,11 +235,11 @@ def _volume_notice(tx: Tx, node: Node) -> tuple[str, ...]:
     data = volumes.list_data_on(tx, node.name) if is_kept else ()
     if not data:
         return ()
-    delete = f"rmctl delete node/{node.name}" + " --abandon-volumes" * any(item.persistent for item in data)
+    delete = quoted("delete", node.ref, "--abandon-volumes" if any(item.persistent for item in data) else "")
     return (
         "it will be kept, because it may hold the only copy of this data:",
         *(f"  {item.describe()}" for item in data),
-        f"to release it, run `rmctl drain {node.name} --move-volumes`, or `{delete}` to lose the data",
+        f"to release it, run {quoted('drain', node.name, '--move-volumes')}, or {delete} to lose the data",
     )
 
 

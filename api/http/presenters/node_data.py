@@ -34,7 +34,7 @@ def mark_lost_command(tx: Tx, node: str) -> str:
     if stored is not None and stored.status.is_shutting_down:  # declaring it lost could run its jobs twice
         return f"{command('get', stored.ref, '-w')}   # its instance is shutting down"
     cost = "; this abandons the data on it" if _describe_data(tx, node) else ""
-    return f"rmctl node lost {node}   # if it will not come back{cost}"
+    return f"{command('node lost', node)}   # if it will not come back{cost}"
 
 
 def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
@@ -50,7 +50,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
 
 
 def uncordon_steps(node: Node) -> tuple[str, ...]:
-    return (f"rmctl uncordon {node.name}",) if is_draining(node) or node.spec.cordoned else ()
+    return (command("uncordon", node.name),) if is_draining(node) or node.spec.cordoned else ()
 
 
 def is_draining(node: Node) -> bool:

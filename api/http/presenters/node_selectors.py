@@ -49,7 +49,8 @@ def label_flags(job: Job) -> Iterator[str]:
     """Yield the options of `rmctl node join` that give a node the labels which the job requires."""
     for expression in parse(job.spec.node_selector).expressions:
         if expression.operator not in ("NotIn", "DoesNotExist") and not expression.key.startswith("rmctl/"):
-            yield f"--label {expression.key}={expression.values[0] if expression.operator == 'In' else 'VALUE'}"
+            yield "--label"
+            yield f"{expression.key}={expression.values[0] if expression.operator == 'In' else 'VALUE'}"
 
 
 def _selects(job: Job, node: Node) -> bool:

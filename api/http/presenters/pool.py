@@ -85,7 +85,7 @@ class PoolPresenter(Presenter[Pool]):
         if jobs and isinstance(first := jobs[0][0], Link):
             return Findings(sections, (command("why", first.ref),))
         needs_node = not nodes and pool.spec.elastic_tier is None
-        return Findings(sections, (f"rmctl node join NAME --pool {pool.name}",) if needs_node else ())
+        return Findings(sections, (command("node join NAME --pool", pool.name),) if needs_node else ())
 
     def _actions(self, state: ImprovementStatus) -> Iterator[Section]:
         upcoming = tuple((finding.reason, finding.describe()) for finding in state.findings)

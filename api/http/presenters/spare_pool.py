@@ -43,7 +43,7 @@ class SparePoolPresenter(Presenter[SparePool]):
             verb = "describe" if stalled.reason == "NoAccess" else "edit"
             kind = "spare-pool" if stalled.reason == "InvalidShape" else "pool"
             return Findings(sections, (command(verb, Ref(kind, name)),))
-        return Findings(sections, tuple(f"rmctl why node/{node.name}" for node in nodes if not node.ready)[:1])
+        return Findings(sections, tuple(command("why", f"node/{node.name}") for node in nodes if not node.ready)[:1])
 
     def _state(self, node: SpareNode) -> tuple[str, str]:
         """Return the spare's activity and warm-up progress, formatted for display."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rmctl.resources.commands import command
 from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.records.workflow_run import ACTIVE, RunRecord
 from rmctl.store import pauses, workflow_runs, workflow_steps
@@ -23,11 +24,12 @@ def rows(tx: Tx, owner_uid: str, failed: RunRecord | None) -> tuple[tuple[str, .
 
 def resume_commands(tx: Tx, owner_uid: str) -> tuple[str, ...]:
     """Return a resume command for each run that is waiting for user input."""
-    return tuple(
-        f"rmctl runs resume {run.run_id[:8]}{'' if _is_at_checkpoint(tx, run) else ' --value JSON'} --reason WHY"
-        for run in workflow_runs.list_of(tx, owner_uid)
-        if run.state == "waiting"
-    )
+    commands = []
+    for run in workflow_runs.list_of(tx, owner_uid):
+        if run.state == "waiting":
+            value = () if _is_at_checkpoint(tx, run) else ("--value", "JSON")
+            commands.append(command("runs resume", run.run_id[:8], *value, "--reason", "WHY"))
+    return tuple(commands)
 
 
 def _is_at_checkpoint(tx: Tx, run: RunRecord) -> bool:

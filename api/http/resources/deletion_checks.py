@@ -40,13 +40,14 @@ def check_node_unused(tx: Tx, node: AnyResource, now: bool) -> None:
         elif node.status.phase in ("silent", "lost") and not node.status.given_up:
             hint = mark_lost_command(tx, node.name)  # a drain would only wait for the node
         else:
-            hint = f"rmctl drain {node.name}"
+            hint = command("drain", node.name)
     _check_unused(node, users, hint)
     with suppress(Corrupt):  # a damaged row must not prevent recovery; the node's reconciler still keeps its instance
         count = sum(data.persistent for data in volumes.list_data_on(tx, node.name))
         if count and ABANDON_ANNOTATION not in node.annotations and not node.status.is_shutting_down:
             hint = "pass --abandon-volumes to lose the data"
-            hint = f"rmctl drain {node.name} --move-volumes, or {hint}" if node.status.phase == "running" else hint
+            if node.status.phase == "running":
+                hint = f"{command('drain', node.name, '--move-volumes')}, or {hint}"
             raise conflict(node.ref, f"holds {counted(count, 'persistent volume')}", hint=hint)
 
 

@@ -70,6 +70,6 @@ def running_job_problem(job: Job, verb: Literal["restart", "move"]) -> Problem |
     hint = (
         command("logs", Name(job.ref), "-f")
         if verb == "restart"
-        else f"{command('migrate', Name(job.ref), '--force --reason TEXT')}   # evicts it"
+        else f"{command('migrate', Name(job.ref), '--force', '--reason', 'TEXT')}   # evicts it"
     )
     return conflict(job.ref, message, hint=hint)

@@ -64,7 +64,9 @@ def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
     migrations = resources.labelled(tx, "migration", JOB_UID_LABEL, job.uid, job.project)
     other = next((migration for migration in migrations if not migration.status.is_finished), None)
     if other is not None:
-        hint = f"{command('get', other.ref, '-w')}, or {command('migration abort', Name(other.ref), '--reason TEXT')}"
+        hint = (
+            f"{command('get', other.ref, '-w')}, or {command('migration abort', Name(other.ref), '--reason', 'TEXT')}"
+        )
         raise conflict(job.ref, f"is already being moved by {other.ref}", hint=hint)
     return SystemFields({JOB_UID_LABEL: job.uid}, (MIGRATION_FINALIZER,))
 

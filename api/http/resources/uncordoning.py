@@ -119,5 +119,5 @@ def _migration_outcome(drain: Drain, job: Ref, move: Migration, *, abort_moves: 
     past_return = is_irreversible(status)
     if abort_moves and not past_return:
         return Outcome(job, f"stays on {node}: its move to {status.target_node} was aborted", move)
-    abort = "" if past_return else f"; to abort it, run {quoted('migration abort', Name(move.ref), '--reason TEXT')}"
+    abort = "" if past_return else f"; to abort it, run {quoted('migration abort', Name(move.ref), '--reason', 'TEXT')}"
     return Outcome(job, f"is still moving to {status.target_node}: its move has already started{abort}")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from shlex import quote
 from typing import Annotated, Any
 
 from pydantic import Field, ValidationError
@@ -100,10 +99,11 @@ def explain_blocked_deletion(
         return decision
     key, more = abandoned[0], f" (and {len(abandoned) - 1} more)" if len(abandoned) > 1 else ""
     name = f"{resource.ref.kind}/{resource.key}"
+    resolve = command("effects resolve", f"{resource.uid}:{key}", "--adopt", "REF", "--reason", "WHY")
     message = deletion.progress(
         f"the outcome of effect {key}{more} is unknown: "
-        f"run rmctl effects resolve {quote(f'{resource.uid}:{key}')} --adopt REF --reason WHY if it happened, "
-        f"otherwise {command('delete', quote(name), '--force --reason WHY', project=resource.project)}"
+        f"run {resolve} if it happened, "
+        f"otherwise {command('delete', name, '--force', '--reason', 'WHY', project=resource.project)}"
     )
     new = (condition("Ready", False, "Deleting", message), condition("Stalled", True, "EffectUnknown", message))
     status = decision.status.model_copy(update={"conditions": merge_conditions(resource, new)})

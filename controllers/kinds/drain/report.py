@@ -110,7 +110,7 @@ def _describe_done(drain: Drain, view: DrainView) -> str:
         return f"{node.name} was drained and is schedulable again"
     state = "is running only node services" if view.has_node_services else "has no jobs"
     reserved = join_names([str(reservation.ref) for reservation in view.reservations])
-    message = f"{node.name} {state} and stays cordoned until you run `rmctl uncordon {node.name}`"
+    message = f"{node.name} {state} and stays cordoned until you run {quoted('uncordon', node.name)}"
     message += "; it still holds current or retired copies of persistent volumes" if view.has_persistent_data else ""
     return message + (reserved and f"; still reserved by {reserved}")
 
@@ -137,15 +137,15 @@ def join_names(names: Sequence[str]) -> str:
 
 def _remedy(drain: Drain, status: DrainStatus) -> str:
     node = drain.spec.node
-    retry = f"Run `rmctl drain {node}{' --move-volumes' * drain.spec.move_volumes}` to retry"
+    retry = f"Run {quoted('drain', node, '--move-volumes' if drain.spec.move_volumes else '')} to retry"
     if status.phase == "failed":
-        return f"{retry}, or `rmctl why node/{node}` for details"
+        return f"{retry}, or {quoted('why', f'node/{node}')} for details"
     if not status.force_helps:
-        return f"{retry}, or `rmctl uncordon {node}` to make the node schedulable"
+        return f"{retry}, or {quoted('uncordon', node)} to make the node schedulable"
     force = "add `--force --reason TEXT` to evict the remaining jobs"
     if status.address is not None and status.counts.moved == status.counts.total:
         force = "add `--force --reason TEXT` to leave the address on the node"
-    return f"{retry} ({force}), or `rmctl uncordon {node}` to make the node schedulable"
+    return f"{retry} ({force}), or {quoted('uncordon', node)} to make the node schedulable"
 
 
 def events(drain: Drain, status: DrainStatus) -> tuple[Event, ...]:

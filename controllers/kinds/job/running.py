@@ -34,6 +34,7 @@ from rmctl.controllers.kinds.job.stopping import (
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.stop_chain import dependency_names
 from rmctl.resources import conditions
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339, whole_milliseconds
@@ -211,8 +212,8 @@ def _wait_for_outcome(builder: DecisionBuilder, allocation: Allocation, start: E
         return builder.report(silent, placed_on=allocation.node)
     error = f": {start.error}" if start.error else ""
     message = f"may have started on {allocation.node}: the outcome of effect {start.key} is unknown{error}"
-    command = f"rmctl effects resolve {builder.job.uid}:{start.key} --reason WHY"
-    remedy = f"run `{command}` with `--adopt {allocation.instance}` if it started, or with `--absent` if not"
+    resolve = quoted("effects resolve", f"{builder.job.uid}:{start.key}", "--reason", "WHY")
+    remedy = f"run {resolve} with `--adopt {allocation.instance}` if it started, or with `--absent` if not"
     stalls_at = (start.started_at or start.created_at) + UNKNOWN_OUTCOME_TIMEOUT_SECONDS
     stuck = builder.now >= stalls_at
     builder = builder.blocked_by("EffectUnknown", message)

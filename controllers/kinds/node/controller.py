@@ -34,6 +34,7 @@ from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.scheduling.schedule import recovery_order
 from rmctl.controllers.workloads.service_jobs import is_present, selects
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.devices import Device
 from rmctl.resources.instants import rfc3339
@@ -437,7 +438,7 @@ def _describe_unreachable_instance(builder: DecisionBuilder, ready: Condition) -
     else:
         outlook = (
             f"Its instance will be terminated at {rfc3339(int(lost_at + view.keep_lost_seconds))} unless it returns. "
-            f"To terminate it now, run `rmctl delete node/{node.name}`"
+            f"To terminate it now, run {quoted('delete', node.ref)}"
         )
     return condition("Ready", False, "Lost", f"{state}. {outlook}")
 

@@ -11,6 +11,7 @@ from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION
 from rmctl.controllers.fleet.node_loss import Silence, is_machine_ending
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import node_lost_command
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import instant, rfc3339
@@ -44,7 +45,7 @@ MISMATCHES: dict[DatabaseMismatch, str] = {
     ),
     "ForeignDatabase": (
         "is not connected: an agent with this name belongs to another database. "
-        "Start the server on that database, or join the node again with `rmctl node join {node}`"
+        "Start the server on that database, or join the node again with {join}"
     ),
 }
 
@@ -138,12 +139,13 @@ def is_silent(facts: NodeFacts, pool: PoolSpec | None, reader: FleetReader) -> b
 
 def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: NodeFacts | None) -> Condition:
     if facts is not None and facts.mismatch is not None and not liveness.abandoned:
-        return condition("Ready", False, facts.mismatch, MISMATCHES[facts.mismatch].format(node=node.name))
+        message = MISMATCHES[facts.mismatch].format(join=quoted("node join", node.name))
+        return condition("Ready", False, facts.mismatch, message)
     match liveness.phase:
         case "running" if facts is not None and _is_unheard(node, facts):
             return unheard.NOT_READY
         case "running" if facts is not None and facts.inventory.problem:
-            remedy = f"Stop the agent and restart it with the command printed by `rmctl node join {node.name}`"
+            remedy = f"Stop the agent and restart it with the command printed by {quoted('node join', node.name)}"
             return condition("Ready", False, "AgentFailed", f"cannot run jobs: {facts.inventory.problem}. {remedy}")
         case "running" if facts is not None and facts.address_problem:
             return condition("Ready", False, "AddressChanged", f"may be unreachable: {facts.address_problem}")
@@ -168,7 +170,7 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
             )
             return condition("Ready", False, "Lost", f"has stopped sending heartbeats. {remedy}")
         case "booting":
-            message = f"has never connected. Run `rmctl node join {node.name}` to get its join command"
+            message = f"has never connected. Run {quoted('node join', node.name)} to get its join command"
             return condition("Ready", False, "NoInventory", message)
         case _:
             return condition("Ready", False, "Booting", "is waiting for its instance")

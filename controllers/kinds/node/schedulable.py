@@ -9,6 +9,7 @@ from rmctl.controllers.fleet.changes import Block, Unblock
 from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.controllers.kinds.node.phases import Liveness
 from rmctl.resources import conditions
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import Amount, Node, NoSchedule
@@ -90,7 +91,7 @@ def schedulable_condition(
         return condition("Schedulable", True, "Open", "is accepting new jobs")
     first = next((row for row in rows if row.reason == DRAINING), rows[0])
     reason, by = first.reason, first.by
-    remedy = f"Run `rmctl uncordon {node.name}` to allow new jobs"
+    remedy = f"Run {quoted('uncordon', node.name)} to allow new jobs"
     if node.status.terminate is not None or node.deleting:  # it cannot be uncordoned
         remedy = "It is being deleted" if node.status.terminate is None else "Its machine is being terminated"
     match reason.partition("="):

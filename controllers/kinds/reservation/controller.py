@@ -33,6 +33,7 @@ from rmctl.controllers.scheduling.turn import TooLarge, Turn
 from rmctl.placement import FleetView
 from rmctl.placement.result import after_lost_races
 from rmctl.resources import conditions
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.drain import Drain
@@ -319,7 +320,7 @@ def _report_booking(
             return _report_stopping(resource, allocations, now, len(jobs), resource.status.victims)
     drained = bookings.drained_nodes(allocations, view.fleet)
     if drained:
-        until += f"; no other node fits, and no job can use it until you run `rmctl uncordon {' '.join(drained)}`"
+        until += f"; no other node fits, and no job can use it until you run {quoted('uncordon', *drained)}"
     if started:
         ready = condition("Ready", True, "Active", f"is active on {nodes}{until}")
     else:

@@ -15,6 +15,7 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.resources.commands import quoted
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.node import Node
@@ -179,7 +180,7 @@ def _track_spares(resource: SparePool, view: SparePoolView, now: float) -> Spare
     if changed := _changes(resource):
         status = updated(status, last_diff=changed)
     if failed:
-        problem = f"{failed[0]} failed to launch; see `rmctl events --for node/{failed[0]}`"
+        problem = f"{failed[0]} failed to launch; see {quoted('events --for', f'node/{failed[0]}')}"
         return updated(status, next_attempt_at=now + BACKOFF_SECONDS, problem=problem)
     if status.next_attempt_at is not None and now >= status.next_attempt_at:
         return updated(status, next_attempt_at=None, problem="")

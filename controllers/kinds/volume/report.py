@@ -118,7 +118,7 @@ def _loss(builder: DecisionBuilder, copy: Copy) -> str:
         adopt = quoted("volume adopt", Name(builder.volume.ref), "--copy", same.id)
         remedy = f"{adopt} to use the same copy on {same.node}"
     elif any(other.state == "retired" and builder.site(other).connected for other in builder.status.copies):
-        remedy += f", or {quoted('volume adopt', Name(builder.volume.ref), '--copy ID')} to use a retired copy"
+        remedy += f", or {quoted('volume adopt', Name(builder.volume.ref), '--copy', 'ID')} to use a retired copy"
     if not site.is_lost:
         return f"is missing from the container engine on {site.name}: run {remedy}"
     if not site.exists:
@@ -143,7 +143,7 @@ def _unclaimed(builder: DecisionBuilder) -> str:
     is_lost = current is not None and builder.site(current).has_lost(current, builder.view.report_of(current))
     choice = adoption.choose(builder.status, is_current_lost=is_lost)
     if isinstance(choice, adoption.Undecided):
-        return f"{choice.problem}; choose one with {quoted('volume adopt', ref, '--copy ID')}"
+        return f"{choice.problem}; choose one with {quoted('volume adopt', ref, '--copy', 'ID')}"
     assert choice is not None
     if choice.state != "unclaimed":
         unknown = builder.status.unclaimed[-1]

@@ -8,6 +8,7 @@ from typing import get_args
 from rmctl.controllers.planning.improvement.planner import SAVING, Planner
 from rmctl.controllers.planning.sandbox import OUT_OF_TIME
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_improvement import Reason
@@ -38,4 +39,4 @@ def explain_instance(planner: Planner, pool: Pool, node: Node) -> Iterator[tuple
         if text := finding.describe():
             yield reason, "may be next: " * finding.is_ready + text
     if node.status.jobs and set(SAVING).isdisjoint(pool.spec.disruption.improve):
-        yield "consolidate", f"is not enabled; `rmctl plan --improve {pool.name}` shows what it would save"
+        yield "consolidate", f"is not enabled; {quoted('plan --improve', pool.name)} shows what it would save"

@@ -84,6 +84,11 @@ def test_apply_sends_one_batch_and_prints_the_outcomes(api: FakeApi, rmctl: Rmct
     assert sent.body == {"fieldManager": "rmctl", "dryRun": False, "force": False}
 
 
+def test_the_next_command_after_an_apply_quotes_the_key(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
+    api.on("POST batch", an_outcome("created", key="a b; touch x $(id)"))
+    assert rmctl("apply", "-f", hello).err == "Next: rmctl get 'bundle/a b; touch x $(id)' -w\n"
+
+
 def test_pull_warns_that_it_skips_local_builds(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
     images = {"web": "localhost/app", "db": "localhost:5000/db", "pinned": f"localhost/app@sha256:{'a' * 64}"}
     jobs = [*({"jobName": name, "image": image} for name, image in images.items()), {"jobName": "x", "command": ["x"]}]
