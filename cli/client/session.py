@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import time
 from contextlib import suppress
 from functools import cached_property
@@ -17,7 +16,6 @@ from rmctl.cli.client.kinds import JOB, KindName, resolve_kind
 from rmctl.cli.errors import ApiStatusError, Stalled, TimedOut, UsageError
 from rmctl.cli.flags import Flags
 from rmctl.cli.output.terminal import use_utf8
-from rmctl.resources.commands import command_line
 from rmctl.resources.names import label_problem
 
 if TYPE_CHECKING:
@@ -87,6 +85,8 @@ class Session:
 
         The project is that of a target, or else `project`, or else the session's.
         """
+        from rmctl.resources.commands import command_line
+
         chosen = next((word.project for word in arguments if not isinstance(word, str) and word.project), project)
         return command_line((*self._context_flag, *self._project_flag(chosen or self.project)), verb, arguments)
 
@@ -101,6 +101,8 @@ class Session:
         first, *commands = text.split(opening)
         for index, rest in enumerate(commands):
             if rest.startswith("-n ") or rest[:1].islower():
+                import shlex  # most output has no command, and `get` must start quickly
+
                 flags = self._context_flag if rest.startswith("-n ") else (*self._context_flag, *flag)
                 commands[index] = " ".join((*map(shlex.quote, flags), rest))
         return opening.join((first, *commands))
