@@ -100,11 +100,12 @@ class Session:
         flag = self._project_flag(chosen) if is_unnamed else ()
         first, *commands = text.split(opening)
         for index, rest in enumerate(commands):
-            if rest.startswith("-n ") or rest[:1].islower():
-                import shlex  # most output has no command, and `get` must start quickly
+            has_project = rest.startswith("-n ")
+            flags = self._context_flag if has_project else (*self._context_flag, *flag)
+            if flags and (has_project or rest[:1].islower()):
+                import shlex  # not at the top, because `get` must start quickly
 
-                flags = self._context_flag if rest.startswith("-n ") else (*self._context_flag, *flag)
-                commands[index] = " ".join((*map(shlex.quote, flags), rest))
+                commands[index] = f"{shlex.join(flags)} {rest}"
         return opening.join((first, *commands))
 
     def scope_message(self, message: str, project: str = "") -> str:
