@@ -116,7 +116,7 @@ def stop(
         return 0
     running = [job for job in jobs if _has_process(job)]
     if running and not now:
-        out(safe(_describe_running(running, session.command("stop", *names, "--now"))))
+        print_info(safe(_describe_running(running, session.command("stop", *names, "--now"))))
     for target, job in zip(targets, jobs, strict=True):
         if not _has_process(job):
             out(f"{target} stopped")

@@ -610,18 +610,15 @@ def test_stop_reports_that_the_process_keeps_running(api: FakeApi, rmctl: Rmctl)
     api.on("PATCH jobs/a.primary.x", Response(a_running_job("a/primary/x", "node-a", 7)))
     result = rmctl("stop", "a/x")
     assert (result.out, result.err.splitlines()) == (
-        (
-            "1 job is still running. To end it now: rmctl stop a/x --now\n"
-            "job/a/primary/x keeps running until its process exits, and will not be restarted\n"
-        ),
-        ["Next: rmctl start a/primary/x"],
+        "job/a/primary/x keeps running until its process exits, and will not be restarted\n",
+        ["1 job is still running. To end it now: rmctl stop a/x --now", "Next: rmctl start a/primary/x"],
     )
 
 
 def test_stop_says_that_ending_a_job_overrides_its_protection(api: FakeApi, rmctl: Rmctl) -> None:
     job = a_running_job("a/primary/x", "node-a", 7, protection={"until": "2096-01-01T00:00:00Z", "by": "ann"})
     api.on("PATCH /apis/rmctl/v1/namespaces/lab/jobs/a.primary.x", Response(job))
-    first_line = rmctl("-n", "lab", "stop", "a/x").out.splitlines()[0]
+    first_line = rmctl("-n", "lab", "stop", "a/x").err.splitlines()[0]
     assert first_line == "1 job is still running. To end it now, overriding a protection: rmctl -n lab stop a/x --now"
 
 
@@ -669,7 +666,7 @@ def test_stop_explains_what_happens_to_a_job_on_a_draining_node(
         condition = {"type": "Abortable", "status": abortable[0], "reason": abortable[1]}
         move = {"metadata": {"name": "3f9c1e2a"}, "status": {"targetNode": "node-b", "conditions": [condition]}}
         api.on("GET migrations/3f9c1e2a", Response(move))
-    assert rmctl("stop", "a/x").out.splitlines()[1] == f"job/a/primary/x {end}"
+    assert rmctl("stop", "a/x").out == f"job/a/primary/x {end}\n"
 
 
 def test_a_command_group_without_a_verb_lists_its_verbs(rmctl: Rmctl) -> None:
