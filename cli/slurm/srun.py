@@ -137,15 +137,16 @@ def _await_grant(connection: Connection, options: Options, demand: Message) -> M
     connection.channel.send({"demand": demand})
     if "waiting" not in (reply := connection.receive()):
         return reply
-    steps = ", ".join(map(str, reply["waiting"]))
-    cause = f"other steps ({steps}) hold the GPUs, CPUs or memory that this one needs"
+    steps = [f"{connection.job['variables']['SLURM_JOB_ID']}.{step}" for step in sorted(reply["waiting"])]
+    noun = "step" if len(steps) == 1 else "steps"
+    cause = f"the GPUs, CPUs or memory that this step needs are held by {noun} {', '.join(steps)}"
     if "quiet" not in options and "immediate" not in options:
-        print_info(f"srun: waiting, because {cause}; --overlap would share them")
+        print_info(f"srun: waiting, because {cause}; add --overlap to share them")
     connection.channel.socket.settimeout(options.value("immediate"))
     try:
         reply = connection.receive()
     except TimeoutError:
-        raise options.error("immediate", cause, hint="--overlap shares them") from None
+        raise options.error("immediate", cause, hint="add --overlap to share them") from None
     connection.channel.socket.settimeout(None)
     return reply
 

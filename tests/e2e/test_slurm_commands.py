@@ -254,7 +254,9 @@ def test_concurrent_steps_get_their_own_gpus_and_another_enters_from_outside(fle
         "-N2 -n4 --gpus-per-task=1 -o out -e err",
         f"for _ in {{1..5}}; do srun -n1 bash -c '{task}' & done; wait",
     )
-    until(lambda: read(fleet, "err"), lambda text: "srun: waiting, because other steps" in text)
+    steps = ", ".join(f"{job}.{step}" for step in range(4))
+    cause = f"the GPUs, CPUs or memory that this step needs are held by steps {steps}"
+    until(lambda: read(fleet, "err"), lambda text: f"srun: waiting, because {cause}; add --overlap to share" in text)
     until(lambda: sorted(read(fleet, "out").splitlines()), ["n1 0", "n1 1", "n2 0", "n2 1"].__eq__)
 
     fleet.environment["MINE"] = "mine"
