@@ -7,7 +7,7 @@ from contextlib import closing
 from dataclasses import dataclass
 
 from rmctl.cli import messages
-from rmctl.cli.client.kinds import BUNDLE, JOB
+from rmctl.cli.client.kinds import BUNDLE, JOB, VOLUME
 from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
@@ -150,7 +150,8 @@ class WaitTracker:
                 self.blocking_jobs.pop(key, None)
                 self.progress.clear(title(document))
             return
-        if change.type == "DELETED" or not self.pending[key].matches(document):
+        counts_as_deleted = isinstance(self.goal, DeletedGoal) and change.kind == VOLUME.name and _is_retired(document)
+        if change.type == "DELETED" or counts_as_deleted or not self.pending[key].matches(document):
             self._deleted(key)
             return
         self.latest[key] = document
@@ -217,6 +218,17 @@ class WaitTracker:
         message, project = f"{target} {self.goal.missed} after {format_duration(seconds)}{cause}", key[1]
         hint = command("why", str(target), project=project) if key in self.latest else ""
         return TimedOut(self._scope(message, project), hint=hint)
+
+
+def _is_retired(volume: Document) -> bool:
+    """Return True if a volume is still listed only for the data that `delete -f` has retired.
+
+    A volume whose data is being removed does not count, because it is about to disappear.
+    """
+    if not spec(volume).get("implicit") or status(volume).get("operation"):
+        return False
+    copies = [copy for copy in status(volume).get("copies", ()) if copy["state"] != "removing"]
+    return bool(copies) and all(copy.get("deleted") for copy in copies)
 
 
 def _progress_stage(document: Document) -> tuple[object, ...] | None:

@@ -122,6 +122,27 @@ def test_the_command_does_not_wait_for_the_retired_data(fleet, rmctl, site) -> N
     assert (deleted.code, deleted.out.splitlines()[-1], on_disk(fleet)) == (0, "volume/shop/primary/pg deleted", [DATA])
 
 
+def test_a_retired_volume_counts_as_deleted_until_it_is_adopted(fleet, rmctl, site) -> None:
+    wait = ("wait", "volume/shop/pg", "--for=delete", "--timeout")
+    rmctl(*DELETE, "site")
+    waited = rmctl(*wait, "20s")
+    assert (waited.code, waited.out, on_disk(fleet)) == (0, "volume/shop/primary/pg deleted\n", [DATA])
+    run(fleet, "adopt")
+    assert rmctl(*wait, "200ms").code == 7
+
+
+def test_a_retired_volume_that_is_applied_again_is_not_deleted(rmctl, site) -> None:
+    rmctl(*DELETE, "site")
+    rmctl("apply", "-f", "site/volume.json")
+    assert rmctl("wait", "volume/shop/pg", "--for=delete", "--timeout", "200ms").code == 7
+
+
+def test_deleting_a_retired_volume_by_name_waits_for_the_removal(rmctl, site) -> None:
+    """The controllers do not run during a command, so the wait can only time out."""
+    rmctl(*DELETE, "site")
+    assert rmctl("delete", "volume/shop/pg", "--yes", "--timeout", "200ms").code == 7
+
+
 def test_a_volume_without_data_is_simply_deleted(fleet, rmctl) -> None:
     rmctl("apply", "-f", "site/volume.json")
     assert (rmctl("delete", "-f", "site/volume.json").code, fleet.get(PG)) == (0, None)
