@@ -21,6 +21,7 @@ from rmctl.api.http.operations.undo_cause import (
     show_restarts,
     with_undone_restart,
 )
+from rmctl.api.http.operations.undo_end_times import find_later_end
 from rmctl.api.http.operations.undo_tiers import find_last_good_tiers
 from rmctl.api.http.operations.undo_verdict import Wait, verdict_of
 from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflict, not_found
@@ -283,7 +284,7 @@ def _choose_steps(tx: Tx, request: UndoRequest, named: Collection[Ref]) -> list[
         return [UndoStep(ref, live, None, replace(good, owners=managed_fields.everything(tx, live.uid)))]
     reversals = find_reversals(tx, live, named, automatic=request.automatic)
     if reversals is None:
-        return [UndoStep(ref, live, None, _newest_ready(live, history))]
+        return [_step_to_newest_ready(live, history, automatic=request.automatic)]
     return [_step_of(tx, reversal) for reversal in reversals]
 
 
@@ -329,10 +330,11 @@ def _current_generation(tx: Tx, live: AnyResource, history: Sequence[Generation]
     return Generation(live.generation, live.document, owners, "", None, None, None, "", None, None)
 
 
-def _newest_ready(live: AnyResource, history: Sequence[Generation]) -> Generation:
-    """Return the newest generation that became ready, was not undone, and differs from the current spec.
+def _step_to_newest_ready(live: AnyResource, history: Sequence[Generation], *, automatic: bool) -> UndoStep:
+    """Go back to the newest generation that became ready, was not undone, and differs from the current spec.
 
     If none became ready, fall back to one that was only waiting: a pipeline is not ready until its last step starts.
+    If there is none either, a user can only mean a change of `endDateTime`.
     """
     earlier = [generation for generation in history if generation.number < live.generation]
     if not earlier:
@@ -345,10 +347,13 @@ def _newest_ready(live: AnyResource, history: Sequence[Generation]) -> Generatio
     ready = (other for other in candidates if other.ready_at is not None)
     waiting = (other for other in candidates if is_waiting_to_start(live.ref.kind, other.reason))
     if (target := next(ready, None) or next(waiting, None)) is not None:
-        return target
+        return UndoStep(live.ref, live, None, target)
+    if isinstance(live, Bundle) and not automatic and (target := find_later_end(live, earlier)) is not None:
+        return UndoStep(live.ref, live, None, target, keeps_fields=False)
     if not different and not same(undone_fields(earlier[0].document), current_fields):
         kept = ", ".join(sorted(map(str, changed_fields(earlier[0].document, live.document))))
-        problem = f"differs from generation {earlier[0].number} only in {kept}, which an undo keeps"
+        rule = "which an automatic undo keeps" if automatic else "and an undo never brings an end forward"
+        problem = f"differs from generation {earlier[0].number} only in {kept}, {rule}"
         raise conflict(live.ref, problem, hint=command("edit", live.ref))
     hint = f"{command('history', live.ref)}, then {command('undo', live.ref, '--to', 'GENERATION')}"
     previous = next(iter(different), None)

@@ -1,4 +1,4 @@
-"""Every kind of undo keeps the current `endDateTime`, the bundle's and a job's own."""
+"""An undo keeps the current `endDateTime`, the bundle's and a job's own, unless all it can do is postpone it."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_an_undo_skips_a_generation_that_differs_only_in_its_end(fleet, user):
     first, second, third = (at(fleet, seconds) for seconds in (60, 120, 180))
     user.apply(BUNDLE, live("1", first))
     user.apply(BUNDLE, live("1", second))
-    with pytest.raises(Problem, match="differs from generation 1 only in endDateTime, which an undo keeps"):
+    with pytest.raises(Problem, match="differs from generation 1 only in endDateTime, and an undo never brings"):
         user.undo(BUNDLE)
     user.apply(BUNDLE, live("2", second))
     user.apply(BUNDLE, live("2", third))
@@ -117,3 +117,41 @@ def test_an_end_before_the_restored_start_is_reverted_too(fleet, user):
     user.apply(BUNDLE, live("1", at(fleet, 300)))
     user.undo(BUNDLE, to=1)
     assert fleet.get(BUNDLE).document == first
+
+
+@either_end
+@pytest.mark.parametrize("seconds", [900, None], ids=["later", "unset"])
+def test_an_undo_with_nothing_else_to_revert_postpones_the_end(fleet, user, own, seconds):
+    first = live("1", seconds and at(fleet, seconds), own=own)
+    user.apply(BUNDLE, first)
+    instance = fleet.get(WEB).status.instance_id
+    user.apply(BUNDLE, live("1", at(fleet, 10), own=own))
+    assert "keptFields" not in user.undo(BUNDLE)
+    with pytest.raises(Problem, match="never brings an end forward"):
+        user.undo(BUNDLE)
+    fleet.advance(15, step=5)
+    assert (fleet.get(BUNDLE).document, running_versions(fleet)) == (first, ["1", "1"])
+    assert fleet.get(WEB).status.instance_id == instance
+
+
+def test_an_undone_version_does_not_keep_an_end_from_being_restored(fleet, user):
+    user.apply(BUNDLE, live("1", None))
+    user.apply(BUNDLE, live("2", None))
+    user.undo(BUNDLE)
+    user.apply(BUNDLE, live("1", at(fleet, 5)))
+    fleet.advance(10, step=5)
+    user.undo(BUNDLE)
+    assert (fleet.get(BUNDLE).document, running_versions(fleet)) == (live("1", None), ["1", "1"])
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [((60, None), (None, None)), ((60, None), (60, 900)), ((900, 60), (60, 900))],
+    ids=["the end was removed", "a job outlasts its bundle", "only one of two ends was later"],
+)
+def test_an_undo_brings_no_end_forward(fleet, user, before, after):
+    for bundle_end, job_end in (before, after):
+        intro = a_job_entry("intro", **({"endDateTime": at(fleet, job_end)} if job_end else {}))
+        user.apply(BUNDLE, live("1", bundle_end and at(fleet, bundle_end), others=[intro]))
+    with pytest.raises(Problem, match="never brings an end forward"):
+        user.undo(BUNDLE)
