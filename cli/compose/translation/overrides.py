@@ -5,22 +5,38 @@ from __future__ import annotations
 from rmctl.cli.compose.nodes import Mapping, Scalar, plain
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.cli.compose.translation.unknown_overrides import UnknownKey, split_unknown_keys
 from rmctl.resources.canonical_json import Document
 
 KEY = "x-rmctl"
+MAX_UNKNOWN_KEY_WARNINGS = 20
 
 
 def apply_overrides(bundle: BundleDraft) -> None:
     """Runs after every other step, so that none of them sees a value that has not been validated."""
+    unknown: list[UnknownKey] = []
     for job in bundle.jobs.values():
+        overrides = job.service[KEY]
+        if not overrides.is_set:
+            continue
         with bundle.reporting():
-            overrides = job.service[KEY]
-            if overrides.is_set and not isinstance(overrides.node, Mapping):
+            if not isinstance(overrides.node, Mapping):
                 raise Rejected(overrides, "expected a mapping of job fields, such as {requirements: {priority: 10}}")
             if "jobName" in (field.key for field in overrides.children):
                 raise Rejected(overrides["jobName"], "cannot be set; rename the service instead")
-            _reject_passwords(overrides)
-            _merge(job, job.entry, overrides, "")
+            known, ignored = split_unknown_keys(overrides)
+            unknown += ignored
+            _reject_passwords(known)
+            _merge(job, job.entry, known, "")
+    _warn_of_unknown_keys(bundle, unknown)
+
+
+def _warn_of_unknown_keys(bundle: BundleDraft, unknown: list[UnknownKey]) -> None:
+    for number, key in enumerate(unknown[:MAX_UNKNOWN_KEY_WARNINGS], 1):
+        message = f"ignored: {key.problem}"
+        if number == MAX_UNKNOWN_KEY_WARNINGS < len(unknown):
+            message += f"; only the first {number} of {len(unknown)} are shown"
+        bundle.warn(key.setting, message)
 
 
 def _reject_passwords(setting: Setting) -> None:
@@ -39,9 +55,10 @@ def _merge(job: JobDraft, fields: Document, overrides: Setting, prefix: str) -> 
         if is_nested and isinstance(fields.get(setting.key), dict):
             _merge(job, fields[setting.key], setting, f"{path}.")
             continue
-        job.origins = {
-            old: origin for old, origin in job.origins.items() if not old.startswith((f"{path}.", f"{path}["))
-        }
+        if isinstance(fields.get(setting.key), dict | list):
+            job.origins = {
+                old: origin for old, origin in job.origins.items() if not old.startswith((f"{path}.", f"{path}["))
+            }
         job.origins[path] = setting
         if is_nested:
             fields[setting.key] = {}

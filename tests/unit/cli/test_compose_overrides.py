@@ -36,7 +36,6 @@ def test_mappings_are_merged_and_other_values_are_replaced(shop: Shop) -> None:
     [
         ("[a]", ": expected a mapping of job fields"),
         ("{jobName: api}", ".jobName: cannot be set; rename the service instead"),
-        ("{nod: a}", ".nod: unknown field"),
         ("{requirements: {devices: [{class: gpu}]}}", ".requirements.devices: expected exactly one of count and units"),
         ("{container: {dns: [nowhere]}}", '.container.dns: expected an IP address, got "nowhere"'),
         ("{files: 7}", ".files: expected"),
@@ -68,3 +67,38 @@ def test_the_lines_in_a_refusal_are_accepted(shop: Shop, keys: str, classes: lis
 def test_the_refusal_of_a_device_shows_the_agents_file(shop: Shop) -> None:
     (refusal,) = findings(shop.service("devices: [/dev/ttyUSB0]"))
     assert '`[{"id": "ttyusb0", "class": "ttyusb0", "paths": ["/dev/ttyUSB0"]}]`' in refusal
+
+
+@pytest.mark.parametrize(
+    ("overrides", "key", "suggestion", "merged"),
+    [
+        ("{nod: a, count: 2}", "nod", " (did you mean node?)", {"count": 2}),
+        ("{vault: {key: '${DB_PASSWORD}'}}", "vault", "", {}),
+        ("{container: {team: a}}", "container.team", "", {}),
+        ("{liveness: {exec: [a], x.y: 1}}", "liveness.x.y", "", {"liveness": {"exec": ["a"]}}),
+        (
+            "{requirements: {devices: [{class: gpu, count: 1, why: a}]}}",
+            "requirements.devices.why",
+            "",
+            {"devices": [{"class": "gpu", "count": 1}]},
+        ),
+    ],
+)
+def test_an_unknown_key_is_ignored(shop: Shop, overrides: str, key: str, suggestion: str, merged: object) -> None:
+    conversion = shop.service(f"x-rmctl: {overrides}", DB_PASSWORD="correct-horse")
+    assert findings(conversion) == [f"warning 4 services.web.x-rmctl.{key}: ignored: unknown field{suggestion}"]
+    assert fields(conversion) == merged
+
+
+def test_a_local_file_has_no_unknown_key(shop: Shop) -> None:
+    conversion = shop.service("x-rmctl: {files: {/a: {from: a.conf}}}")
+    assert (findings(conversion), fields(conversion)) == ([], {"files": {"/a": {"from": "a.conf"}}})
+
+
+def test_a_file_gets_warnings_only_for_its_first_unknown_keys(shop: Shop) -> None:
+    keys = ", ".join(f"k{number}: 1" for number in range(500))
+    conversion = shop.service(f"x-rmctl: &keys {{{keys}}}", "  db: {image: app, x-rmctl: *keys}")
+    assert findings(conversion)[19:] == [
+        "warning 4 services.web.x-rmctl.k19: ignored: unknown field; only the first 20 of 1000 are shown"
+    ]
+    assert (fields(conversion), fields(conversion, 1)) == ({}, {"jobName": "db"})
