@@ -8,6 +8,7 @@ from rmctl.cli.client import volumes
 from rmctl.cli.client.bundle_fallback import fall_back_if_needed
 from rmctl.cli.client.deleting import NOT_FOUND
 from rmctl.cli.client.fetching import fetch, fetch_all
+from rmctl.cli.client.ignored_limits import LimitRecord, omit_ignored_limits
 from rmctl.cli.client.kinds import BUNDLE, JOB, POOL, VOLUME
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
@@ -43,17 +44,23 @@ def warn_of_project_flag(session: Session, options: ComposeOptions) -> None:
         warn(f"-p selects the rmctl project, as -n does; the equivalent of compose's -p is --name {session.project}")
 
 
-def complete_manifests(session: Session, manifests: list[Manifest]) -> None:
-    """Adapt bundles to an older server, and give a compose bundle its pool and missing volumes. Raises UsageError."""
+def complete_manifests(session: Session, manifests: list[Manifest]) -> LimitRecord | None:
+    """Adapt bundles to an older server, and give a compose bundle its pool and missing volumes. Raises UsageError.
+
+    Also omits the compose bundle's ignored limits, and returns what an apply has to record about them.
+    """
     fall_back_if_needed(session, manifests)
-    for manifest in [manifest for manifest in manifests if manifest.is_compose]:
-        manifests[-1:-1] = list(_missing_volumes(session, manifest, manifests))
-        current = _find_current_spec(session, manifest)
-        if current is not None:
-            _warn_of_replaced_paths(manifest, current)
-        if "pool" not in spec(manifest.document):
-            pool = _default_pool(session, manifests) if current is None else current.get("pool", DEFAULT_POOL)
-            manifest.document["spec"] = {"pool": pool, **spec(manifest.document)} if pool else spec(manifest.document)
+    manifest = next((manifest for manifest in manifests if manifest.is_compose), None)
+    if manifest is None:
+        return None
+    manifests[-1:-1] = list(_missing_volumes(session, manifest, manifests))
+    live = _find_bundle(session, manifest)
+    if live is not None:
+        _warn_of_replaced_paths(manifest, spec(live))
+    if "pool" not in spec(manifest.document):
+        pool = _default_pool(session, manifests) if live is None else spec(live).get("pool", DEFAULT_POOL)
+        manifest.document["spec"] = {"pool": pool, **spec(manifest.document)} if pool else spec(manifest.document)
+    return omit_ignored_limits(manifest, live)
 
 
 def _missing_volumes(session: Session, bundle: Manifest, manifests: Sequence[Manifest]) -> Iterator[Manifest]:
@@ -76,9 +83,9 @@ def _missing_volumes(session: Session, bundle: Manifest, manifests: Sequence[Man
             )
 
 
-def _find_current_spec(session: Session, manifest: Manifest) -> Document | None:
+def _find_bundle(session: Session, manifest: Manifest) -> Document | None:
     try:
-        return spec(fetch(session, Target(BUNDLE, manifest.name)))
+        return fetch(session, Target(BUNDLE, manifest.name))
     except ApiStatusError as error:
         if error.code != NOT_FOUND:
             raise

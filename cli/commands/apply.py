@@ -22,6 +22,7 @@ from rmctl.cli.client.compose_bundles import (
 )
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.http import RESPONSE_TIMEOUT_SECONDS
+from rmctl.cli.client.ignored_limits import recording
 from rmctl.cli.client.kinds import POOL
 from rmctl.cli.client.pruning import (
     NO_PRUNING,
@@ -142,8 +143,9 @@ def apply(
     manifests = load_manifests(session, files, recursive, ComposeOptions(env_files, profiles, pool, name))
     pruning.check_input(files, manifests)
     compose = next((manifest for manifest in manifests if manifest.is_compose), None)
+    limit_record = None
     if dry_run != "client":
-        complete_manifests(session, manifests)
+        limit_record = complete_manifests(session, manifests)
         if compose is not None and not delete_volumes:
             planned = send(session, manifests, dry_run=True, force=force_conflicts)
             refuse_data_loss(planned, alternative="keep a service that mounts each volume")
@@ -159,7 +161,8 @@ def apply(
     else:
         undo = {"undoOnFailure": {"timeoutSeconds": timeout_seconds}} if undo_on_failure else {}
         _upload_blobs(session, manifests, force=force_conflicts)
-        response = _post(session, paths.BATCH, body | undo, manifests)
+        with recording(session, limit_record):
+            response = _post(session, paths.BATCH, body | undo, manifests)
     items, admission = response.get("items", []), _admission(response)
     if output_format in ("json", "yaml"):
         emit({"items": items, **admission, **pruned_field(response)}, output_format)

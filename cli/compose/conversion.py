@@ -79,7 +79,8 @@ def convert(project: Project, *, pool: str | None = None, files: LocalFiles = DI
     findings = dict.fromkeys(finding for finding in bundle.findings if finding.path[:2] not in unused)
     findings |= dict.fromkeys(_validate(bundle, conversion) if bundle.jobs else ())
     ordered = tuple(sorted(findings, key=lambda finding: finding.location))
-    return replace(conversion, findings=ordered, named_volumes=tuple(bundle.named_volumes.values()))
+    named_volumes, limits = tuple(bundle.named_volumes.values()), frozenset(_compose_limits(bundle))
+    return replace(conversion, findings=ordered, named_volumes=named_volumes, compose_limits=limits)
 
 
 def load_findings(loaded: Loaded) -> list[Finding]:
@@ -188,6 +189,13 @@ def _origins(bundle: BundleDraft) -> Iterator[tuple[str, tuple[Location, KeyPath
         settings[f"spec.jobs[{index}]"] = job.service
         settings |= {f"spec.jobs[{index}].{path}": setting for path, setting in job.origins.items()}
     return ((path, (setting.node.location, setting.path)) for path, setting in settings.items())
+
+
+def _compose_limits(bundle: BundleDraft) -> Iterator[tuple[str, str]]:
+    for job in bundle.jobs.values():
+        for field, _, _ in options.LIMITS:
+            if f"container.{field}" in job.origins and not job.service[overrides.KEY]["container"][field].is_set:
+                yield job.name, field
 
 
 def _unmounted_secrets(bundle: BundleDraft) -> set[KeyPath]:

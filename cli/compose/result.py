@@ -34,6 +34,8 @@ class Conversion:
     findings: tuple[Finding, ...]
     origins: Mapping[str, tuple[Location, KeyPath]]
     named_volumes: tuple[NamedVolume, ...] = ()
+    compose_limits: frozenset[tuple[str, str]] = frozenset()
+    """The job name and container field of each CPU or process limit that a compose key sets, and `x-rmctl` does not."""
 
     def locate(self, field: str, message: str) -> Finding:
         """Return an error in a field such as `spec.jobs[1].env.A` as an error in the compose file."""

@@ -78,7 +78,15 @@ def compose_manifest(files: Sequence[Source], options: ComposeOptions) -> Manife
     secret = Secret(conversion.secret_name, conversion.secret_values) if conversion.secret_values else None
     external = frozenset(volume.name for volume in conversion.named_volumes if volume.is_external)
     origin = ComposeOrigin(conversion.locate)
-    return Manifest(conversion.document, origin, blobs, secret, is_compose=True, external_volumes=external)
+    return Manifest(
+        conversion.document,
+        origin,
+        blobs,
+        secret,
+        is_compose=True,
+        external_volumes=external,
+        compose_limits=conversion.compose_limits,
+    )
 
 
 def compose_name_manifest(files: Sequence[Source], options: ComposeOptions) -> Manifest:

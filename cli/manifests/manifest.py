@@ -44,6 +44,8 @@ class Manifest:
     is_compose: bool = False
     external_volumes: frozenset[str] = frozenset()
     """The volumes that a compose file uses, but does not create."""
+    compose_limits: frozenset[tuple[str, str]] = frozenset()
+    """The job name and container field of each CPU or process limit that a compose key sets, and `x-rmctl` does not."""
 
     @property
     def kind(self) -> str:

@@ -15,6 +15,8 @@ MIN_VCPUS = 0.001
 NO_NEW_PRIVILEGES = re.compile(r"no-new-privileges(?:[:=](true|false))?")
 UNCONFINED = re.compile(r"(seccomp|apparmor)[:=]unconfined|label[:=]disable")
 """Options that only lift a restriction, so that ignoring them exposes nothing."""
+LIMITS = (("cpuLimit", "cpus", "cpus"), ("pidsLimit", "pids", "pids_limit"))
+"""Each container field, with its key under `deploy.resources.limits` and in a service."""
 TEXT_OPTIONS = {"user": "user", "hostname": "hostname", "stop_signal": "stopSignal"}
 FLAG_OPTIONS = {"init": "init", "read_only": "readOnly"}
 LIST_OPTIONS = {"cap_add": "capAdd", "dns": "dns"}
@@ -103,6 +105,6 @@ def translate_resources(_bundle: BundleDraft, job: JobDraft) -> None:
 
 def translate_limits(_bundle: BundleDraft, job: JobDraft) -> None:
     limits = job.service["deploy"]["resources"]["limits"]
-    for field, nested, key in (("cpuLimit", "cpus", "cpus"), ("pidsLimit", "pids", "pids_limit")):
+    for field, nested, key in LIMITS:
         limit = limits[nested] if limits[nested].number else job.service[key]
         job.set(f"container.{field}", round(limit.number, 3), limit)
