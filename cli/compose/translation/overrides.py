@@ -33,7 +33,7 @@ def apply_overrides(bundle: BundleDraft) -> None:
 
 def _warn_of_unknown_keys(bundle: BundleDraft, unknown: list[UnknownKey]) -> None:
     for number, key in enumerate(unknown[:MAX_UNKNOWN_KEY_WARNINGS], 1):
-        message = f"ignored: {key.problem}"
+        message = f"ignored: {key.describe()}"
         if number == MAX_UNKNOWN_KEY_WARNINGS < len(unknown):
             message += f"; only the first {number} of {len(unknown)} are shown"
         bundle.warn(key.setting, message)

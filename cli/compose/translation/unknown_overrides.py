@@ -1,48 +1,78 @@
-"""Finds the keys of a service's `x-rmctl` that are not job fields."""
+"""Finds the keys of a service's `x-rmctl` that are not job fields.
+
+It follows the model's types instead of validating, because `x-rmctl` is only a part of a job, and may be invalid too.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any, NamedTuple
+from functools import cache
+from types import UnionType
+from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin
 
-from rmctl.cli.compose.nodes import Mapping, Node, Sequence, entries_of, plain
+from pydantic import BaseModel
+
+from rmctl.cli.compose.nodes import Mapping, Node, Sequence, entries_of
 from rmctl.cli.compose.translation.setting import Setting
-from rmctl.resources.documents.text import join_path
 from rmctl.resources.kinds.job_entry import JobEntry
+from rmctl.resources.kinds.job_files import FileSource
 from rmctl.resources.validation import without_unknown_fields
 
 
 class UnknownKey(NamedTuple):
     setting: Setting
-    problem: str
+    model: type[BaseModel]
+
+    def describe(self) -> str:
+        """Return a manifest's error for this key, with its suggestion, but without the path, which a finding has."""
+        _, errors = without_unknown_fields(self.model, {self.setting.key: None}, by_name=False)
+        return errors[0].message.replace(f" {errors[0].path}", "") if errors else "unknown field"
 
 
 def split_unknown_keys(overrides: Setting) -> tuple[Setting, list[UnknownKey]]:
     """Return a mapping without its unknown keys, at any depth, and those keys."""
-    document = plain(overrides.node)
-    files = document.pop("files", None)  # the model does not know `from`, which the client resolves later
-    known, errors = without_unknown_fields(JobEntry, document, by_name=False)
-    removed: dict[str, Setting] = {}
-    node = _pruned(overrides, known | {"files": files}, "spec", removed)
-    problems = {error.path: error.message.replace(f" {error.path}", "") for error in errors}  # a finding has its path
-    unknown = [UnknownKey(setting, problems.get(path, "unknown field")) for path, setting in removed.items()]
-    return replace(overrides, node=node), unknown
+    unknown: list[UnknownKey] = []
+    return replace(overrides, node=_known_part(overrides, JobEntry, unknown)), unknown
 
 
-def _pruned(setting: Setting, known: Any, path: str, removed: dict[str, Setting]) -> Node:
-    """Return the part of a setting that `known` has too, and add the rest to `removed`, by field path."""
-    if isinstance(setting.node, Sequence):
-        items = (_pruned(item, known[at], join_path(path, at), removed) for at, item in enumerate(setting.children))
-        return replace(setting.node, items=tuple(items))
-    if not isinstance(setting.node, Mapping):
-        return setting.node
-    entries = {}
+def _known_part(setting: Setting, annotation: Any, unknown: list[UnknownKey]) -> Node:
+    """A value of the wrong type is left for validation. So is a file, whose `from` the client resolves later."""
+    for option in _alternatives(annotation):
+        origin, arguments = get_origin(option), get_args(option)
+        match setting.node:
+            case Sequence() as node if origin is tuple:
+                return replace(node, items=tuple(_known_part(item, arguments[0], unknown) for item in setting.children))
+            case Mapping() as node if origin is dict:
+                entries = {child.key: _known_part(child, arguments[1], unknown) for child in setting.children}
+                return replace(node, entries=entries)
+            case Mapping() as node if hasattr(option, "model_fields") and option is not FileSource:
+                return replace(node, entries=dict(_known_fields(setting, option, unknown)))
+    return setting.node
+
+
+def _alternatives(annotation: Any) -> Iterator[Any]:
+    if get_origin(annotation) is Annotated:
+        yield from _alternatives(get_args(annotation)[0])
+    elif get_origin(annotation) in (Union, UnionType):
+        for member in get_args(annotation):
+            yield from _alternatives(member)
+    else:
+        yield annotation
+
+
+def _known_fields(setting: Setting, model: type[BaseModel], unknown: list[UnknownKey]) -> Iterator[tuple[str, Node]]:
+    annotations = _annotations_by_key(model)
     for child in setting.children:
-        if child.key not in known:
-            removed[join_path(path, child.key)] = child
+        if child.key not in annotations:
+            unknown.append(UnknownKey(child, model))
             continue
-        node = _pruned(child, known[child.key], join_path(path, child.key), removed)
+        node = _known_part(child, annotations[child.key], unknown)
         had_only_unknown_keys = entries_of(child.node) and not entries_of(node)
         if not had_only_unknown_keys:  # even an empty mapping would change the job
-            entries[child.key] = node
-    return replace(setting.node, entries=entries)
+            yield child.key, node
+
+
+@cache
+def _annotations_by_key(model: type[BaseModel]) -> dict[str, Any]:
+    return {field.alias or name: field.annotation for name, field in model.model_fields.items()}

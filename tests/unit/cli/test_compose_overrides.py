@@ -102,3 +102,9 @@ def test_a_file_gets_warnings_only_for_its_first_unknown_keys(shop: Shop) -> Non
         "warning 4 services.web.x-rmctl.k19: ignored: unknown field; only the first 20 of 1000 are shown"
     ]
     assert (fields(conversion), fields(conversion, 1)) == ({}, {"jobName": "db"})
+
+
+def test_a_mistake_is_reported_among_many_unknown_keys(shop: Shop) -> None:
+    keys = ", ".join(f"k{number}: 1" for number in range(1500))
+    (error,) = findings(shop.service(f"x-rmctl: {{{keys}, count: many}}"))[20:]
+    assert error.startswith("error 4 services.web.x-rmctl.count: expected an integer")
