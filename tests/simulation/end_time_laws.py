@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from rmctl.controllers.workloads.spec_fields import changed_fields
 from rmctl.resources.instants import timestamp
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
@@ -20,14 +21,18 @@ STOP_SECONDS = 10.0
 
 class EndTimeLaws(Laws):
     def notified(self, note: object) -> None:
-        """Only the user moves an end: the undo of a rollout keeps it."""
+        """Only the user moves an end: the undo of a rollout keeps it. An undo of only the end may postpone it."""
         if not (isinstance(note, ResourceWritten) and isinstance(bundle := note.resource, Bundle)):
             return
         before, mix = note.before, self.world.mix
         if mix is None or bundle.ref != BUNDLE or not isinstance(before, Bundle) or not before.status.rollout.is_active:
             return
-        end = bundle.spec.end_of("web")
-        if end not in (before.spec.end_of("web"), applied := mix.web.get("endDateTime", mix.bundle.get("endDateTime"))):
+        end, previous = bundle.spec.end_of("web"), before.spec.end_of("web")
+        changed = {field.name for field in changed_fields(before.document, bundle.document)}
+        is_postponed = end is None or (previous is not None and timestamp(end) > timestamp(previous))
+        if is_postponed and changed == {"endDateTime"}:
+            return
+        if end not in (previous, applied := mix.web.get("endDateTime", mix.bundle.get("endDateTime"))):
             self.world.fail(f"an undo moves the endDateTime of {bundle.ref} from {applied} to {end}")
 
     def command_issued(self, command: EffectRecord) -> None:
