@@ -17,7 +17,7 @@ from rmctl.cli.compose.nodes import Mapping, Node, Sequence, entries_of
 from rmctl.cli.compose.translation.setting import Setting
 from rmctl.resources.kinds.job_entry import JobEntry
 from rmctl.resources.kinds.job_files import FileSource
-from rmctl.resources.validation import without_unknown_fields
+from rmctl.resources.suggestions import closest, did_you_mean
 
 
 class UnknownKey(NamedTuple):
@@ -25,9 +25,7 @@ class UnknownKey(NamedTuple):
     model: type[BaseModel]
 
     def describe(self) -> str:
-        """Return a manifest's error for this key, with its suggestion, but without the path, which a finding has."""
-        _, errors = without_unknown_fields(self.model, {self.setting.key: None}, by_name=False)
-        return errors[0].message.replace(f" {errors[0].path}", "") if errors else "unknown field"
+        return f"unknown field{did_you_mean(closest(self.setting.key, _annotations_by_key(self.model)))}"
 
 
 def split_unknown_keys(overrides: Setting) -> tuple[Setting, list[UnknownKey]]:
