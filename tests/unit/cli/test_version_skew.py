@@ -69,6 +69,7 @@ def old_server(api: FakeApi) -> FakeApi:
     api.on("GET /version", of_version("0.2.0", Response({})))
     api.on("GET /apis/rmctl/v1", of_version("0.2.0", Response({"resources": []})))
     api.on("POST /apis/rmctl/v1/batch", accept)
+    api.on("PATCH bundles/cmp", of_version("0.2.0", Response({})))
     return api
 
 
