@@ -5,7 +5,6 @@ Run it after changing `controllers/workloads/disruption_causes.py`.
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import get_args
@@ -39,13 +38,8 @@ def page(text: str) -> str:
     """Return the page with its generated part replaced."""
     causes = table("cause", "bypasses", CAUSES.values())
     circumstances = table("circumstance", "also bypasses", CIRCUMSTANCES.values())
-    draining = "; ".join(terms.description for terms in CAUSES.values() if terms.drains)
-    requests = textwrap.fill(f"Only these causes wait for a routed job's open requests: {draining}.", 120)
-    unordered = "; ".join(terms.description for terms in CAUSES.values() if not terms.is_ordered)
-    unordered += "; fencing; a time limit; an expired deadline"
-    order = textwrap.fill(f"These causes do not wait for the job's dependents to exit: {unordered}.", 120)
     before, _, rest = text.partition(BEGIN)
-    lines = (BEGIN, "", *causes, "", *circumstances, "", requests, "", order, "", END)
+    lines = (BEGIN, "", *causes, "", *circumstances, "", END)
     return before + "\n".join(lines) + rest.partition(END)[2]
 
 

@@ -1,4 +1,4 @@
-"""Generates the placement trace diagram and output in docs/nodes.md. Run `python docs/placement_picture.py`."""
+"""Generates the placement trace diagram and output in fleet-rules.md. Run `python docs/placement_picture.py`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from rmctl.placement.explain.trace import format_trace, trace_of
 from rmctl.placement.filters import FILTERS
 
 HERE = Path(__file__).resolve().parent
-PICTURE, PAGE = HERE / "traced-decision.svg", HERE / "nodes.md"
+PICTURE, PAGE = HERE / "traced-decision.svg", HERE / "reference" / "fleet-rules.md"
 BEGIN, END = "<!-- traced decision -->\n", "<!-- end of the traced decision -->\n"
 FONT = 'font-family="sans-serif" font-size="13"'
 POLICY = PoolPolicy(tiers=(TierPolicy(name="local"),))
@@ -104,7 +104,7 @@ def generated() -> str:
     """Return the generated part of the page: the diagram and the output of `plan --trace`."""
     trace = trace_of(plan(REQUEST, fleet(), POLICY), REQUEST, fleet(), POLICY)
     printed = "".join(f"    {line}\n" for line in format_trace(trace).splitlines())
-    picture = f"![The filters that each of five nodes passes, and where it is rejected]({PICTURE.name})\n"
+    picture = f"![The filters that each of five nodes passes, and where it is rejected](../{PICTURE.name})\n"
     return f"{picture}\n`rmctl plan --trace` prints the same decision as:\n\n{printed}"
 
 

@@ -113,7 +113,8 @@ def lost(
 ) -> int:
     """Declare an unresponsive node permanently lost, so that its jobs are rescheduled on other nodes.
 
-    This abandons the data on the node: jobs with volumes there start elsewhere without it. A warning lists the volumes.
+    This abandons the data on the node, and a warning lists its volumes. Jobs with a persistent volume wait for
+    `rmctl volume restore` or `rmctl volume reset`. Other jobs start elsewhere with empty volumes.
     """
     session: Session = context.obj
     target = Target(NODE, wire_name(NODE, name))

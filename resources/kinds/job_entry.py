@@ -604,9 +604,9 @@ class Work(Declared):
     working_dir: Annotated[WorkingDir, Use("restart", "revert", to_agent=True)] = "."
     """The working directory, relative to the job's directory on the node. An absolute path requires `image`."""
     env: Annotated[Environment, Use("restart", "revert", to_agent=True)] = Field(default_factory=dict)
-    """Environment variables. Names that start with `RM_` or `NORSK_` are reserved, and only a container's may contain
-    `.` or `-`. On a node with GPUs, rmctl overrides `NVIDIA_VISIBLE_DEVICES`, and `CUDA_VISIBLE_DEVICES` counts among
-    the job's own GPUs."""
+    """Environment variables. rmctl's own prefixes, such as `RM_`, are reserved, and only a container's names may
+    contain `.` or `-`. On a node with GPUs, rmctl overrides `NVIDIA_VISIBLE_DEVICES`, and `CUDA_VISIBLE_DEVICES` counts
+    among the job's own GPUs."""
     secret_env: Annotated[
         dict[Text, SecretVariable], AfterValidator(_environment), Use("restart", "revert", to_agent=True)
     ] = Field(default_factory=dict)

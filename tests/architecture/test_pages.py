@@ -24,6 +24,8 @@ READMES = [ROOT / "benchmarks" / "README.md", ROOT / "examples" / "README.md"]
 ALL_PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *READMES])
 NOT_RUN = ("index", "settings", "install", "concepts", "coming-from", "cloud")
 """These pages teach no task, except for `cloud`, whose example needs a cloud account."""
+SETTINGS_ELSEWHERE = {"killAt": "internals/testing", "passWorkers": "upgrading"}
+"""The pages of the settings that users have no reason to set: a test hook, and an obsolete setting."""
 LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
 SECTION_LINK = re.compile(r"\]\(([^):#\s]*)#([^)]+)\)")
 HEADING = re.compile(r"^#+ (.+)", re.MULTILINE)
@@ -132,10 +134,13 @@ def test_manifests_in_the_pages_are_valid(document: dict[str, Any], tmp_path: Pa
 )
 def test_every_setting_is_documented(page: str, model: type[BaseModel]) -> None:
     """Resource fields are covered by the generated reference instead."""
-    text = (ROOT / "docs" / f"{page}.md").read_text(encoding="utf-8")
-    words = set(re.findall(r"[A-Za-z]+", " ".join(re.findall(r"`([^`\n]+)`", text))))
     fields = {field.alias or name for name, field in model.model_fields.items()}
-    assert fields - words == set()
+    assert {field for field in fields if field not in _code_words(SETTINGS_ELSEWHERE.get(field, page))} == set()
+
+
+def _code_words(page: str) -> set[str]:
+    text = (ROOT / "docs" / f"{page}.md").read_text(encoding="utf-8")
+    return set(re.findall(r"[A-Za-z]+", " ".join(re.findall(r"`([^`\n]+)`", text))))
 
 
 def test_every_decision_record_has_a_status_that_links_to_any_successor() -> None:
