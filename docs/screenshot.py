@@ -1,4 +1,4 @@
-"""Regenerates the README's screenshot of the demo's overview page. Run it with `./dev screenshot`; needs Chromium."""
+"""Regenerates the Quickstart's screenshot of the demo's overview. Run it with `./dev screenshot`; needs Chromium."""
 
 from __future__ import annotations
 

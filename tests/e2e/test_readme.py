@@ -1,10 +1,15 @@
-"""The README's commands work against the demo, and print what it shows; `./dev golden` updates their output."""
+"""The README's and the Quickstart's transcripts are real; `./dev golden` updates those that come from the demo."""
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
+import sys
+import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -13,7 +18,8 @@ from tests.architecture.tree import ROOT
 from tests.support.demo import Demo, a_demo, normalized
 
 README = ROOT / "README.md"
-BLOCK = re.compile(r"```(?P<language>console|sh|yaml)\n(?P<text>.*?)```", re.DOTALL)
+QUICKSTART = ROOT / "docs" / "quickstart.md"
+BLOCK = re.compile(r"```(?P<language>console|sh)\n(?P<text>.*?)```", re.DOTALL)
 COMMAND = re.compile(r"^\$ (?P<command>.+)\n(?P<output>(?:(?!\$ ).*\n)*)", re.MULTILINE)
 READ_ONLY = ("rmctl get ", "rmctl why ", "rmctl describe ")
 TIMEOUT_SECONDS = 90
@@ -32,36 +38,34 @@ def demo() -> Iterator[Demo]:
         yield started
 
 
-@pytest.mark.needs("curl")
-def test_every_command_does_what_the_readme_shows(demo: Demo, tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    update = request.config.getoption("--update-golden")
-    introduction, heading, text = README.read_text(encoding="utf-8").partition("## Deploy a service")
-    checked = []
+def test_the_tour_does_what_the_readme_shows(demo: Demo, request: pytest.FixtureRequest) -> None:
+    follow(demo, README, "Take a tour", update=request.config.getoption("--update-golden"))
 
-    def check_output(shown: re.Match[str]) -> str:
-        command, expected = shown["command"], comparable(shown["output"])
-        code, output = run(demo, command, expected, UPDATE_TIMEOUT_SECONDS if update else TIMEOUT_SECONDS)
-        assert code == 0, f"{command}\n{output}"
-        assert update or comparable(output) == expected, command
-        checked.append(command)
-        return shown[0] if comparable(output) == expected else f"$ {command}\n{output}"
 
-    def follow(block: re.Match[str]) -> str:
-        if block["language"] == "console":
-            return f"```console\n{COMMAND.sub(check_output, block['text'])}```"
-        if block["language"] == "yaml":
-            (tmp_path / "shop.yaml").write_text(block["text"], encoding="utf-8")
-            return block[0]
-        for command in block["text"].splitlines():
-            result = demo.shell(f"cd {tmp_path} && {command}")
-            assert result.returncode == int(command.partition("# exits ")[2] or 0), f"{command}\n{result.stdout}"
-        return block[0]
+def test_the_demo_prints_what_the_quickstart_shows(demo: Demo, request: pytest.FixtureRequest) -> None:
+    follow(demo, QUICKSTART, "Explore a larger fleet", update=request.config.getoption("--update-golden"))
 
-    current = BLOCK.sub(follow, text)
-    if update:
-        README.write_text(introduction + heading + current, encoding="utf-8")
-    assert checked == re.findall(r"^\$ (.+)", text, re.MULTILINE)
-    assert checked
+
+def test_a_new_server_starts_and_a_node_joins_as_the_readme_shows() -> None:
+    (_, start), (_, join) = BLOCK.findall(sections(README)["Use your own machines"])
+    [(command, shown)] = COMMAND.findall(start)
+    with tempfile.TemporaryDirectory(prefix="rmctl-") as home:
+        environment = {"HOME": home, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        with running(command, environment) as server_line:
+            assert matches(shown, server_line.replace(home, "/home/you")), server_line
+            agent = subprocess.check_output(["sh", "-ec", join], env=environment, text=True)
+            with running(f"{agent.strip()} --engine none", environment) as agent_line:
+                assert agent_line.split()[:4] == ["rmctl", "agent", "ready", "mybox"]
+
+
+def test_the_readme_shows_the_bundle_that_it_applies() -> None:
+    bundle = (ROOT / "examples" / "bundle.json").read_text(encoding="utf-8")
+    assert f"```json\n{bundle}```" in sections(README)["Take a tour"]
+
+
+def test_no_other_section_of_the_readme_has_commands() -> None:
+    with_commands = [heading for heading, text in sections(README).items() if "```" in text]
+    assert with_commands == ["Take a tour", "Use your own machines"]
 
 
 @pytest.mark.needs("nginx", "curl")
@@ -72,14 +76,66 @@ def test_the_proxy_example_serves_its_page(demo: Demo) -> None:
     assert (applied.returncode, page.stdout) == (0, "Hello from rmctl\n"), applied.stdout
 
 
-def run(demo: Demo, command: str, expected: list[str], timeout_seconds: float) -> tuple[int, str]:
+def sections(page: Path) -> dict[str, str]:
+    parts = page.read_text(encoding="utf-8").split("\n## ")[1:]
+    return {part.partition("\n")[0]: part for part in parts}
+
+
+def follow(demo: Demo, page: Path, heading: str, *, update: bool) -> None:
+    """Run a section's commands. An update replaces outdated output in full, so shorten it again afterwards."""
+    text = sections(page)[heading]
+    checked = []
+
+    def check_output(shown: re.Match[str]) -> str:
+        command, expected = shown["command"], shown["output"]
+        code, output = run(demo, command, expected, UPDATE_TIMEOUT_SECONDS if update else TIMEOUT_SECONDS)
+        assert code == 0, f"{command}\n{output}"
+        assert update or matches(expected, output), f"{command}\n{output}"
+        checked.append(command)
+        return shown[0] if matches(expected, output) else f"$ {command}\n{output}"
+
+    def run_block(block: re.Match[str]) -> str:
+        if block["language"] == "console":
+            return f"```console\n{COMMAND.sub(check_output, block['text'])}```"
+        for command in block["text"].splitlines():
+            result = demo.shell(command)
+            assert result.returncode == int(command.partition("# exits ")[2] or 0), f"{command}\n{result.stdout}"
+        return block[0]
+
+    current = BLOCK.sub(run_block, text)
+    if update:
+        page.write_text(page.read_text(encoding="utf-8").replace(text, current), encoding="utf-8")
+    assert checked == re.findall(r"^\$ (.+)", text, re.MULTILINE)
+    assert checked
+
+
+@contextmanager
+def running(command: str, environment: dict[str, str]) -> Iterator[str]:
+    """Start a command that keeps running, and yield its first line."""
+    argv = ["sh", "-c", f"exec env {command}"]
+    with subprocess.Popen(argv, cwd=environment["HOME"], env=environment, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout is not None
+            yield process.stdout.readline()
+        finally:
+            process.terminate()
+            process.communicate()
+
+
+def run(demo: Demo, command: str, expected: str, timeout_seconds: float) -> tuple[int, str]:
     """Returns the exit code and output. A read-only command is retried until the fleet reaches the expected state."""
     deadline = time.monotonic() + timeout_seconds
     while True:
         result = demo.shell(command)
-        if comparable(result.stdout) == expected or not command.startswith(READ_ONLY) or time.monotonic() > deadline:
+        if matches(expected, result.stdout) or not command.startswith(READ_ONLY) or time.monotonic() > deadline:
             return result.returncode, result.stdout
         time.sleep(POLL_SECONDS)
+
+
+def matches(shown: str, output: str) -> bool:
+    """A line of `...` stands for one or more lines."""
+    pattern = "".join(r"(?:.*\n)+" if line == "..." else re.escape(f"{line}\n") for line in comparable(shown))
+    return re.fullmatch(pattern, "".join(f"{line}\n" for line in comparable(output))) is not None
 
 
 def comparable(output: str) -> list[str]:
