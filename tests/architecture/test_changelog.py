@@ -1,0 +1,32 @@
+"""The changelog stays short enough to read before an upgrade."""
+
+from __future__ import annotations
+
+import re
+
+from tests.architecture.tree import ROOT
+
+MAX_WORDS = 3000
+MAX_HIGHLIGHTS = 10
+CHANGELOG = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+BULLET = re.compile(r"^ *[-*] ", re.MULTILINE)
+
+
+def test_the_changelog_stays_short() -> None:
+    words = len(CHANGELOG.split())
+    assert words <= MAX_WORDS
+
+
+def test_a_release_has_only_highlights_and_upgrade_notes() -> None:
+    assert set(re.findall(r"^###+ (.+)", CHANGELOG, re.MULTILINE)) == {"Highlights", "Upgrade notes"}
+
+
+def test_a_release_has_at_most_ten_highlights() -> None:
+    """Every bullet outside the upgrade notes counts."""
+    counts = {
+        release.split()[0]: sum(
+            len(BULLET.findall(section)) for section in release.split("\n### ") if not section.startswith("Upgrade")
+        )
+        for release in CHANGELOG.split("\n## ")[1:]
+    }
+    assert {version: count for version, count in counts.items() if count > MAX_HIGHLIGHTS} == {}
