@@ -1,6 +1,6 @@
 """The Alembic environment.
 
-Migrations run on the connection of the store being opened.
+A store that is being opened passes its connection. Without one, this is the `alembic` command, which finds the store.
 """
 
 from __future__ import annotations
@@ -9,13 +9,17 @@ from alembic import context
 
 from rmctl.store.db.tables import metadata
 
-connection = context.config.attributes["connection"]
-migrated = context.config.attributes.get("migrated")
-context.configure(
-    connection=connection,
-    target_metadata=metadata,
-    transactional_ddl=True,
-    on_version_apply=lambda **_: migrated() if migrated else None,
-)
-with context.begin_transaction():
-    context.run_migrations()
+if "connection" in context.config.attributes:
+    migrated = context.config.attributes.get("migrated")
+    context.configure(
+        connection=context.config.attributes["connection"],
+        target_metadata=metadata,
+        transactional_ddl=True,
+        on_version_apply=lambda **_: migrated() if migrated else None,
+    )
+    with context.begin_transaction():
+        context.run_migrations()
+else:
+    from rmctl.migrations.command_line import run_command
+
+    run_command()

@@ -98,22 +98,7 @@ class Store:
         The last two parameters are for tests. `migrations` is an alternative migrations directory, and `migrated` is
         called before each migration is committed.
         """
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        check_local_file_system(directory)
-        lock = lock_directory(directory)
-        schema = Schema(migrations, migrated)
-        try:
-            schema.check(directory / DATABASE, lock.store)
-            lock.record_revision(check_revision(directory / DATABASE, lock.revision))
-            engine = open_engine(directory / DATABASE, synchronous=synchronous)
-            keep = lambda revision: upgrade_backup.create(engine, directory, revision, schema, environment.now())  # noqa: E731
-            lock.record_store_id(schema.prepare(engine, environment, keep=keep))
-        except Newer as error:
-            lock.release()
-            raise Newer(error.schema, error.known, upgrade_backup.newest(directory, schema)) from None
-        except BaseException:
-            lock.release()
-            raise
+        engine, lock = open_database(directory, environment, Schema(migrations, migrated), synchronous=synchronous)
         store = cls(engine, environment, watches, directory=directory, lock=lock)
         store.subscribe(store._record_revision)
         store.start()
@@ -226,6 +211,28 @@ class Store:
             self._writing.driver.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         except self._writing.errors as error:
             log.warning("cannot checkpoint the write-ahead log", error=str(error))
+
+
+def open_database(
+    directory: Path, environment: Environment, schema: Schema, *, synchronous: str = "FULL"
+) -> tuple[Engine, DirectoryLock]:
+    """Lock a data directory, and create its database, or check, back up and migrate it. Raises Refused."""
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    check_local_file_system(directory)
+    lock = lock_directory(directory)
+    try:
+        schema.check(directory / DATABASE, lock.store)
+        lock.record_revision(check_revision(directory / DATABASE, lock.revision))
+        engine = open_engine(directory / DATABASE, synchronous=synchronous)
+        keep = lambda revision: upgrade_backup.create(engine, directory, revision, schema, environment.now())  # noqa: E731
+        lock.record_store_id(schema.prepare(engine, environment, keep=keep))
+    except Newer as error:
+        lock.release()
+        raise Newer(error.schema, error.known, upgrade_backup.newest(directory, schema)) from None
+    except BaseException:
+        lock.release()
+        raise
+    return engine, lock
 
 
 def notifications_of(notifications: Sequence[object], type_: type[T]) -> list[T]:

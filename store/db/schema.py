@@ -65,7 +65,7 @@ class Schema:
                 )
             return
         try:
-            with closing(_open_read_only(path)) as file:
+            with closing(open_read_only(path)) as file:
                 (health,) = file.execute("PRAGMA quick_check(1)").fetchone()
                 if health != "ok":
                     raise Refused(f"{path} is damaged: {health}: restore a backup with rmctl restore")
@@ -139,7 +139,7 @@ def check_revision(path: Path, recorded: int) -> int:
         return 0
     with path.open("rb") as file:
         uses_wal = file.read(WAL_FLAG_OFFSET + 1)[WAL_FLAG_OFFSET:] == b"\x02"
-    with closing(_open_read_only(path)) as connection:
+    with closing(open_read_only(path)) as connection:
         has_changes = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'changes'").fetchone()
         newest = connection.execute("SELECT max(revision) FROM changes").fetchone()[0] or 0 if has_changes else 0
     if uses_wal and newest < recorded:
@@ -169,8 +169,11 @@ def ensure_store_id(connection: Connection, environment: Environment) -> str:
     return str(store_id)
 
 
-def _open_read_only(path: Path) -> sqlite3.Connection:
-    """Open read-only, without creating any files if the WAL is empty. The caller must hold the directory lock."""
+def open_read_only(path: Path) -> sqlite3.Connection:
+    """Open read-only, without creating any files if the WAL is empty.
+
+    Without the directory lock, keep the read short: it is not isolated from a server that starts to write meanwhile.
+    """
     log_file = path.with_name(f"{path.name}-wal")
     mode = "mode=ro" if log_file.exists() and log_file.stat().st_size else "immutable=1"
     return sqlite3.connect(f"{path.absolute().as_uri()}?{mode}", uri=True)

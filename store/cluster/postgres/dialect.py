@@ -8,7 +8,7 @@ import re
 from copy import copy
 from typing import Any
 
-from sqlalchemy import Text
+from sqlalchemy import Integer, Text
 from sqlalchemy.dialects.postgresql.base import PGDDLCompiler, PGTypeCompiler
 from sqlalchemy.dialects.postgresql.psycopg import PGCompiler_psycopg, PGDialect_psycopg
 
@@ -36,6 +36,15 @@ class Statements(PGCompiler_psycopg):
         document, path = call.clauses
         steps = ",".join(re.findall(r"-?\w+", path.value))
         return rf"(replace({self.process(document, **options)}, '\u0000', '\ufffd')::json #>> '{{{steps}}}')"
+
+
+class CatalogStatements(PGCompiler_psycopg):
+    """Compiles the queries that reflect the schema. The catalog's functions accept no BIGINT arguments."""
+
+    def render_bind_cast(self, type_: Any, dbapi_type: Any, sqltext: str) -> str:
+        if type(type_) is Integer:
+            return f"{sqltext}::INTEGER"
+        return super().render_bind_cast(type_, dbapi_type, sqltext)
 
 
 class Tables(PGDDLCompiler):
