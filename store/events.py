@@ -243,6 +243,13 @@ def list_for(
     return tuple(map(_record_of, tx.execute(statement)))
 
 
+def find_latest(tx: Tx, ref: Ref, types: Collection[str]) -> EventRecord | None:
+    """Return the resource's most recent event of one of these types."""
+    about = (table.c.kind == ref.kind, table.c.project == ref.project, table.c.name == ref.name)
+    row = tx.execute(_newest.where(*about, table.c.type.in_(types)).limit(1)).first()
+    return None if row is None else _record_of(row)
+
+
 def latest(tx: Tx, limit: int, among: int) -> tuple[EventRecord, ...]:
     """Return the fleet's latest warnings and audit events, newest first.
 

@@ -133,7 +133,7 @@ def _queue_rows(entries: Sequence[dict[str, Any]], clock: ReferenceClock) -> lis
         due = clock.since(entry.get("dueAt") or entry.get("availableAt"))
         when = "-" if due is None else "now" if due >= 0 else f"in {format_age(-due)}"
         claimed = str(entry.get("claimedBy") or ("yes" if entry.get("claimed") else "-"))
-        error = str(entry.get("lastError") or entry.get("error") or "-")
+        error = shortened(str(entry.get("lastError") or "-"))
         rows.append((_owner(entry), when, str(entry.get("attempts", "")), claimed, error))
     return rows
 

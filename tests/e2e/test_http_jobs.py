@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+from sqlalchemy import update
 
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.planning.explanation import Explanation
+from rmctl.controllers.runtime.outcomes import record_failure
 from rmctl.placement.explain.suggestions import Suggestion
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Broken, BundleStatus
@@ -15,7 +17,8 @@ from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, LogTail
 from rmctl.resources.records.event import Event
-from rmctl.store import events, nodes, resources
+from rmctl.store import events, nodes, queue, resources
+from rmctl.store.db import tables
 from rmctl.store.specs import managed_fields
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.http_serving import API, ApiServer, a_document, serving
@@ -135,6 +138,26 @@ def test_why_suggests_start_for_a_stopped_job_that_is_still_running(served):
     why = served.get(f"{JOBS}/ch-1.primary.web/why")
     assert "will not restart until you run `rmctl start ch-1/primary/web`" in why["sentence"]
     assert why["next"] == ["rmctl start ch-1/primary/web"]
+
+
+def test_the_queue_shows_the_latest_error_until_a_reconcile_succeeds(served):
+    def reconcile(tx, error):
+        tx.write(update(tables.queue).values(available_at=0))  # skip the backoff
+        for claim in queue.claim(tx, queue.lane_of(JOB), 100, lambda _errors: 0):
+            if claim.ref == JOB and error:
+                queue.fail(tx, claim, 0)
+                record_failure(tx, claim, ValueError(error))
+                events.add(tx, JOB, resources.get(tx, JOB).uid, Event("JobUpdated", "unrelated"))
+            else:
+                queue.requeue(tx, claim, 0)
+
+    def errors_after(error):
+        served.store.write(lambda tx: reconcile(tx, error))
+        return {item["name"]: item["lastError"] for item in served.get("queue")["items"] if "lastError" in item}
+
+    assert errors_after("first") == {JOB.name: "ValueError: first"}
+    assert errors_after("second") == {JOB.name: "ValueError: second"}
+    assert errors_after("") == {}
 
 
 def test_a_no_op_apply_of_a_failing_resource_reports_the_failure(served):

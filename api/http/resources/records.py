@@ -29,6 +29,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.events import EventRecord
 
 MAX_EVENTS = 10_000
+FAILURE_EVENTS = ("ReconcileFailed", "ReconcileConflict")
 
 
 @dataclass(frozen=True)
@@ -111,7 +112,9 @@ class RecordRoutes:
             rows = {Ref(row.kind, row.name, row.project): row._mapping for row in queue.list_all(tx)}
             keys = resources.keys_of(tx, rows)
             items = [
-                add_key(_queue_document(row, tx.now), keys.get(ref)) for ref, row in rows.items() if scope.includes(ref)
+                add_key(_queue_document(tx, ref, row), keys.get(ref))
+                for ref, row in rows.items()
+                if scope.includes(ref)
             ]
             return items, changes.head(tx)
 
@@ -238,9 +241,9 @@ def owner_document(owner: Ref, key: str | None) -> Document:
     return add_key({"kind": owner.kind, "name": owner.name, "project": owner.project}, key)
 
 
-def _queue_document(row: object, now: float) -> Document:
+def _queue_document(tx: Tx, ref: Ref, row: object) -> Document:
     entry = dict(row)  # type: ignore[call-overload]
-    claimed = entry["expires_at"] is not None and entry["expires_at"] > now
+    claimed = entry["expires_at"] is not None and entry["expires_at"] > tx.now
     document: Document = {
         "kind": entry["kind"],
         "name": entry["name"],
@@ -252,6 +255,8 @@ def _queue_document(row: object, now: float) -> Document:
         "conflicts": entry["conflicts"],
         "claimed": claimed,
     }
+    if entry["errors"] and (failure := events.find_latest(tx, ref, FAILURE_EVENTS)):
+        document["lastError"] = failure.message
     return {**document, "leaseEndsAt": rfc3339(entry["expires_at"])} if claimed else document
 
 

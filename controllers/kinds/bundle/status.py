@@ -29,6 +29,11 @@ from rmctl.resources.names import JobKey
 from rmctl.resources.reasons import PROTECTED, QUEUED, BundleReason, Reason, meaning_of
 
 RUNNING_REASONS: Mapping[str, Reason] = {"primary": "PrimaryRunning", "backup": "BackupRunning"}
+MIGRATION_TARGETS: Mapping[Reason, str] = {
+    "SameNode": "another node",
+    "SameAz": "a node in another zone",
+    "SameCloud": "a node in another cloud",
+}
 COMPLIANT_MESSAGE = "both replicas comply with the policy"
 DOWN_PHASES = ("backoff", "dropped")
 """Phases in which a backup job is neither running nor starting, although it should be."""
@@ -440,16 +445,20 @@ def resilience_condition(
     """
     policy, services = bundle.spec.resilience_policy, _services(jobs)
     violations = [] if policy is None else list(_violations(policy, services, domains))
-    shared = any(reason in ("SameNode", "SameAz", "SameCloud") for reason, _ in violations)
-    misplaced = [job for job in jobs if job.spec.role == "backup"] if shared else []
+    shared = next((reason for reason, _ in violations if reason in MIGRATION_TARGETS), None)
+    misplaced = [(job, shared) for job in jobs if job.spec.role == "backup"] if shared else []
+    fallback = ""
+    if shared == "SameCloud" and not any(d.pool_spans_clouds for d in _domains_of(services, "backup", domains)):
+        misplaced = []  # a migration stays within the pool
+        fallback = ". Set resiliencePolicy.pool to a pool in another cloud, or sameCloud to allow"
     for text, job in on_one_node(bundle, [job for job in services if job.status.retry is None]):
         violations.append(("SameNode", text))
         if not job.spec.node:
-            misplaced.append(job)
+            misplaced.append((job, "SameNode"))
     if violations:
         busy = {name for name, volume in volumes.items() if volume.status.operation is not None}
-        movable = (job for job in misplaced if busy.isdisjoint(job.spec.volumes.values()))
-        remedy = next(filter(None, map(_suggest_migration, movable)), "")
+        movable = ((job, reason) for job, reason in misplaced if busy.isdisjoint(job.spec.volumes.values()))
+        remedy = next(filter(None, (_suggest_migration(job, reason) for job, reason in movable)), fallback)
         return condition(
             "ResilienceDegraded", True, violations[0][0], "; ".join(text for _, text in violations) + remedy
         )
@@ -459,13 +468,14 @@ def resilience_condition(
     return condition("ResilienceDegraded", False, "Compliant", COMPLIANT_MESSAGE if policy is not None else spread)
 
 
-def _suggest_migration(job: Job) -> str:
+def _suggest_migration(job: Job, reason: Reason) -> str:
     """The bundle does not watch the nodes, so it cannot tell whether another one matches the job's selector."""
     if not (migrate := migrate_command(job)):
         return ""
+    target = MIGRATION_TARGETS[reason]
     if job.spec.node_selector:
-        return f'. If another node matches nodeSelector "{job.spec.node_selector}", run `{migrate}`'
-    return f". If the pool has another node, run `{migrate}`"
+        return f'. If {target} matches nodeSelector "{job.spec.node_selector}", run `{migrate}`'
+    return f". If the pool has {target}, run `{migrate}`"
 
 
 def _violations(

@@ -45,6 +45,7 @@ class Domain(NamedTuple):
     zone: str
     cloud: str
     durable: bool
+    pool_spans_clouds: bool = False
 
 
 @dataclass(frozen=True)
@@ -196,7 +197,8 @@ def _domain(name: str, reader: FleetReader) -> Domain | None:
     spec = None if pool is None else pool.spec
     tier = None if spec is None else spec.tier(node.spec.tier) if node.spec.tier else spec.fixed_tier
     cloud, durable = ("", True) if tier is None else (tier.kind, tier.durable)
-    return Domain(name, node.status.zone or node.spec.zone or "", cloud, durable)
+    spans_clouds = spec is not None and any(other.kind != cloud for other in spec.tiers)
+    return Domain(name, node.status.zone or node.spec.zone or "", cloud, durable, spans_clouds)
 
 
 def ready_of(job: Job) -> Condition | None:

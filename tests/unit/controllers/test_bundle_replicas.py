@@ -68,6 +68,24 @@ def test_only_a_job_that_can_move_is_suggested_for_a_migration(entries, advice) 
     assert stage.condition_tuple("ResilienceDegraded")[2] == f"SameNode: both replicas share node a{advice}"
 
 
+@pytest.mark.parametrize(
+    ("rule", "is_multi_cloud", "advice"),
+    [
+        ("sameAz", False, "If the pool has a node in another zone, run `rmctl migrate ch/backup/web`"),
+        ("sameCloud", True, "If the pool has a node in another cloud, run `rmctl migrate ch/backup/web`"),
+        ("sameCloud", False, "Set resiliencePolicy.pool to a pool in another cloud, or sameCloud to allow"),
+    ],
+)
+def test_the_advice_separates_the_domain_that_is_shared(rule: str, is_multi_cloud: bool, advice: str) -> None:
+    stage = BundleStage.of(resiliencePolicy={rule: "forbid"})
+    stage.run()
+    stage.domains = {"a": domain("a", "z"), "b": domain("b", "z")}
+    if is_multi_cloud:
+        stage.domains["b"] = stage.domains["b"]._replace(pool_spans_clouds=True)
+    stage.job("ch.primary.web", node="a").job("ch.backup.web", node="b").run()
+    assert stage.condition_tuple("ResilienceDegraded")[2].partition(". ")[2] == advice
+
+
 def test_a_job_whose_volume_has_no_data_yet_is_not_suggested_for_a_migration() -> None:
     entry = a_job_entry("db", image="db", container={"volumes": {"/data": "data"}})
     stage = BundleStage.of(entry, volumes=[{"name": "data"}], resiliencePolicy={"sameNode": "forbid"})

@@ -146,6 +146,50 @@ def test_repair_waits_for_running_checks(trial: Trial, forge: InMemoryForge) -> 
     assert (ready(trial), len(trial.runs(KEY))) == ("False/Repairing", 1)
 
 
+@pytest.mark.parametrize("ends_first", [True, False])
+@pytest.mark.parametrize(
+    ("checks", "spec", "outcome"),
+    [
+        (Checks(passed=("test",)), {}, "True/Merged"),
+        (Checks(pending=("test",)), {}, "False/ChecksPending"),
+        (Checks(passed=("test",)), {"review": "review"}, "False/Reviewing"),
+    ],
+)
+def test_a_repair_is_counted_once_when_it_finishes(
+    trial: Trial, forge: InMemoryForge, checks: Checks, spec: dict[str, str], outcome: str, ends_first: bool
+) -> None:
+    forge.check_results = Checks(failed=("test",))
+    trial.apply(KEY, {**SPEC, **spec})
+    trial.run()
+    (run,) = trial.runs(KEY)
+    forge.check_results = checks
+    if not ends_first:
+        trial.run_for(60)
+        assert trial.get(KEY).status["repairs"] == 0
+    trial.finish(KEY, run.key, {"rerun": 1})
+    trial.run_for(120)
+    assert (ready(trial), trial.get(KEY).status["repairs"]) == (outcome, 1)
+
+
+def test_a_repair_that_ends_while_a_reconcile_is_reading_the_forge_is_counted(
+    trial: Trial, forge: InMemoryForge
+) -> None:
+    forge.check_results = Checks(failed=("test",))
+    trial.apply(KEY, {**SPEC, "review": "review"})
+    trial.run()
+    unfinished = list(trial.runs(KEY))
+
+    async def approvals(*_: Any) -> int:
+        if unfinished:
+            trial.finish(KEY, unfinished.pop().key, {"rerun": 1})
+        return 0
+
+    forge.approvals = approvals  # type: ignore[method-assign]
+    forge.check_results = Checks(passed=("test",))
+    trial.run_for(60)
+    assert (ready(trial), trial.get(KEY).status["repairs"]) == ("False/Reviewing", 1)
+
+
 def test_repairs_stop_at_max_repairs(trial: Trial, forge: InMemoryForge) -> None:
     forge.check_results = Checks(failed=("test",))
     trial.apply(KEY, {**SPEC, "maxRepairs": 2})

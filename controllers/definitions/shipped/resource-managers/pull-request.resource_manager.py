@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from functools import partial
 from typing import Literal
 
@@ -23,7 +24,7 @@ from rmctl import (
     resource_manager,
 )
 from rmctl.controllers.definitions.shipped.reviews import Verdict, verdict_of
-from rmctl.git import Asked, Begun, Clone, Login, Occupied, Place, begun, kept, later, vacated
+from rmctl.git import Asked, Begun, Clone, Later, Login, Occupied, Place, begun, kept, later, vacated
 from rmctl.github import API, GitHub, NotAuthorised, RateLimited, connected, site
 from rmctl.resources import deletion
 
@@ -121,6 +122,8 @@ async def step(ctx: Context, resource: PullRequest, github: GitHub) -> Result:
     if pull.head_sha != status.head_sha:
         run = None if status.worktree is None else status.run
         status = status.model_copy(update={"head_sha": pull.head_sha, "repairs": 0, "run": run})
+    if pull.merged or pull.closed:
+        status = collect_repair(ctx, status)
     if pull.merged:
         if merge_key(resource) in ctx.effects.open:
             await ensure_merged(ctx, resource, github)
@@ -163,6 +166,7 @@ async def proceed(
             message = f"{failed}; waiting for {', '.join(running)} before the repair"
             return wait(ctx, resource, status, "ChecksPending", message, valid)
         return await repair(ctx, resource, status, github, failed, valid)
+    status = collect_repair(ctx, status)
     if checks.pending:
         message = f"waiting for {', '.join(checks.pending)}"
         running = (await github.checks(spec.repository, spec.expected_head_sha)).pending
@@ -262,6 +266,27 @@ async def repair(
     return wait(ctx, resource, status, "Repairing", message, valid)
 
 
+def collect_repair(ctx: Context, status: PullRequestStatus) -> PullRequestStatus:
+    """Count a repair that has finished, when no check is failing. Unlike `repair`, this never starts a run."""
+    if status.run is None or not is_repairing(status) or status.run.key in ctx.workflows.open:
+        return status
+    return status.model_copy(update={"run": None, "repairs": status.repairs + 1})
+
+
+def count_awaited_repair(before: PullRequestStatus, outcome: Later[PullRequestStatus]) -> Later[PullRequestStatus]:
+    """Count a repair that finished during this reconcile, while a review or the worktree's removal was awaiting it."""
+    if not is_repairing(before) or outcome.status.run is not None:
+        return outcome
+    return replace(outcome, status=outcome.status.model_copy(update={"repairs": before.repairs + 1}))
+
+
+def is_repairing(status: PullRequestStatus) -> bool:
+    """Return True if the current run is a repair of the head commit."""
+    if status.run is None or not status.has_begun:
+        return False
+    return status.run.key.startswith("repair:") and status.run.input["headSha"] == status.head_sha
+
+
 async def review(
     ctx: Context, resource: PullRequest, status: PullRequestStatus, workflow: str, valid: Condition
 ) -> PullRequestStatus | Result:
@@ -307,7 +332,7 @@ async def ensure_run(
     ready = condition_false(
         "Ready", outcome.reason or reason, f"{outcome.words}; {detail}" if outcome.words else detail
     )
-    return later(resource, WORKTREE_FINALIZER, outcome, ready, valid)
+    return later(resource, WORKTREE_FINALIZER, count_awaited_repair(status, outcome), ready, valid)
 
 
 def place_of(resource: PullRequest) -> Place | None:
@@ -335,7 +360,7 @@ async def settle_without_worktree(
     ctx: Context, resource: PullRequest, status: PullRequestStatus, ready: Condition
 ) -> Result:
     """Remove the worktree if there is one, then settle."""
-    removal = await vacated(ctx, status)
+    removal = count_awaited_repair(status, await vacated(ctx, status))
     if not removal.words:
         return ctx.settled(status, conditions=[ready], finalizers=kept(resource, WORKTREE_FINALIZER, status))
     if removal.reason == "CloneGone":
