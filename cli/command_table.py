@@ -147,7 +147,9 @@ ALIASES = {
 }
 HIDDEN = {"complete": Verb("rmctl.cli.completion", "complete", "print completions for a shell")}
 VERBS = {name: verb for group in (*GROUPS.values(), ALIASES, HIDDEN) for name, verb in group.items()}
-CORE_VERBS = "demo init plan apply get why logs exec run secret scale restart stop undo delete".split()
+CORE_VERBS = (
+    "demo server init plan apply get describe why logs exec run secret scale restart stop undo delete drain".split()
+)
 """The verbs in `rmctl --help`, in the order in which a new user needs them."""
 
 SHORTCUTS = {
@@ -179,7 +181,7 @@ FORMAT is json, yaml, name, wide or jsonpath=EXPRESSION; not every verb supports
 
 
 def overview() -> str:
-    """Return the text of `rmctl --help`, which fits 24 lines of 80 columns."""
+    """Return the text of `rmctl --help`, which fits 28 lines of 80 columns."""
     lines = ["usage: rmctl VERB [ARGUMENT]... [-n PROJECT] [-o FORMAT]", ""]
     lines += _rows({name: VERBS[name].summary for name in CORE_VERBS}, max(map(len, CORE_VERBS)))
     return "\n".join(

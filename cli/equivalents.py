@@ -16,6 +16,8 @@ MIGRATE = "`rmctl migrate JOB` moves a job to another node"
 SHELL = "`rmctl exec -it JOB -- sh` opens a shell in a job, and `rmctl run -it -- sh` starts a job for one"
 TUNNEL = "`rmctl port-forward JOB PORT` forwards a local port to a job"
 VERSION = "`rmctl version` and `rmctl server status` describe the server"
+SECRET = "`rmctl secret set NAME KEY <FILE` stores a secret"  # noqa: S105 (a hint, not a password)
+VARIABLES = f"change a job's `env` with `rmctl edit bundle/NAME`; {SECRET}"
 
 VERBS: dict[str, str] = {
     **dict.fromkeys(("state", "stat", "show", "info", "health"), RESOURCES),
@@ -27,6 +29,9 @@ VERBS: dict[str, str] = {
     "rollout": "`rmctl restart bundle/NAME` starts a rollout, `rmctl wait bundle/NAME` waits for it, `rmctl undo"
     " bundle/NAME` reverts it",
     **dict.fromkeys(("rollback", "revert"), "`rmctl undo KIND/NAME` reverts to a previous spec"),
+    "releases": "`rmctl history KIND/NAME` lists a resource's previous specs",
+    "create secret": SECRET,
+    **dict.fromkeys(("config:set", "config:unset", "set env"), VARIABLES),
     "autoscale": "a job has a fixed number of replicas (`count`); a pool's elastic tiers scale its nodes",
     "taint": "set `taints` with `rmctl edit node/NAME`",
     **dict.fromkeys(("move", "relocate", "reschedule", "transfer", "live-migrate"), MIGRATE),
@@ -42,7 +47,7 @@ VERBS: dict[str, str] = {
     **dict.fromkeys(("log", "tail", "journal"), "`rmctl logs JOB` prints the output of a job"),
     **dict.fromkeys(("inspect", "cat"), "`rmctl describe KIND/NAME` shows the details of a resource"),
 }
-"""Hints by verb. They take precedence over spelling suggestions, which would mistake `state` for `start`."""
+"""Hints by first word or first two words. They precede spelling suggestions, which would take `state` for `start`."""
 
 COMMANDS = {
     "rollback": "undo",
@@ -51,6 +56,7 @@ COMMANDS = {
     "rollout status": "wait",
     "rollout restart": "restart",
     "rollout history": "history",
+    "releases": "history",
 }
 """Commands whose equivalent takes the same resource, so that the hint can be pasted."""
 
@@ -59,6 +65,7 @@ KINDS: dict[str, str] = {
     **dict.fromkeys(("service", "services", "svc", "unit", "units", "app", "apps", "alloc", "allocs"), JOBS),
     **dict.fromkeys(("deployment", "deployments", "deploy", "statefulset", "statefulsets", "sts"), BUNDLES),
     **dict.fromkeys(("replicaset", "replicasets", "rs"), BUNDLES),
+    **dict.fromkeys(("cronjob", "cronjobs", "cj"), f"a cron job is a job with a `schedule`; {JOBS}"),
     **dict.fromkeys(("daemonset", "daemonsets", "ds"), SERVICES),
     **dict.fromkeys(("machine", "machines", "host", "hosts", "servers", "agent", "agents"), NODES),
     **dict.fromkeys(("project", "projects", "namespace", "namespaces", "ns"), PROJECTS),
@@ -74,6 +81,8 @@ EXTRA_ARGUMENT = "ARGUMENT"
 """The hint key for an unexpected extra argument."""
 MISSING = "MISSING"
 """The hint key for a missing required argument."""
+INVALID_ARGUMENT = "INVALID"
+"""The hint key for an argument of the wrong type."""
 OPTIONS: dict[str, dict[str, str]] = {
     "rmctl run": {
         "--rm": "the command is deleted after --keep; use --keep 0 to delete it immediately",
@@ -82,12 +91,13 @@ OPTIONS: dict[str, dict[str, str]] = {
     },
     "rmctl port-forward": {"--address": "local ports are always bound to 127.0.0.1"},
     "rmctl logs": {
+        **dict.fromkeys(("-u", "--unit", EXTRA_ARGUMENT), "use `rmctl logs BUNDLE` or `rmctl logs BUNDLE/JOB`"),
         "--since-time": SINCE,
         "-p": "--previous prints the previous attempt",
         "--all-pods": "--all-members merges the output of every member",
     },
     "rmctl apply": {"-w": "--wait waits until the resources are ready", "-k": "rmctl does not support kustomize"},
-    "rmctl scale": {MISSING: "use `rmctl scale BUNDLE/JOB N`"},
+    "rmctl scale": dict.fromkeys((MISSING, INVALID_ARGUMENT, EXTRA_ARGUMENT), "use `rmctl scale BUNDLE/JOB N`"),
     "rmctl config": {
         "get-contexts": "`rmctl config contexts` lists the contexts",
         "use-context": "`rmctl config use NAME` selects a context",

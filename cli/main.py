@@ -180,8 +180,8 @@ def _unknown_verb(session: Session, verb: str, args: list[str]) -> Exception:
 
     if words := equivalents.translate([verb, *args]):
         return UsageError(f'unknown verb "{verb}"', hint=f"use `{session.command(*words)}`")
-    if verb in equivalents.VERBS:
-        return UsageError(f'unknown verb "{verb}"', hint=equivalents.VERBS[verb])
+    if hint := equivalents.VERBS.get(" ".join([verb, *args[:1]])) or equivalents.VERBS.get(verb):
+        return UsageError(f'unknown verb "{verb}"', hint=hint)
     return UsageError(f'unknown verb "{verb}"{did_you_mean(closest(verb, VERBS))}', hint="rmctl help all")
 
 

@@ -120,10 +120,12 @@ def _usage(error: typer.TyperException, name: str, with_file_flag: str) -> Usage
 
 def _hint(path: str, message: str) -> str:
     """Suggest the rmctl equivalent of another tool's option, verb or argument, or else the command's help."""
-    from rmctl.cli.equivalents import EXTRA_ARGUMENT, MISSING, OPTIONS
+    from rmctl.cli.equivalents import EXTRA_ARGUMENT, INVALID_ARGUMENT, MISSING, OPTIONS
 
     unknown = re.match(r"No such (?:option|command):? '?([-\w]+)", message)
     word = EXTRA_ARGUMENT if "unexpected extra argument" in message else unknown[1] if unknown else None
     if message.startswith("Missing argument"):
         word = MISSING
+    elif re.match(r"Invalid value for '\w", message):
+        word = INVALID_ARGUMENT
     return OPTIONS.get(path, {}).get(word or "", f"{path} --help")

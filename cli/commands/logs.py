@@ -39,7 +39,7 @@ def logs(
     context: typer.Context,
     job: Annotated[
         str | None,
-        typer.Argument(metavar="[JOB]", help="BUNDLE/ROLE/JOB, BUNDLE/JOB, BUNDLE if it has one job, or route/NAME"),
+        typer.Argument(metavar="[JOB]", help="BUNDLE/ROLE/JOB, BUNDLE/JOB, BUNDLE for all of its jobs, or route/NAME"),
     ] = None,
     selector: Annotated[
         str | None,
@@ -110,14 +110,15 @@ def logs(
         for_jobs = {"--attempt": attempt is not None, "--previous": previous, "--role": role is not None, **conflicts}
         _reject_with(str(route), True, {**for_jobs, "--all-members": all_members, "--until": until is not None})
         return print_requests(session, route, query, tail, follow=follow)
-    if any(timed.values()):
-        period = _period(session, since, until)
-        request = TimedRequest(query, tail, period, follow, timestamps, shows_job=all_members or job is None)
-        return print_timed(session, _job_lister(session, job, selector or "", role, all_members=all_members), request)
-    if job is None:
+    period = _period(session, since, until)
+    key = None
+    if job is not None and not all_members:
+        key = _find_only_job(session, job, role) if task is None and not failed else find_job(session, job, role)
+    if any(timed.values()) or (job is not None and key is None):
+        request = TimedRequest(query, tail, period, follow, timestamps, shows_job=key is None)
+        return print_timed(session, _job_lister(session, key or job, selector or "", role), request)
+    if key is None:
         return _print_selected(session, selector or "", role, query, tail, follow=follow)
-    merge = session.command("logs", job, "--all-members", *(("--role", role) if role else ()), "-f" if follow else "")
-    key = find_job(session, job, role, hint=f"`{merge}` prints the output of all of them")
     if failed:
         return _print_failed_tasks(session, key, query, tail)
     return _print_job(session, key, query, tail, write_log, follow=follow)
@@ -129,15 +130,15 @@ def _reject_with(flag: str, is_set: bool, others: Mapping[str, bool]) -> None:
 
 
 def _job_lister(
-    session: Session, word: str | None, selector: str, role: str | None, *, all_members: bool
+    session: Session, job: JobKey | str | None, selector: str, role: str | None
 ) -> Callable[[], Mapping[str, JobKey]]:
-    """Return a function that lists the selected jobs by a unique key. Only the members of an entry can change."""
-    if word is None:
+    """Return a function that lists the selected jobs by a unique key. A string selects members, which can change."""
+    if job is None:
         keys = [key for key in select_jobs(session, selector) if role in (None, key.role)]
-    elif not all_members:
-        keys = [find_job(session, word, role)]
+    elif isinstance(job, JobKey):
+        keys = [job]
     else:
-        entry = JobKey(*parse_job_reference(word, role))
+        entry = JobKey(*parse_job_reference(job, role))
         if not _list_members(session, entry):
             _check_bundle(session, entry.bundle, [spec(item) for item in fetch_all(session, JOB).items])
             named = f' named "{entry.job}"' if entry.job else ""
@@ -285,25 +286,34 @@ def _whole_lines(text: str, *, truncated: bool) -> list[str]:
     return lines[1:] if truncated and len(lines) > 1 else lines
 
 
-def find_job(session: Session, word: str, role: str | None, *, hint: str = "") -> JobKey:
-    """Resolve a job reference, or the name of a bundle with one job. Raises UsageError with `hint` if it has more."""
+def find_job(session: Session, word: str, role: str | None) -> JobKey:
+    """Resolve a job reference, or the name of a bundle with one job. Raises UsageError if it has more."""
+    keys = _resolve_jobs(session, word, role)
+    if len(keys) > 1:
+        names = ", ".join(key.display_name for key in keys)
+        raise UsageError(f"{keys[0].bundle} has {len(keys)} jobs; choose one of {names}")
+    return keys[0]
+
+
+def _find_only_job(session: Session, word: str, role: str | None) -> JobKey | None:
+    """Like `find_job`, but return None for a bundle with several jobs."""
+    first, *others = _resolve_jobs(session, word, role)
+    return None if others else first
+
+
+def _resolve_jobs(session: Session, word: str, role: str | None) -> list[JobKey]:
     key = JobKey(*parse_job_reference(word, role))
     if key.job:
-        return key
+        return [key]
     jobs = [spec(item) for item in fetch_all(session, JOB).items]
     if not any(job.get("bundle") == key.bundle for job in jobs):
         _check_bundle(session, key.bundle, jobs)
     names = sorted(
         str(job.get("jobName")) for job in jobs if (job.get("bundle"), job.get("role")) == (key.bundle, key.role)
     )
-    if len(names) == 1:
-        return key._replace(job=names[0])
     if not names:
         raise ApiStatusError(404, "NotFound", f'bundle "{key.bundle}": no {key.role} jobs found')
-    raise UsageError(
-        f"{key.bundle} has {len(names)} jobs; choose one of {', '.join(f'{key.bundle}/{key.role}/{n}' for n in names)}",
-        hint=hint,
-    )
+    return [key._replace(job=name) for name in names]
 
 
 def _check_bundle(session: Session, name: str, jobs: list[Document]) -> None:

@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.fetching import fetch, find_job
+from rmctl.cli.client.fetching import exists, fetch, find_job, find_jobs
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.job_settings import copy_settings
 from rmctl.cli.client.one_offs import await_end, delete, follow_jobs, job_of, owns, submit
@@ -203,8 +203,10 @@ def run(
         return 0
     try:
         _await_start(session, bundle, timeout_seconds)
-    except (KeyboardInterrupt, Stalled, TimedOut):
+    except (KeyboardInterrupt, Stalled, TimedOut) as error:
         _cancel(session, one_off, bundle)
+        if isinstance(error, CliError) and command and not like:
+            error.hint = _suggest_exec(session, command)
         raise
 
     def follow() -> int:
@@ -265,6 +267,18 @@ def _warn_of_directives(one_off: OneOff) -> None:
                     if re.search(rb"^#SBATCH", file.read(MAX_SCRIPT_HEADER_BYTES), re.MULTILINE):
                         advice = f"submit it with {quoted('sbatch', str(path))}"
                         warn(f"the #SBATCH lines of {word} are ignored, and no SLURM_* variables are set; {advice}")
+
+
+def _suggest_exec(session: Session, command: Sequence[str]) -> str:
+    """Return a hint if the program that could not start is named like a job, as in `docker compose run web env`."""
+    word, *rest = command
+    with suppress(CliError):
+        job, *others = find_jobs(session, [word], manual=True)
+        if exists(session, job):
+            words = (str(job) if others else word, "--", *(rest or ["COMMAND"]))
+            inside, beside = session.command("exec", *words), session.command("run", "--like", *words)
+            return f"`{inside}` runs a command in that job, and `{beside}` in a new job with its settings"
+    return ""
 
 
 def _parse_secret_variable(assignment: str) -> tuple[str, Document]:

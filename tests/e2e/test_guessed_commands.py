@@ -33,7 +33,7 @@ GUESSES = (
     ("get projects", 2, "`rmctl get resources -A`"),
     ("rollback site", 2, "`rmctl undo site`"),
     ("rollout status site", 2, "`rmctl wait site`"),
-    ("logs site", 2, "`rmctl logs site --all-members`"),
+    ("logs site", 0, "job/site/primary/web-2"),
     ("describe hello", 0, "bundle/hello"),
     ("apply site.yaml", 2, "`rmctl apply -f site.yaml`"),
     ("config get-contexts", 2, "`rmctl config contexts`"),
@@ -55,6 +55,10 @@ def test_a_guess_works_or_names_the_exact_command(tmp_path):
         fleet.server()
         fleet.agent("box", "--cpu", "4")
         assert fleet.rmctl("apply", "-f", str(manifest), "--wait").code == 0
+        as_in_compose = fleet.rmctl("run", "site/web", "--", "env")  # it fails once every node has rejected it
+        assert as_in_compose.code == 8
+        assert "`rmctl exec site/web -- env`" in as_in_compose.err
+        assert "`rmctl run --like site/web -- env`" in as_in_compose.err
         fleet.agent("empty", "--cpu", "0.001")
         results = [(guess, fleet.rmctl(*guess.split()), code, text) for guess, code, text in GUESSES]
         until(lambda: fleet.rmctl("get", "site").out, lambda row: "2 still running after `rmctl stop`" in row)

@@ -142,7 +142,9 @@ def test_top_level_help_prints_the_overview(capsys: pytest.CaptureFixture[str]) 
 
 def test_the_help_fits_one_screen_and_help_all_has_the_rest(capsys: pytest.CaptureFixture[str]) -> None:
     lines = overview().splitlines()
-    assert (len(lines) < 24, max(map(len, lines)) <= 80) == (True, True)
+    assert len(lines) <= 28
+    assert max(map(len, lines)) <= 80
+    assert {"server", "apply", "get", "describe", "drain"} <= {line.split()[0] for line in lines if line}
     assert main(["help", "all"]) == 0
     listed = {line.split("  ")[1] for line in capsys.readouterr().out.splitlines() if line.startswith("  ")}
     assert listed == {*VERBS, *SHORTCUTS} - {"complete"}
@@ -166,6 +168,18 @@ def test_the_help_verb_matches_the_help_flag(args: str, same: str, capsys: pytes
         ("ssh hello/web", equivalents.SHELL),
         ("secret get api", "secret values cannot be read back; `rmctl secret list` shows keys and digests"),
         ("secret set api token x", equivalents.OPTIONS["rmctl secret set"][equivalents.EXTRA_ARGUMENT]),
+        ("create secret generic db --from-literal=password=x", equivalents.SECRET),
+        ("create deployment web", equivalents.APPLY),
+        ("config:set DEBUG=1", equivalents.VARIABLES),
+        ("config:unset DEBUG", equivalents.VARIABLES),
+        ("releases shop", "use `rmctl history shop`"),
+        ("releases", "`rmctl history KIND/NAME` lists a resource's previous specs"),
+        ("get cronjobs", "a cron job is a job with a `schedule`; use `rmctl get jobs` to list jobs"),
+        ("scale shop web=3", "use `rmctl scale BUNDLE/JOB N`"),
+        ("scale shop web 3", "use `rmctl scale BUNDLE/JOB N`"),
+        ("scale shop/web 3 4", "use `rmctl scale BUNDLE/JOB N`"),
+        ("logs -u shop", "use `rmctl logs BUNDLE` or `rmctl logs BUNDLE/JOB`"),
+        ("logs shop web", "use `rmctl logs BUNDLE` or `rmctl logs BUNDLE/JOB`"),
         ("secret frob", "rmctl secret --help"),
         ("get jobs --frob", "rmctl get --help"),
         ("rollout status deployment/web -w", "use `rmctl wait bundle/web`"),

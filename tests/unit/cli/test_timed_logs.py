@@ -24,7 +24,10 @@ def stamped(*seconds: int) -> Response:
 def shop(api: FakeApi) -> FakeApi:
     """The entry `web` has two members. `web-9` is another entry."""
     members = {"web": 1, "web-2": 2, "web-9": 1}
-    jobs = [{"metadata": {"uid": name}, "spec": {"jobName": name, "member": n}} for name, n in members.items()]
+    replica = {"bundle": "shop", "role": "primary"}
+    jobs = [
+        {"metadata": {"uid": name}, "spec": {**replica, "jobName": name, "member": n}} for name, n in members.items()
+    ]
     api.on("GET jobs", Response({"items": jobs}))
     for name, seconds in (("web", (1, 4, 6)), ("web-2", (2, 3, 7)), ("web-9", (5,))):
         api.on(f"GET jobs/shop.primary.{name}/log", stamped(*seconds))
@@ -47,6 +50,18 @@ def test_members_are_merged_by_time(rmctl: Rmctl, args: str, seconds: str) -> No
     jobs = dict.fromkeys("146", "web") | dict.fromkeys("237", "web-2") | {"5": "web-9"}
     lines = "".join(f"[shop/primary/{jobs[second]}] at {second}\n" for second in seconds)
     assert rmctl("logs", "--all-members", *args.split()) == CliResult(0, lines, "")
+
+
+@pytest.mark.parametrize("args", ["shop", "bundle/shop -f", "shop --timestamps"])
+@pytest.mark.usefixtures("shop")
+def test_a_bundle_with_several_jobs_shows_all_of_them(rmctl: Rmctl, args: str) -> None:
+    assert rmctl("logs", *args.split()) == CliResult(0, rmctl("logs", "--all-members", *args.split()).out, "")
+
+
+@pytest.mark.parametrize("option", ["--failed", "--task=1"])
+@pytest.mark.usefixtures("shop")
+def test_tasks_are_selected_from_a_single_job(rmctl: Rmctl, option: str) -> None:
+    assert "shop has 3 jobs; choose one of" in rmctl("logs", "shop", option).err
 
 
 def test_missing_and_coarse_times_are_reported_and_no_text_is_lost(shop: FakeApi, rmctl: Rmctl) -> None:
