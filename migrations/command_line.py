@@ -1,4 +1,7 @@
-"""Runs an `alembic` command on the server's store. Only `upgrade` gets a connection that can write."""
+"""Runs an `alembic` command on the server's store.
+
+Only `upgrade` gets a connection that can write.
+"""
 
 # psycopg is optional, so the PostgreSQL modules are imported on demand.
 # ruff: noqa: PLC0415
@@ -64,7 +67,6 @@ class CommandSchema(Schema):
 
 def run_command() -> None:
     """Run the current command, or exit 1 with a one-line error."""
-    server_log.configure("text")
     try:
         _run(CommandSchema(Path(context.script.dir).resolve()))
     except Owned as error:
@@ -148,6 +150,7 @@ def _read_only(location: Location) -> Iterator[tuple[Connection, str]]:
 def _upgrade_sqlite(path: Path, schema: Schema) -> None:
     if path.name != DATABASE:
         raise Refused(f"{path}: only the {DATABASE} of a data directory can be upgraded; use `rmctl restore` first")
+    server_log.configure("text")  # the backup's path is logged
     engine, lock = open_database(path.parent, Threads(), schema)
     engine.dispose()
     lock.release()

@@ -42,6 +42,7 @@ def test_every_definition_is_used_by_the_source() -> None:
     used = {f"{verb.module}.{verb.attribute}" for verb in VERBS.values()}
     used.update(f"{presenter.__module__}.{presenter.__name__}" for presenter in PRESENTERS.values())
     used.update(attribute for template in templates for attribute in re.findall(r"\.\w+", template))
+    used.update(references((ROOT / "migrations" / "command_line.py").read_text(encoding="utf-8")))
     defined: dict[str, str] = {}
     for path in modules(*PACKAGES):
         code = COMMENT.sub("", LONG_STRING.sub(interpolations, path.read_text(encoding="utf-8")))
