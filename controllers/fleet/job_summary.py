@@ -43,6 +43,7 @@ class JobSummary(NamedTuple):
     peers: dict[str, str]
     ready_at: float | None
     kept: bool
+    cutover_at: float | None
     hold_until: float | None
     data_node: str | None
     shares_replica: bool

@@ -10,7 +10,7 @@ it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.messages import despite_protection
@@ -28,7 +28,7 @@ from rmctl.resources import conditions, reasons
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.kinds.drain import Drain, DrainSpec
 from rmctl.resources.kinds.job import DisruptionCause, Job, Permit
 from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.job_protection import Protection, protection_of
@@ -316,17 +316,19 @@ def _permit_holders(job: Job, others: Sequence[Job]) -> tuple[list[Job], list[Jo
     return other_replica, [holder for holder in holders if is_same_group(job, holder)]
 
 
-def move_request(
-    job: Job, siblings: Sequence[Job], *, forced: bool, chosen: Callable[[Job], Strategy | None] = lambda _: None
-) -> Request:
+def move_request(job: Job, siblings: Sequence[Job], *, forced: bool, drain: DrainSpec | None = None) -> Request:
     """Build the disruption request for a move. It counts as overlapping only if every co-located job's move overlaps.
 
-    `chosen` returns the drain's strategy for a job that has not started moving.
+    A job that has not started moving will use the strategy of `drain`, unless it is on a private network.
     """
 
     def strategy(member: Job) -> Strategy:
         move = member.status.move
-        return (chosen(member) or member.spec.migration_strategy) if move is None or move.is_finished else move.strategy
+        if move is not None and not move.is_finished:
+            return move.strategy
+        if drain is None or member.spec.network is not None:
+            return member.spec.migration_strategy
+        return drain.strategy_of(job_display_name(member.name)) or member.spec.migration_strategy
 
     overlap = "stopThenStart" not in map(strategy, (job, *co_located(job, siblings)))
     return Request("move", overlap=overlap, forced=forced)

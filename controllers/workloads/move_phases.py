@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from rmctl.resources.kinds.job import Move, MovePhase
+from rmctl.resources.kinds.job import JobStatus, Move, MovePhase
 from rmctl.resources.kinds.migration import MigrationStatus, Strategy
 from rmctl.resources.records.messages import NOT_READY
 
@@ -27,6 +27,8 @@ REQUIRED_TARGET_STATE: dict[Strategy, TargetState] = {
 """The state that the target must reach before the source may stop."""
 _PROGRESS: tuple[TargetState, ...] = ("none", "ordered", "prepared", "runs", "ready", "offers", "applied")
 MoveCommand = Literal["prepare", "begin", "start", "pause", "apply", "resume", "stop source", "stop target"]
+MIN_HANDOVER_GRACE_SECONDS = 5.0
+"""Allows for the old instance's next checkpoint and the new one's next probe."""
 
 
 class MoveState(NamedTuple):
@@ -58,6 +60,13 @@ def is_committed(strategy: str, phase: str) -> bool:
 def is_irreversible(move: Move | MigrationStatus) -> bool:
     """Return True if it is too late to request an abort of an unfinished move."""
     return move.position_stored or is_committed(move.strategy or "", move.phase)
+
+
+def handover_grace_ends_at(status: JobStatus, failover_seconds: float | None) -> float | None:
+    """Return the time until which a handover may leave its job unready without causing a switch of replicas."""
+    if status.cutover_at is None:
+        return None
+    return status.cutover_at + max(MIN_HANDOVER_GRACE_SECONDS, failover_seconds or 0.0)
 
 
 def next_phase(strategy: Strategy, phase: MovePhase, state: MoveState) -> tuple[MovePhase, str]:

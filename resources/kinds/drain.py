@@ -88,6 +88,9 @@ class DrainSpec(Spec):
             if document.get(field) is True:
                 yield BrokenRule(field, "must be false in a drain with targets")
 
+    def strategy_of(self, job: str) -> Strategy | None:
+        return self.strategies.get(job, self.strategy)
+
     def target_of(self, job: Ref) -> str | None:
         return next((each.node for each in self.targets or () if job_ref(each.job, each.project) == job), None)
 

@@ -929,6 +929,14 @@ class JobStatus(Status):
         return max(self.run_generation, self.restored_generation)
 
     @property
+    def cutover_at(self) -> float | None:
+        """When a handover from or to the running instance began to pause the output."""
+        move = self.move
+        if move is None or self.phase != "running" or self.instance_id not in (move.source, move.target):
+            return None
+        return next((step.started_at for step in move.steps if step.name == "cutover"), None)
+
+    @property
     def next_attempt(self) -> int:
         return max(self.attempt, self.issued) + 1
 

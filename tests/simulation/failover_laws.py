@@ -142,6 +142,34 @@ class FailoverLaws(Laws):
             self.world.fail(f"{prefix} without that cause")
         if new.reason == "Planned":
             self._check_protection(prefix, self._jobs(bundle, old.role))
+            self._check_stop_is_needed(prefix, self._jobs(bundle, old.role))
+        down = [entry for entry in self._vital(bundle) if self._is_down(bundle, old.role, entry)]
+        is_handover = all(any(map(self._is_handing_over, self._jobs(bundle, old.role, entry))) for entry in down)
+        if new.reason in ("NotReady", "Exited") and down and is_handover:
+            self.world.fail(f"{prefix} because of a handover that has only just begun")
+
+    def _check_stop_is_needed(self, prefix: str, demoted: list[Job]) -> None:
+        """Unless it is forced, a move that starts the new instance first keeps the users on their replica."""
+        asking = [job for job in demoted if job.status.deferred and job.status.deferred.reason == "Active"]
+        if asking and all(self._moves_without_a_gap(job, demoted) for job in asking):
+            self.world.fail(f"{prefix}, although the move would keep the replica serving")
+
+    def _moves_without_a_gap(self, job: Job, replica: list[Job]) -> bool:
+        """The simulated drains leave the strategy to the job. A volume moves only while its users are stopped."""
+        if job.status.deferred is None or job.status.deferred.cause != "move" or not job.spec.active:
+            return False
+        if job.spec.volumes or self.world.watcher.disruptions.is_forced(job):
+            return False
+        group = [job, *(other for other in replica if other.spec.job_name in job.spec.co_locate_with)]
+        strategies = {each.spec.migration_strategy for each in group}
+        return "stopThenStart" not in strategies | {each.status.move.strategy for each in group if each.status.move}
+
+    def _is_handing_over(self, job: Job) -> bool:
+        move = job.status.move
+        if move is None or move.phase != "cutover" or self.world.scheduler.now > move.steps[-1].started_at + 1:
+            return False
+        source = self.world.find_process(move.source_node, move.source)
+        return source is not None and source.is_known_ready and not self._was_unheard(job)
 
     def _check_protection(self, prefix: str, demoted: list[Job]) -> None:
         """A planned switch is part of a voluntary disruption, so it waits for every protected job that it demotes."""

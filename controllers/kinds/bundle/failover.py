@@ -13,6 +13,7 @@ from typing import NamedTuple
 from rmctl.controllers.kinds.bundle.view import SCHEDULED_PHASES, BundleView, ready_of
 from rmctl.controllers.workloads.disruption import is_available, is_serving
 from rmctl.controllers.workloads.expansion import ExpectedJob
+from rmctl.controllers.workloads.move_phases import handover_grace_ends_at
 from rmctl.controllers.workloads.traffic_fields import is_service
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.endings import has_completed
@@ -213,7 +214,7 @@ class _Replicas:
 
     def _unfit_entries(self, role: str) -> Iterator[Gap]:
         for entry in sorted(self.vital):
-            ready = (job for job in self.jobs(role, entry) if is_serving(job) or _is_silent(job))
+            ready = (job for job in self.jobs(role, entry) if self._keeps_serving(job) or _is_silent(job))
             if all(self._is_overdue(job) or self._lacks_keepalived(job) for job in ready):
                 yield self._gap(role, entry)
 
@@ -226,8 +227,18 @@ class _Replicas:
             phases = SCHEDULED_PHASES if fields else (*SCHEDULED_PHASES, "backoff")
             is_new = any(job.status.phase == "pending" and not job.status.plans for job in jobs) or not jobs
             has_node = is_new or any(job.status.phase in phases for job in jobs)
-            if not has_node or (READY in fields and not any(map(is_serving, jobs))):
+            if not has_node or (READY in fields and not any(map(self._keeps_serving, jobs))):
                 yield self._gap(role, entry)._replace(has_node=has_node)
+
+    def _keeps_serving(self, job: Job) -> bool:
+        """A handover makes its job unready for a moment. A switch would discard the output that it is preserving."""
+        if is_serving(job):
+            return True
+        ends_at = handover_grace_ends_at(job.status, self.after_seconds)
+        if ends_at is None or self.now >= ends_at:
+            return False
+        self.checks.append(ends_at)
+        return True
 
     def _is_overdue(self, job: Job) -> bool:
         """The witnesses are the other replica's nodes."""

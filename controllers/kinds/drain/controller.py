@@ -354,6 +354,9 @@ def _refs_to_enqueue(drain: Drain, view: DrainView, status: DrainStatus) -> tupl
         for observed in view.jobs
         if observed.on_node and (observed.ref.project, jobs.name_of(observed)) in ending
     ]
+    if status.force and not drain.status.force:  # an active replica now has to switch, even in the middle of a move
+        moving = (observed.job for observed in view.jobs if observed.job and observed.active_migration)
+        job_refs += [job.ref for job in moving if job.spec.failover_seconds is not None]
     is_new_phase = status.phase != drain.status.phase or drain.status.started is None
     node = (Ref("node", drain.spec.node),) if is_new_phase or status.phase == "terminating" else ()
     return (*node, *job_refs, *(reservation.ref for reservation in view.reservations if is_new_phase))

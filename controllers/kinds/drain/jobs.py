@@ -193,7 +193,7 @@ def migration_for(drain: Drain, observed: ObservedJob) -> Apply:
     candidates = (
         hashlib.sha256(f"{drain.uid} {job.uid} {n}".encode()).hexdigest()[:8] for n in range(1, len(names) + 2)
     )
-    strategy = spec.strategies.get(name, spec.strategy)
+    strategy = spec.strategy_of(name)
     forced = {"force": True} if spec.force or drain.status.force else {}
     target = {"targetNodeId": node} if (node := spec.target_of(job.ref)) else {}
     reason = str(drain.ref)  # the job's project can read this, and the drain's own reason may concern other projects

@@ -23,7 +23,6 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainSpec, ObstacleReason
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, job_display_name
@@ -65,12 +64,6 @@ class DrainContext:
         """The time at which the pool's next disruption window opens, or None if the drain does not have to wait."""
         return None if self.forced or self.pool is None else next_opening(self.pool.spec.disruption.windows, self.now)
 
-    def strategy_for(self, job: Job) -> Strategy | None:
-        """Return the strategy that replaces the job's own. A job on a private network always stops before it moves."""
-        if job.spec.network is not None:
-            return None
-        return self.spec.strategies.get(job_display_name(job.name), self.spec.strategy)
-
 
 def find_obstacles(jobs: Sequence[ObservedJob], terms: DrainContext) -> dict[Ref, Obstacle]:
     """Return each blocked job's obstacle. Co-located jobs move together, so one job's obstacle blocks the others."""
@@ -103,7 +96,7 @@ def check_disruption(observed: ObservedJob, job: Job, terms: DrainContext) -> Pr
     move = observed.active_migration
     if job.spec.active:
         forced = terms.forced or (move is not None and move.spec.force)
-        request = disruption.move_request(job, observed.siblings, forced=forced, chosen=terms.strategy_for)
+        request = disruption.move_request(job, observed.siblings, forced=forced, drain=terms.spec)
     else:
         request = Request("stoppedJob", forced=terms.forced)
     return disruption.may_disrupt(job, observed.siblings, request, observed.budget)

@@ -1,6 +1,7 @@
 """Asks the bundle to switch to its standby before a drain or a volume operation takes the active job away.
 
 The request is a deferral with the reason `Active`, the same that an update or a migration records when its turn comes.
+A move with `overlap` or `handover` keeps the replica serving, so it needs a switch only if the drain is forced.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from rmctl.controllers.workloads.disruption import Request, Wait
 from rmctl.controllers.workloads.maintenance_windows import next_opening
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import DisruptionCause, Job
+from rmctl.resources.values import changed
 
 
 def request_switch(builder: DecisionBuilder) -> DecisionBuilder:
@@ -57,7 +59,10 @@ def _find_wait(builder: DecisionBuilder, drain: Drain) -> Wait | None:
         return None
     if _should_await_turn(builder):
         return None
-    verdict = disruption.may_disrupt(job, staying, Request("move", switch_only=True), view.budget)
+    request = Request("move")  # after `rmctl stop`, no new instance takes over
+    if job.spec.active:
+        request = disruption.move_request(job, view.sibling_jobs, forced=False, drain=drain.spec)
+    verdict = disruption.may_disrupt(job, staying, changed(request, switch_only=True), view.budget)
     return verdict if isinstance(verdict, Wait) and verdict.reason == "Active" else None
 
 

@@ -123,7 +123,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     move = builder.status.move
     if move is None or move.is_finished:  # an update's move has no migration to enqueue the job for cleanup
         closes_at = move.steps[-1].started_at + CLOSE_SECONDS if move is not None and move.is_replacement else None
-        return builder.requeue_at(next_after(builder.now, [closes_at]))
+        return builder.requeue_at(next_after(builder.now, [closes_at, _retained_until(builder)]))
     destination = f" to {move.target_node}" if move.target_node else ""
     detail = f": {move.reason}" if move.reason else ""
     reason: Reason = "Interrupted" if move.source_node in builder.view.interrupted else "Migrating"
@@ -458,6 +458,8 @@ def _is_settled(builder: DecisionBuilder, move: Move) -> bool:
     names = {move.migration, *move.refused}
     if any(migration.name in names and not migration.status.is_finished for migration in builder.view.migrations):
         return False
+    if _retained_until(builder) is not None:
+        return False
     if move.phase == "done":
         target = _target_state(builder, move)
         return _is_over(builder, move.source) and target in ("ready", "offers", "applied", "over")
@@ -466,6 +468,15 @@ def _is_settled(builder: DecisionBuilder, move: Move) -> bool:
     resume = builder.view.effects.get(f"resume/{move.number}")
     resumed = f"pause/{move.number}" not in builder.view.effects or (resume is not None and resume.final)
     return resumed and (move.target is None or _is_over(builder, move.target))
+
+
+def _retained_until(builder: DecisionBuilder) -> float | None:
+    """Return until when a completed handover stays in the status, to tell the bundle why the job is not ready yet."""
+    move = builder.status.move
+    if move is None or move.phase != "done" or permits.is_ready(builder):
+        return None
+    ends_at = move_phases.handover_grace_ends_at(builder.status, builder.job.spec.failover_seconds)
+    return next_after(builder.now, [ends_at])
 
 
 def _is_over(builder: DecisionBuilder, instance: str) -> bool:
