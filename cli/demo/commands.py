@@ -102,12 +102,18 @@ def demo(
     ] = False,
     data: Annotated[Path | None, typer.Option(metavar="DIR", help="demo data directory [default: .demo]")] = None,
     cloud: Annotated[bool, typer.Option("--cloud", help="run the elastic pool demo instead")] = False,
+    channel: Annotated[bool, typer.Option("--channel", help="run the live channel demo instead")] = False,
 ) -> int:
     """Start a server, three nodes and the examples on this machine, then print events until Ctrl-C.
 
-    With --cloud, start a server and a mock EC2 service whose instances are local agent processes.
+    With --cloud, start a server and a mock EC2 service whose instances are local agent processes. With --channel, run
+    a live channel with hot spares on that service, and its backup replica on a mock OCI service.
     """
-    if cloud:
+    if cloud and channel:
+        raise UsageError("--cloud and --channel are different demos; choose one")
+    if channel:
+        from rmctl.cli.demo.channel import run
+    elif cloud:
         from rmctl.cli.demo.cloud import run
     else:
         from rmctl.cli.demo.run import run

@@ -80,7 +80,7 @@ def clear(directory: Path) -> None:
             raise BadEnvironment(f"--data {directory}: {error.strerror}; choose another directory") from None
         return
     demo_files = {"lock", "state.db", "agents", "rmctl.sock", "agents.sock", "http-token", "tls", "runners"}
-    demo_files |= {"server.toml", "aws-credentials"}
+    demo_files |= {"server.toml", "aws-credentials", "oci-config", "oci-key.pem"}
     if any(directory.iterdir()) and not (directory / "lock").exists():
         raise CliError(f"{directory} is not a demo directory; choose another one with --data")
     for agent in directory.glob("agents/*"):

@@ -7,6 +7,8 @@
 #   ffmpeg -re -f lavfi -i testsrc -c:v libx264 -g 25 -f mpegts 'udp://127.0.0.1:5000?pkt_size=1316' &
 #   ffplay https://tv.example.com/live.m3u8
 #   rmctl switch news --to backup
+#
+# cloud/ shows the fleet for such a channel: tiers, hot spares and a backup in another cloud.
 apiVersion: rmctl/v1
 kind: address
 metadata:

@@ -11,6 +11,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from rmctl.cli.demo.workspace import PORTS
+from rmctl.cli.manifests.documents import load
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import parse
@@ -18,7 +19,7 @@ from tests.architecture.tree import ROOT, relative_path
 
 DIRECTORY = ROOT / "examples"
 EXAMPLES = sorted([*DIRECTORY.glob("*.yaml"), DIRECTORY / "bundle.json"])
-CLOUD = sorted(DIRECTORY.glob("11-cloud/*.yaml"))
+CLOUD = sorted([*DIRECTORY.glob("11-cloud/*.yaml"), *DIRECTORY.glob("15-live-channel/cloud/*.yaml")])
 WITH_EXPECTATION = sorted(set(DIRECTORY.rglob("*.yaml")) - {*CLOUD, DIRECTORY / "12-compose" / "compose.yaml"})
 DATA = ROOT / "tests" / "data"
 EXPECTATION = re.compile(r"[A-Z]\w*(=(True|False|Unknown))?(/[A-Z]\w*)?")
@@ -35,7 +36,7 @@ def bundles() -> dict[str, BundleSpec]:
 
 @pytest.mark.parametrize("path", [*EXAMPLES, *CLOUD, DATA / "seed-fleet.yaml"], ids=relative_path)
 def test_every_document_is_valid(path: Path) -> None:
-    for document in documents(path):
+    for document in (manifest.document for manifest in load([str(path)])):
         assert document["apiVersion"] == "rmctl/v1"
         parse(BY_NAME[document["kind"]].spec, document["spec"])
 

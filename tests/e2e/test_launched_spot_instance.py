@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.agent.notices import ENDPOINT_VARIABLE
-from rmctl.cli.demo.ec2 import read_user_data
+from rmctl.cli.demo.instances import read_user_data
 from tests.e2e.test_elastic_pools import get
 from tests.support.cloud_servers import launches
 from tests.support.first_boot import Instance

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.cli.demo.ec2 import read_user_data
+from rmctl.cli.demo.instances import read_user_data
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_sites import Ec2
 from tests.support.elastic_fleet import SMALL, a_tier

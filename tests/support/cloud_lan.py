@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from rmctl.cli.demo.ec2 import read_user_data
+from rmctl.cli.demo.instances import read_user_data
 from rmctl.controllers.runtime.environment import Threads
 from tests.support.cloud_servers import aws_settings
 from tests.support.cloud_sites import Ec2, served

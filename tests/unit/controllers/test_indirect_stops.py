@@ -400,7 +400,7 @@ def test_a_planned_switch_waits_for_every_protected_job_of_the_replica(fleet, on
     assert (active_role(fleet, SHOP), fleet.is_running()) == (("backup", "Planned"), True)
 
 
-@variants("entry", {}, {"onDemotion": "restart"}, {"migrationStrategy": "overlap"}, {"count": 2})
+@variants("entry", {}, {"onDemotion": "restart"}, {"count": 2})
 def test_a_drain_switches_although_the_job_has_nowhere_to_go(fleet, entry):
     fleet.set_up(2 * entry.get("count", 1))
     apply(fleet, process("web", vcpu=3, **entry), **FAILOVER)

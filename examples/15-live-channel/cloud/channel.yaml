@@ -1,0 +1,17 @@
+# A live channel on AWS, with a backup replica on OCI. Apply fleet.yaml first.
+apiVersion: rmctl/v1
+kind: bundle
+metadata:
+  name: news
+spec:
+  pool: live
+  resiliencePolicy: {pool: fallback, sameCloud: forbid}
+  failover: {afterSeconds: 10}        # generous, because all of the demo's nodes share one machine
+  jobs:
+    - jobName: encode
+      template: encoder
+      requirements: {requiredCapacity: 2, onRuntimeFailure: preferSpare}
+    - jobName: captions               # the reserved tier is full by now, so this job runs on a spot instance
+      command: [sleep, infinity]
+      after: {encode: ready}
+      requirements: {requiredCapacity: 1}
