@@ -1,4 +1,7 @@
-"""The cloud demo and concurrent demos; test_readme.py and test_wheel.py cover the main demo."""
+"""The cloud demo and concurrent demos.
+
+test_readme.py and test_wheel.py cover the main demo, and docs/live-channel.md the channel.
+"""
 
 from __future__ import annotations
 
@@ -47,3 +50,9 @@ def test_a_port_in_use_is_reported(tmp_path: Path) -> None:
         claim_workspace(tmp_path / "a", range(243, 244)),
     ):
         pass
+
+
+def test_two_demos_cannot_be_combined() -> None:
+    _, output, errors = run_once("--cloud", "--channel")
+    assert output == ""
+    assert "--cloud and --channel are different demos; choose one" in errors
