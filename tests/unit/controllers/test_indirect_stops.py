@@ -333,10 +333,11 @@ def test_a_volume_stops_no_job_whose_update_could_not_start(fleet, action, updat
 
 
 @pytest.mark.night
-def test_a_drain_that_moves_volumes_switches_first(fleet):
+@pytest.mark.parametrize("spec", [{}, {"strategy": "overlap"}])
+def test_a_drain_that_moves_volumes_switches_first(fleet, spec):
     fleet.set_up(3)
     shop(fleet, **FAILOVER)
-    drain(fleet, DB, moveVolumes=True)
+    drain(fleet, DB, moveVolumes=True, **spec)
     fleet.advance(10, step=2)
     assert (active_role(fleet, SHOP), fleet.get(PG).status.finished[0].phase) == (("backup", "Planned"), "done")
 
