@@ -15,6 +15,8 @@ MAX_DEPTH = 64
 
 _SCALARS = frozenset({str, int, float, bool, type(None)})
 """Checking for these first is several times faster than asking whether each is a Mapping."""
+_ARRAYS = (list, tuple)
+_CONTAINERS = (dict, list, tuple, Mapping)
 _encoder = json.JSONEncoder(
     sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False, check_circular=False
 )
@@ -63,9 +65,9 @@ def size(value: object) -> int:
 def depth(value: object) -> int:
     """Return the maximum nesting depth of objects and arrays."""
     max_depth, level = 0, [value]
-    while level := [item for item in level if type(item) not in _SCALARS and isinstance(item, Mapping | list | tuple)]:
+    while level := [item for item in level if type(item) not in _SCALARS and isinstance(item, _CONTAINERS)]:
         max_depth += 1
-        level = [inner for item in level for inner in (item.values() if isinstance(item, Mapping) else item)]
+        level = [inner for item in level if item for inner in (item if isinstance(item, _ARRAYS) else item.values())]
     return max_depth
 
 

@@ -9,6 +9,7 @@ from rmctl.resources.canonical_json import Document, canonical
 
 Path = tuple[str, ...]
 """A sequence of keys from the document root. Lists are atomic, so paths never descend into them."""
+_CONTAINERS = (dict, list)
 
 
 class FieldConflict(NamedTuple):
@@ -61,8 +62,10 @@ def same(left: object, right: object) -> bool:
 def without_nulls(value: Any) -> Any:
     """Recursively remove null object fields, which are equivalent to missing fields."""
     if isinstance(value, dict):
-        return {key: without_nulls(inner) for key, inner in value.items() if inner is not None}
-    return [without_nulls(inner) for inner in value] if isinstance(value, list) else value
+        return {key: without_nulls(inner) for key, inner in value.items() if inner is not None} if value else {}
+    if isinstance(value, list):
+        return [without_nulls(inner) if isinstance(inner, _CONTAINERS) else inner for inner in value]
+    return value
 
 
 def select_paths(document: Mapping[str, Any], paths: Iterable[Path]) -> Document:

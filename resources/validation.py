@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
+from rmctl.resources.bounded_validation import is_large, validate_bounded
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.text import join_path
 from rmctl.resources.errors import InvalidField
@@ -37,7 +38,6 @@ FIELD_PREFIX = re.compile(r"([a-z][A-Za-z0-9.\[\]]*): ")
 SCALARS = ("int", "str", "float", "bool")
 """The labels that pydantic uses for union members in error locations, which could be mistaken for field names."""
 MAX_ERRORS = 20
-SAMPLE_KEYS = 1000
 MAX_ECHOED_CHARACTERS = 256
 CLAIMED = "claimed"
 """The code of a field that is valid, but names something that belongs to another resource."""
@@ -96,31 +96,32 @@ def parse(model: type[M], document: object, *, path: str = "spec", by_name: bool
     """
     if not isinstance(document, dict):
         raise Invalid([FieldError(path, f"expected an object, got {describe_type(document)}")])
-    broken = model.broken_rules(document) if issubclass(model, Spec) else ()
-    rules = first_errors(
-        FieldError(f"{path}.{rule.field}", rule.message, code=rule.code, missing=rule.missing) for rule in broken
-    )
-    if len(document) > SAMPLE_KEYS:
-        _check_sample(model, document, path, by_name=by_name)
-    try:
-        parsed = model.model_validate(document, by_name=by_name)
-    except ValidationError as error:
-        raise Invalid(chain(_field_errors(model, document, error.errors(include_url=False), path), rules)) from None
-    if rules:
-        raise Invalid(rules)
+    rules = _broken_rules(model, document, path)
+    if is_large(document):
+        parsed = _parse_large(model, document, path, by_name=by_name)
+    else:
+        try:
+            parsed = model.model_validate(document, by_name=by_name)
+        except ValidationError as error:
+            raise Invalid(chain(_field_errors(model, document, error.errors(include_url=False), path), rules)) from None
+    if broken := first_errors(rules):
+        raise Invalid(broken)
     return parsed
 
 
-def _check_sample(model: type[BaseModel], document: Document, path: str, *, by_name: bool | None) -> None:
-    """Raise Invalid if the first keys already fill a report with unknown fields. pydantic would list all of them."""
-    known = {name for field, info in model.model_fields.items() for name in (field, info.alias)}
-    sample = {key: value for at, (key, value) in enumerate(document.items()) if at < SAMPLE_KEYS or key in known}
+def _broken_rules(model: type[BaseModel], document: Document, path: str) -> Iterator[FieldError]:
+    for rule in model.broken_rules(document) if issubclass(model, Spec) else ():
+        yield FieldError(f"{path}.{rule.field}", rule.message, code=rule.code, missing=rule.missing)
+
+
+def _parse_large(
+    model: type[M], document: Document, path: str, *, by_name: bool | None, ignore_unknown: bool = False
+) -> M:
+    """The errors leave out the cross-field rules, which would compare items that may be over their limit."""
     try:
-        model.model_validate(sample, by_name=by_name)
+        return validate_bounded(model, document, by_name=by_name, ignore_unknown=ignore_unknown)
     except ValidationError as error:
-        errors = error.errors(include_url=False)
-        if sum(detail["type"] == "extra_forbidden" for detail in errors) > MAX_ERRORS:
-            raise Invalid(_field_errors(model, sample, errors, path)) from None
+        raise Invalid(_field_errors(model, document, error.errors(include_url=False), path)) from None
 
 
 def unknown_fields(document: Mapping[str, Any], known: Collection[str]) -> list[FieldError]:
@@ -132,7 +133,12 @@ def unknown_fields(document: Mapping[str, Any], known: Collection[str]) -> list[
 def without_unknown_fields(
     model: type[BaseModel], document: Document, *, by_name: bool | None = None
 ) -> tuple[Document, list[FieldError]]:
-    """Return the spec without any of its unknown fields, and the errors for the first of them."""
+    """Return the spec without any of its unknown fields, and the errors for the first of them.
+
+    Raises Invalid if a large spec has other errors, because finding its unknown fields would build all of those too.
+    """
+    if is_large(document):
+        _parse_large(model, document, "spec", by_name=by_name, ignore_unknown=True)
     try:
         model.model_validate(document, by_name=by_name)
     except ValidationError as error:

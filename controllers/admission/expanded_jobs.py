@@ -19,7 +19,7 @@ from rmctl.resources.kinds.pool import FENCE_MARGIN_SECONDS, MIN_FENCE_SECONDS, 
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import ROLES, Ref
 from rmctl.resources.substitution import PARAMETER, RUN_TIME, SECRET_VARIABLE, reference_names, referenced_variables
-from rmctl.resources.validation import FieldError, Invalid
+from rmctl.resources.validation import FieldError, Invalid, first_errors
 
 FENCE_MARGIN_TEXT = format_duration(FENCE_MARGIN_SECONDS)
 MIN_LOST_SECONDS_TEXT = f"{FENCE_MARGIN_SECONDS + MIN_FENCE_SECONDS:g}"
@@ -56,13 +56,13 @@ def list_references(jobs: Iterable[ExpectedJob]) -> Iterator[tuple[str, JobRefer
 
 def check_secrets(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[FieldError]:
     """Report missing secrets. All jobs of an entry use the same secrets, so only the first job is checked."""
-    return [
+    return first_errors(
         error
         for job in jobs
         if job.key.role == ROLES[0] and job.spec.member == 1
         for field, secret_key in job.spec.secret_keys()
         for error in check_secret(ref, f"spec.jobs[{job.entry}].{field}", secret_key, lookups)
-    ]
+    )
 
 
 def check_parameters(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[FieldError]:

@@ -9,7 +9,7 @@ from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
 from rmctl.resources.kinds.launch_rules import launch_warnings
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.names import Ref
-from rmctl.resources.validation import FieldError
+from rmctl.resources.validation import FieldError, first_errors
 
 
 def validate_pool(ref: Ref, spec: PoolSpec, lookups: Lookups) -> ErrorsAndWarnings:
@@ -31,12 +31,12 @@ def _lost_timeout(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError
 def _criteria(spec: PoolSpec, known: Collection[str]) -> list[FieldError]:
     if not known or isinstance(spec.ranking, str):
         return []
-    return [
+    return first_errors(
         FieldError(f"spec.ranking.levels[{index}]", f'"{name}" is not one of {", ".join(known)}')
         for index, level in enumerate(spec.ranking.levels)
         for name in level
         if name not in known
-    ]
+    )
 
 
 def _unused_ages(spec: PoolSpec) -> list[str]:

@@ -6,6 +6,7 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import AfterValidator, BeforeValidator
 
+from rmctl.resources.bounded_validation import SizeLimit
 from rmctl.resources.model import Text
 from rmctl.resources.names import label_problem
 
@@ -48,4 +49,4 @@ def _names(value: dict[str, Goal]) -> dict[str, Goal]:
     return value
 
 
-After = Annotated[dict[Text, Goal], BeforeValidator(_mapping), AfterValidator(_names)]
+After = Annotated[dict[Text, Goal], SizeLimit(MAX_DEPENDENCIES), BeforeValidator(_mapping), AfterValidator(_names)]

@@ -9,7 +9,8 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, GetJsonSchemaHandler, model_validator
 from pydantic_core import CoreSchema
 
-from rmctl.resources.counted import check_counted
+from rmctl.resources.bounded_validation import SizeLimit
+from rmctl.resources.counted import MAX_RESOURCES, check_counted
 from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.defaults import DEFAULT_REQUIREMENTS
 from rmctl.resources.device_asks import DeviceAsk
@@ -240,8 +241,8 @@ def _distinct(value: tuple[str, ...]) -> tuple[str, ...]:
 
 
 JobName = Annotated[Text, AfterValidator(_label), Field(max_length=MAX_LABEL)]
-Command = Annotated[tuple[PlainText, ...], AfterValidator(_command)]
-Environment = Annotated[dict[Text, PlainText], AfterValidator(_environment)]
+Command = Annotated[tuple[PlainText, ...], SizeLimit(MAX_COMMAND_BYTES, "bytes"), AfterValidator(_command)]
+Environment = Annotated[dict[Text, PlainText], SizeLimit(MAX_COMMAND_BYTES, "bytes"), AfterValidator(_environment)]
 Port = Annotated[Text, AfterValidator(_port)]
 Ports = Annotated[tuple[Port, ...], AfterValidator(_distinct_ports)]
 Names = Annotated[tuple[Text, ...], AfterValidator(_distinct)]
@@ -309,7 +310,9 @@ class Probe(Frozen):
     """A path such as `/healthz`, requested on the job's first TCP host port, or an `http://` or `https://` URL whose
     host is `localhost`, a loopback address or `${node.address}`. A 2xx or 3xx response is a success. The certificate is
     not verified."""
-    headers: Annotated[dict[Text, Text], AfterValidator(_headers)] = Field(default_factory=dict)
+    headers: Annotated[dict[Text, Text], SizeLimit(MAX_HEADER_BYTES, "bytes"), AfterValidator(_headers)] = Field(
+        default_factory=dict
+    )
     """Request headers for `http`, such as `Host`. A value may reference a secret as `${env.NAME}`."""
     period_seconds: Annotated[Number, Field(gt=0, le=3600)] = 5
     """The interval between checks."""
@@ -514,7 +517,8 @@ class PartialRequirements(Declared):
     devices: Annotated[Annotated[tuple[DeviceAsk, ...], Field(max_length=6)] | None, Use("restart", "revert")] = None
     """Devices to reserve on the job's node."""
     required_resources: Annotated[
-        Annotated[dict[Text, Int], AfterValidator(check_counted)] | None, Use("restart", "revert")
+        Annotated[dict[Text, Int], SizeLimit(MAX_RESOURCES), AfterValidator(check_counted)] | None,
+        Use("restart", "revert"),
     ] = None
     """Amounts of counted resources to reserve, such as `{nvenc-sessions: 2}`. A node offers them with
     `rmctl agent --resource`. They are not enforced."""
@@ -608,7 +612,10 @@ class Work(Declared):
     contain `.` or `-`. On a node with GPUs, rmctl overrides `NVIDIA_VISIBLE_DEVICES`, and `CUDA_VISIBLE_DEVICES` counts
     among the job's own GPUs."""
     secret_env: Annotated[
-        dict[Text, SecretVariable], AfterValidator(_environment), Use("restart", "revert", to_agent=True)
+        dict[Text, SecretVariable],
+        SizeLimit(MAX_COMMAND_BYTES, "bytes"),
+        AfterValidator(_environment),
+        Use("restart", "revert", to_agent=True),
     ] = Field(default_factory=dict)
     """Environment variables whose values are read from secrets when the job starts. `command`, `env` and the probes
     can reference them as `${env.NAME}`."""

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
+from rmctl.resources.bounded_validation import SizeLimit
 from rmctl.resources.canonical_json import digest_of
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.model import Bool, Count, Frozen, Text
@@ -222,6 +223,7 @@ def _parents(path: str) -> Iterator[str]:
 
 Files = Annotated[
     dict[Text, Annotated[FileSource, BeforeValidator(_source, json_schema_input_type=Text | FileSource)]],
+    SizeLimit(MAX_FILES),
     AfterValidator(_paths),
     Field(default_factory=dict),
 ]

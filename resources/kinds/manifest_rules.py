@@ -28,7 +28,7 @@ from rmctl.resources.substitution import (
     TASK_INDEX,
     reference_names,
 )
-from rmctl.resources.validation import FieldError
+from rmctl.resources.validation import FieldError, first_errors
 
 KNOWN = (NODE_ADDRESS, OWN_PORT, RUN_TIME, TASK_INDEX, FLOATING_ADDRESS)
 """References with a fixed name."""
@@ -36,13 +36,13 @@ REPLACED = f"${{{PARAMETER}NAME}}, ${{{SECRET_VARIABLE}NAME}}, {', '.join(f'${{{
 
 
 def new_value_errors(spec: Spec, stored: Spec | None = None) -> list[FieldError]:
-    """Return an error for each invalid value, unless the stored resource already has that value in that field."""
+    """Return errors for the first invalid values, except those that the stored resource already has in that field."""
     before = {name: part for _, name, part in _parts(stored)}
-    return [
+    return first_errors(
         error
         for path, name, part in _parts(spec)
         for error in _new_errors(path, _findings(part), _findings(before.get(name)))
-    ]
+    )
 
 
 def _parts(spec: Spec | None) -> Iterator[tuple[str, str, Spec | Work | Tier]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 
 from rmctl.resources.kinds.boot_rules import boot_findings
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
@@ -47,9 +47,16 @@ def _check_name(field: str, value: str | None) -> Iterator[Finding]:
 
 
 def _duplicates(field: str, values: Sequence[str]) -> Iterator[Finding]:
+    for index in _repeat_positions(values):
+        yield Finding(f"{field}[{index}]", values[index], f"duplicate value {quoted(values[index])}")
+
+
+def _repeat_positions(values: Iterable[Hashable]) -> Iterator[int]:
+    seen = set()
     for index, value in enumerate(values):
-        if value in values[:index]:
-            yield Finding(f"{field}[{index}]", value, f"duplicate value {quoted(value)}")
+        if value in seen:
+            yield index
+        seen.add(value)
 
 
 def _catalog(tier: Tier) -> Iterator[Finding]:
@@ -88,11 +95,11 @@ def _stock_image(kind: str, machine: Machine, name: str) -> Iterator[Finding]:
 
 def _types(tier: Tier) -> Iterator[Finding]:
     field = "candidateInstanceTypes"
-    keys = [size_key(tier, shape) for shape in tier.candidate_instance_types]
+    repeats = set(_repeat_positions(size_key(tier, shape) for shape in tier.candidate_instance_types))
     for index, shape in enumerate(tier.candidate_instance_types):
         path = f"{field}[{index}].instanceType"
         yield from _check_name(path, shape.instance_type)
-        if keys[index] in keys[:index]:
+        if index in repeats:
             yield Finding(path, shape.instance_type, f"duplicate instance type {quoted(shape.instance_type)}")
         for number, name in enumerate(shape.capabilities):
             problem = None if name == WHOLE_GPU else capability_problem(name)

@@ -24,24 +24,35 @@ class Work:
 
 
 @contextmanager
-def work_per_job(server: SingleThreadedServer, jobs: int) -> Iterator[Work]:
-    """The result is complete when the block ends."""
-    work, before = Work(), server.passes.reconcile_count
+def counted_calls() -> Iterator[Work]:
+    """Count the calls on this thread."""
+    work = Work()
 
     def count_call(frame, event, _argument):
         if event == "call" and frame.f_code.co_name not in INLINED:
             work.calls += frame.f_globals.get("__name__", "").startswith("rmctl.")
 
-    def count_steps():
-        work.steps += STEPS_PER_CALLBACK
-
-    driver = server.store.writer._connection.driver
-    driver.set_progress_handler(count_steps, STEPS_PER_CALLBACK)
     sys.setprofile(count_call)
     try:
         yield work
     finally:
         sys.setprofile(None)
-        driver.set_progress_handler(None, 0)
+
+
+@contextmanager
+def work_per_job(server: SingleThreadedServer, jobs: int) -> Iterator[Work]:
+    """The result is complete when the block ends."""
+    before = server.passes.reconcile_count
+
+    def count_steps():
+        work.steps += STEPS_PER_CALLBACK
+
+    driver = server.store.writer._connection.driver
+    with counted_calls() as work:
+        driver.set_progress_handler(count_steps, STEPS_PER_CALLBACK)
+        try:
+            yield work
+        finally:
+            driver.set_progress_handler(None, 0)
     work.calls, work.steps = work.calls / jobs, work.steps / jobs
     work.reconciles = (server.passes.reconcile_count - before) / jobs

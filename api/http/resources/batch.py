@@ -293,7 +293,7 @@ def write_all(calls: Iterable[tuple[Ref, Callable[[], T]]]) -> list[T]:
             problem = translate(error, ref)
             if problem is None:
                 raise
-            problems.append((index, problem))
+            problems.append((index, problem.with_traceback(None)))  # a cycle with this frame would retain the batch
             if has_enough(problems):
                 break
     if unresolved:

@@ -95,7 +95,10 @@ def check_spec(kind: str, spec: Document, validation: Validation, *, new: bool =
     except Invalid as invalid:
         if validation == "Strict":
             return CheckedSpec(spec, None, list(invalid.errors), [])
-        known, unknown = without_unknown_fields(model, spec, by_name=not new)
+        try:
+            known, unknown = without_unknown_fields(model, spec, by_name=not new)
+        except Invalid as remaining:
+            return CheckedSpec(spec, None, list(remaining.errors), [])
         warnings = [error.message for error in unknown] if validation == "Warn" else []
         return check_spec(kind, known, "Strict", new=new)._replace(warnings=warnings)
     document = merge.without_nulls(spec)  # a null would count as an explicitly set field

@@ -17,7 +17,7 @@ from rmctl.api.http.resources.references import EXPERIMENTS
 from rmctl.cli.main import main
 from rmctl.resources import validation
 from rmctl.store.db import meta
-from tests.support.builders import a_bundle, a_job_entry
+from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.http_serving import API, a_document, serving
 
 LONG = "Q" * 20_000
@@ -262,6 +262,19 @@ def test_only_reported_references_get_a_suggestion(served, monkeypatch, document
     response = served.apply(document)
     assert "not found" in causes(response)[-2], response.text
     assert len(asked) <= 21
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        a_document("pool", "p", {"tiers": [a_pool()["tiers"][0] | {"zones": ["a"] * MANY}]}),
+        a_bundle_with(secretEnv={f"V{at}": {"secret": "absent", "key": "k"} for at in range(500)}),
+    ],
+    ids=["zones", "secrets"],
+)
+def test_only_the_first_errors_of_a_well_typed_collection_are_built(served, built, document):
+    assert causes(served.apply(document))[20:] == [TOO_MANY]
+    assert len(built) <= MAX_ERRORS_BUILT
 
 
 def test_a_plan_times_out_while_it_is_queued(served, monkeypatch):
