@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Protocol
 
+from rmctl.controllers.admission.route_index import RouteIndex
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Claim
-from rmctl.resources.kinds.route import RouteEntry
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Spec
 from rmctl.resources.validation import FieldError
@@ -73,8 +73,16 @@ class Lookups(Protocol):
         """Return the bundles that name this host, port or address."""
         ...
 
-    def routes_except(self, bundle: Ref) -> Sequence[tuple[Ref, RouteEntry]]:
-        """Return the routes of all other bundles, each with its bundle."""
+    def routes(self) -> RouteIndex:
+        """Return the routes of all bundles."""
+        ...
+
+    def count_submitted_routes(self, except_for: Ref) -> int:
+        """Count the routes of the request's other bundles, without validating them."""
+        ...
+
+    def count_untouched_routes(self, except_for: Ref) -> int:
+        """Count the routes of the other stored bundles that are not in the request."""
         ...
 
     def fenced_jobs(self, pool: str) -> Iterable[str]:

@@ -2,52 +2,75 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_secret, not_found
+from rmctl.controllers.admission.route_index import RouteIndex, host_settings
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import set_secret
 from rmctl.resources.kinds.address import AddressSpec
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.edge import SERVICE, EdgeSpec
 from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.kinds.node_service import PROJECT
-from rmctl.resources.kinds.route import CHAIN_KEY, MAX_HOSTS, PRIVATE_KEY, RouteEntry, users_problem, wildcard_of
+from rmctl.resources.kinds.route import CHAIN_KEY, MAX_HOSTS, PRIVATE_KEY, RouteEntry, users_problem
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import CLAIMED, FieldError, Invalid, parse
 
 MAX_FLEET_ERROR_PAGE_BYTES = 1024 * 1024
 """All of a proxy's files are sent to its agent in one message, which is limited to 4 MiB."""
 SEE_OWNER = "an administrator sees which with: rmctl get routes -A"
-BundleRoutes = Sequence[tuple[Ref, RouteEntry]]
+
+
+def count_routes(bundle: Document) -> int:
+    """Count an unvalidated spec's routes. An entry with too many counts as none, so that validation can report it."""
+    entries = bundle.get("jobs")
+    if not isinstance(entries, list):
+        return 0
+    lists = (entry.get("routes") for entry in entries if isinstance(entry, dict))
+    return sum(len(routes) for routes in lists if isinstance(routes, list) and len(routes) <= MAX_HOSTS)
+
+
+def check_route_count(ref: Ref, bundle: Document, before: Document, lookups: Lookups) -> FieldError | None:
+    """Refuse to add routes in a request that alone has too many. This runs before any of them is validated."""
+    own = count_routes(bundle)
+    if own <= count_routes(before) or (submitted := own + lookups.count_submitted_routes(ref)) <= MAX_HOSTS:
+        return None
+    return _too_many_routes(submitted + lookups.count_untouched_routes(ref))
+
+
+def _too_many_routes(count: int) -> FieldError:
+    return FieldError("spec.jobs", f"the fleet would have {count} routes; the limit is {MAX_HOSTS}")
 
 
 def check_claims(ref: Ref, spec: BundleSpec, lookups: Lookups) -> Iterator[FieldError | str]:
     """Only new claims are checked against `allow`, other projects and the limits, so that a deploy is not blocked."""
     if not any(spec.claims()):
         return
-    edge, stored, others = _find_edge(lookups), lookups.stored(ref), lookups.routes_except(ref)
+    edge, stored, routes = _find_edge(lookups), lookups.stored(ref), lookups.routes().including(ref, spec)
     before = stored if isinstance(stored, BundleSpec) else None
     known = {claim for _, claim in before.claims()} if before else set()
     for field, claim in spec.claims():
         if claim[0] == "address" and claim not in known:
             yield from _check_address(f"spec.{field}", claim[1], ref, edge, lookups)
     previous = {route.claim: route for _, route in before.routes()} if before else {}
-    neighbors = [*others, *((ref, route) for _, route in spec.routes())]
-    in_project = [route for bundle, route in neighbors if bundle.project == ref.project]
+    if excess := list(_check_limits([route for _, route in spec.routes()], previous.values(), routes)):
+        yield from excess
+        return
     for field, route in spec.routes():
         path, old = f"spec.{field}", previous.get(route.claim)
         error = _check_allowed(path, ref, route, old, edge)
         if error is None and old is None:
-            error = _check_unclaimed(path, ref, route, others)
-        if error := error or _check_agreement(path, ref, route, neighbors):
+            error = _check_unclaimed(path, ref, route, routes)
+        if error := error or _check_agreement(path, ref, route, routes):
             yield error
         yield from _check_secrets(path, ref, route, lookups)
         yield from _route_warnings(path, route, edge)
-        if loop := _find_redirect_loop(route, in_project):
+        if loop := routes.find_redirect_loop(ref.project, route):
             yield f"{path}: {route.claim} redirects in a loop: {' -> '.join(loop)}"
-    yield from _check_limits([route for _, route in neighbors], [*(route for _, route in others), *previous.values()])
 
 
 def _check_address(path: str, name: str, ref: Ref, edge: EdgeSpec | None, lookups: Lookups) -> Iterator[FieldError]:
@@ -79,39 +102,27 @@ def _check_allowed(
     return None
 
 
-def _check_unclaimed(path: str, ref: Ref, route: RouteEntry, others: BundleRoutes) -> FieldError | None:
+def _check_unclaimed(path: str, ref: Ref, route: RouteEntry, routes: RouteIndex) -> FieldError | None:
     """The error never names another project's bundles, hosts or paths."""
+    if (rival := routes.find_rival(ref, route)) is None:
+        return None
     path = f"{path}.{route.claim_field}"
-    for rival, other in others:
-        if rival.project == ref.project:
-            if other.claim == route.claim:
-                return _already_used(path, route.claim, ref, rival)
-        elif other.entrance == route.entrance:
-            return _already_used(path, route.entrance, ref, rival)
-        elif route.overlaps(other):
-            problem = (
-                "covers another project's host" if route.is_wildcard else "is covered by another project's wildcard"
-            )
-            return FieldError(path, f'"{route.host}" {problem}', SEE_OWNER, code=CLAIMED)
-    return None
+    if rival.bundle.project == ref.project:
+        return _already_used(path, route.claim, ref, rival.bundle)
+    if rival.route.entrance == route.entrance:
+        return _already_used(path, route.entrance, ref, rival.bundle)
+    problem = "covers another project's host" if route.is_wildcard else "is covered by another project's wildcard"
+    return FieldError(path, f'"{route.host}" {problem}', SEE_OWNER, code=CLAIMED)
 
 
-def _check_agreement(path: str, ref: Ref, route: RouteEntry, neighbors: BundleRoutes) -> FieldError | None:
+def _check_agreement(path: str, ref: Ref, route: RouteEntry, routes: RouteIndex) -> FieldError | None:
     """A path is no security boundary: `//admin` and `/%61dmin` both miss the route for `/admin`."""
-    for bundle, other in neighbors:
-        if bundle == ref and other is route:
-            break  # a disagreement within the bundle is reported once, for the later route
-        if bundle.project != ref.project or other.entrance != route.entrance:
-            continue
-        agrees = {
-            "tls": other.has_tls == route.has_tls,
-            "certificate": other.certificate == route.certificate,
-            "basicAuth": other.basic_auth == route.basic_auth,
-        }
-        if field := next((field for field, is_same in agrees.items() if not is_same), None):
-            problem = f'must be the same for all routes of "{route.host}", but differs from {other.claim} in {bundle}'
-            return FieldError(f"{path}.{field}", problem, "change all of them in the same apply")
-    return None
+    if (disagreement := routes.find_disagreement(ref, route)) is None:
+        return None
+    _, bundle, other = disagreement
+    field = next(field for field, value in host_settings(route).items() if value != host_settings(other)[field])
+    problem = f'must be the same for all routes of "{route.host}", but differs from {other.claim} in {bundle}'
+    return FieldError(f"{path}.{field}", problem, "change all of them in the same apply")
 
 
 def _check_secrets(path: str, ref: Ref, route: RouteEntry, lookups: Lookups) -> Iterator[FieldError]:
@@ -133,34 +144,16 @@ def _route_warnings(path: str, route: RouteEntry, edge: EdgeSpec | None) -> Iter
         yield f"{path}: {route.host} will have no certificate; set `certificate` here, or `acme` in the edge"
 
 
-def _find_redirect_loop(start: RouteEntry, routes: Sequence[RouteEntry]) -> list[str]:
-    """Follow a request for the route's path, and return its stops if it never reaches a job."""
-    hosts, target = [start.entrance], start.redirect
-    while target is not None:
-        if target in hosts:
-            return [host + start.prefix for host in (*hosts, target)]
-        hosts.append(target)
-        route = _find_route(target, start.prefix, routes)
-        target = route.redirect if route else None
-    return []
-
-
-def _find_route(host: str, path: str, routes: Sequence[RouteEntry]) -> RouteEntry | None:
-    """Match as the proxy does: the longest path wins, and a host with routes never falls back to a wildcard."""
-    own = [route for route in routes if route.host == host]
-    candidates = own or [route for route in routes if route.host == wildcard_of(host)]
-    matches = (route for route in candidates if f"{path}/".startswith(f"{route.prefix}/"))
-    return max(matches, key=lambda route: len(route.prefix), default=None)
-
-
-def _check_limits(after: Sequence[RouteEntry], before: Sequence[RouteEntry]) -> Iterator[FieldError]:
-    """Check the fleet's routes with and without this write."""
-    claims = {route.claim for route in after}
-    if len(claims) > MAX_HOSTS and not claims <= {route.claim for route in before}:
-        yield FieldError("spec.jobs", f"the fleet would have {len(claims)} routes; the limit is {MAX_HOSTS}")
-    pages = {route.error_page for route in after if route.error_page}
-    total = sum(len(page.encode()) for page in pages)
-    if total > MAX_FLEET_ERROR_PAGE_BYTES and not pages <= {route.error_page for route in before}:
+def _check_limits(
+    own: Collection[RouteEntry], before: Collection[RouteEntry], routes: RouteIndex
+) -> Iterator[FieldError]:
+    """A fleet over a limit only refuses a claim or a page that is new to this bundle, and that no other one has."""
+    claims = {route.claim for route in own} - {route.claim for route in before}
+    if len(routes.claims) > MAX_HOSTS and any(routes.claims[claim] == 1 for claim in claims):
+        yield _too_many_routes(len(routes.claims))
+    known, total = {route.error_page for route in before}, routes.error_page_bytes
+    pages = Counter(route.error_page for route in own if route.error_page and route.error_page not in known)
+    if total > MAX_FLEET_ERROR_PAGE_BYTES and any(routes.error_pages[page] == uses for page, uses in pages.items()):
         problem = f"the fleet's error pages would have {total} bytes; the limit is {MAX_FLEET_ERROR_PAGE_BYTES}"
         yield FieldError("spec.jobs", problem, "identical pages count once")
 

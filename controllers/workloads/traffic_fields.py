@@ -37,13 +37,19 @@ def is_service(spec: JobSpec) -> bool:
 
 def port_index(route: RouteEntry, ports: Sequence[str]) -> int | None:
     """Return the position of the route's backend port in the `requiredHostPorts` of the entry's first job."""
-    usable = (index for index, port in enumerate(ports) if port.endswith(route.protocol) and LOOPBACK not in port)
-    numbers = {index: (None, first_port([host_port(ports[index])]), container_port(ports[index])) for index in usable}
-    return min(
-        (index for index in numbers if route.port in numbers[index]),
-        key=lambda index: numbers[index].index(route.port),
-        default=None,
-    )
+    return _port_indexes(ports).get((route.protocol, route.port))
+
+
+def _port_indexes(ports: Sequence[str]) -> dict[tuple[str, int | None], int]:
+    """Map a route's protocol and `port` to a position. A host port wins over a container port, and then the first."""
+    usable = [(index, port) for index, port in enumerate(ports) if LOOPBACK not in port]
+    indexes: dict[tuple[str, int | None], int] = {}
+    for index, port in usable:
+        indexes.setdefault((port[-3:], None), index)
+        indexes.setdefault((port[-3:], first_port([host_port(port)])), index)
+    for index, port in usable:
+        indexes.setdefault((port[-3:], container_port(port)), index)
+    return indexes
 
 
 def backend_port(job: JobSpec, ports: Sequence[str], index: int, protocol: str) -> int | None:
@@ -62,8 +68,9 @@ def traffic_problems(entry: JobEntry, job: JobSpec, texts: Iterable[tuple[str, s
             yield field, "cannot be combined with schedule, tasks or gang"
             return
     ports = job.requirements.required_host_ports
+    indexes = _port_indexes(ports) if entry.routes else {}
     for number, route in enumerate(entry.routes):
-        if port_index(route, ports) is None:
+        if (route.protocol, route.port) not in indexes:
             wanted = f"a {route.protocol.upper()} port" if route.port is None else f"{route.port}/{route.protocol}"
             problem = f"needs {wanted} in requiredHostPorts, not on 127.0.0.1; the job has {', '.join(ports) or 'none'}"
             yield f"routes[{number}]" if route.port is None else f"routes[{number}].port", problem

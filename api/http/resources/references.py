@@ -6,18 +6,22 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 
+from pydantic import ValidationError
+
+from rmctl.controllers.admission.route_index import RouteIndex
+from rmctl.controllers.admission.traffic import count_routes
 from rmctl.controllers.fleet.traffic import claims_of, list_claiming_bundles
+from rmctl.resources.bounded_validation import validate_bounded
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec, Claim
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.route import RouteEntry
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.resource import Spec
-from rmctl.resources.validation import Invalid, parse
 from rmctl.store import resources
 from rmctl.store.auth import secrets
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
+from rmctl.store.draft import Draft
 from rmctl.store.resource_rows import RESOURCES
 from rmctl.store.specs import blobs
 
@@ -94,16 +98,41 @@ class References:
     def specs(self, kind: str) -> Mapping[str, Document]:
         refs = {
             *(each.ref for each in resources.list_all(self._tx, kind)),
-            *(ref for ref in self._batch if ref.kind == kind),
+            *self._refs_by_kind.get(kind, ()),
         }
         return {ref.name: spec for ref in sorted(refs) if (spec := self._spec(ref)) is not None}
 
     def claimants(self, claim: Claim) -> Sequence[Ref]:
         return self._claims.get(claim, ())
 
-    def routes_except(self, bundle: Ref) -> Sequence[tuple[Ref, RouteEntry]]:
-        others = ((ref, spec) for ref, spec in self._claiming_bundles.items() if ref != bundle)
-        return [(ref, route) for ref, spec in others for _, route in spec.routes()]
+    def routes(self) -> RouteIndex:
+        return self._routes
+
+    def count_submitted_routes(self, except_for: Ref) -> int:
+        return self._submitted_routes - count_routes(self._batch.get(except_for, {}))
+
+    def count_untouched_routes(self, except_for: Ref) -> int:
+        specs = (spec for ref, spec in self._untouched_bundles.items() if ref != except_for)
+        return sum(len(entry.routes) for spec in specs for entry in spec.jobs)
+
+    @cached_property
+    def _refs_by_kind(self) -> Mapping[str, Sequence[Ref]]:
+        refs: dict[str, list[Ref]] = {}
+        for ref in self._batch:
+            refs.setdefault(ref.kind, []).append(ref)
+        return refs
+
+    @cached_property
+    def _routes(self) -> RouteIndex:
+        return RouteIndex(self._claiming_bundles)
+
+    @cached_property
+    def _submitted_routes(self) -> int:
+        return sum(count_routes(spec) for ref, spec in self._batch.items() if ref.kind == "bundle")
+
+    @cached_property
+    def _untouched_bundles(self) -> Mapping[Ref, BundleSpec]:
+        return {ref: spec for ref, spec in list_claiming_bundles(self._tx).items() if ref not in self._batch}
 
     @cached_property
     def _claims(self) -> Mapping[Claim, Sequence[Ref]]:
@@ -112,10 +141,12 @@ class References:
     @cached_property
     def _claiming_bundles(self) -> Mapping[Ref, BundleSpec]:
         """The batch's specs replace the stored ones, so one apply can move a host from one bundle to another."""
-        bundles = {ref: spec for ref, spec in list_claiming_bundles(self._tx).items() if ref not in self._batch}
-        for ref in (ref for ref in self._batch if ref.kind == "bundle"):
-            with suppress(Invalid):  # reported when that bundle is admitted
-                bundles[ref] = parse(BundleSpec, self._batch[ref])
+        bundles = dict(self._untouched_bundles)
+        for ref in self._refs_by_kind.get("bundle", ()):
+            if isinstance(self._tx, Draft):
+                self._tx.checkpoint()
+            with suppress(ValidationError):  # reported when that bundle is admitted
+                bundles[ref] = validate_bounded(BundleSpec, self._batch[ref])
         return bundles
 
     def expected_reads(self) -> list[Ref]:
