@@ -62,11 +62,12 @@ from rmctl.api.http.resources.route_logs import RouteLogRoutes
 from rmctl.api.http.resources.tasks import TaskRoutes
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
+from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.kind import SourceChanged, Undefined
 from rmctl.resources.validation import Invalid
 from rmctl.store.errors import StoreError
 
-ERRORS = (Problem, Invalid, Undefined, SourceChanged, StoreError, HTTPException)
+ERRORS = (Problem, Invalid, Undefined, SourceChanged, StoreError, Stopped, HTTPException)
 
 
 def _is_limited(request: Request) -> bool:
@@ -84,6 +85,8 @@ def build(services: Services) -> Starlette:
 
     async def respond(request: Request, error: Exception) -> Response:
         problem = messages.problem_of(error)
+        # These frames form a cycle with the error's future, which would retain the parsed body until a full collection.
+        error.__traceback__ = error.__context__ = None
         if isinstance(error, HTTPException) and error.status_code == 404:
             problem = Problem(404, "NotFound", f"{problem.message}: {printable(request.scope['path'])}")
         if is_page(request.url.path):

@@ -14,6 +14,7 @@ from rmctl.api.http import messages, personal, projects, roles
 from rmctl.api.http.audit import DeniedRequestLog
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Denied, Problem, bad_request
+from rmctl.api.http.requester import Requester, on_behalf_of
 from rmctl.api.http.roles import Permission, Reach
 from rmctl.api.http.services import Caller
 from rmctl.resources.kind import Kind
@@ -40,7 +41,8 @@ def guarded(route: Route, refused_requests: DeniedRequestLog) -> Route:
         try:
             authorize(caller, permission, request.path_params, request.query_params)
             await _check_dry_run(request, permission, in_body=not permission.streams)
-            return await endpoint(request)
+            with on_behalf_of(Requester(caller.name, getattr(request.state, "browser_receive", request.receive))):
+                return await endpoint(request)
         except Denied as denied:
             await refused_requests.record_authenticated(caller, denied.message, request.method, request.url.path)
             raise

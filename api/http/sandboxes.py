@@ -14,6 +14,7 @@ from rmctl.controllers.planning.improvement import preview as improvement
 from rmctl.controllers.planning.improvement.planner import Planner
 from rmctl.controllers.planning.loss_forecast import find_new_failures
 from rmctl.controllers.planning.sandbox import ALL_KINDS, Sandbox
+from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.node import Node
@@ -39,7 +40,7 @@ def copy_fleet(tx: Tx, services: Services) -> Fleet | None:
 
 
 def open_sandbox(tx: Tx, fleet: Fleet) -> Sandbox:
-    return Sandbox(tx, fleet, _time_limit(tx))
+    return Sandbox(tx, fleet, _time_limit(tx), is_abandoned=partial(_is_abandoned, tx))
 
 
 def open_full_sandbox(tx: Tx, fleet: Fleet, share: float) -> Sandbox:
@@ -82,6 +83,15 @@ def survival_warnings(sandbox: Sandbox) -> list[str]:
     deadline = time.monotonic() + SURVIVAL_SECONDS
     check = partial(find_new_failures, fleet=sandbox.fleet, has_time=lambda: time.monotonic() < deadline)
     return [] if sandbox.problem else sandbox.read(lambda reader: list(check(reader)))
+
+
+def _is_abandoned(tx: Tx) -> bool:
+    try:
+        if isinstance(tx, Draft):
+            _has_time(tx)
+    except Stopped:
+        return True
+    return False
 
 
 def _has_time(draft: Draft) -> bool:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import gc
 import math
+import threading
 import time
 import uuid
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -16,6 +17,7 @@ from functools import partial
 from typing import TypeVar, cast
 
 from rmctl.api.http.problems import Problem, TimedOut
+from rmctl.api.http.requester import current_user, while_connected
 from rmctl.api.http.write_groups import Write, WriteGroups
 from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.kind import SourceChanged, Unresolved
@@ -33,7 +35,8 @@ MAX_ATTEMPTS = 5
 RETRY_SECONDS = 1.0
 WRITER_THREADS = 32
 """Writer threads mostly wait, for the store's writer or for a definition file."""
-DRAFT_THREADS = 2
+DRAFT_THREADS = 3
+DRAFT_THREADS_PER_USER = 2
 MAX_DRY_RUNS = 64
 DRAFT_TIMEOUT_SECONDS = 50.0
 """How long a draft waits for a thread."""
@@ -74,9 +77,9 @@ def _yield_to_writer(store: Store) -> None:
 class _Pacer:
     """Called at a draft's checkpoints to yield to the writer and enforce the request's deadline."""
 
-    def __init__(self, store: Store, is_closed: Callable[[], bool]) -> None:
+    def __init__(self, store: Store, is_stopped: Callable[[], bool]) -> None:
         self._store = store
-        self._is_closed = is_closed
+        self._is_stopped = is_stopped
         self._cpu_deadline = 0.0
         self._slice_ends = 0.0
         """The end of the slice, in CPU time. With a busy writer, most wall-clock time is spent waiting for the GIL."""
@@ -91,7 +94,7 @@ class _Pacer:
     def __call__(self) -> None:
         if time.monotonic() < self._check_at:
             return
-        if self._is_closed():
+        if self._is_stopped():
             raise Stopped
         used = time.thread_time()
         if used > self._cpu_deadline:
@@ -103,24 +106,61 @@ class _Pacer:
 
 
 class _DraftPool:
-    """Runs drafts on a small thread pool. `pending` counts running and queued drafts."""
+    """Runs drafts on a small thread pool, of which each user gets only a part."""
 
-    def __init__(self, store: Store, name: str, collect_after_seconds: float = math.inf) -> None:
+    def __init__(
+        self, store: Store, name: str, collect_after_seconds: float = math.inf, max_pending: float = math.inf
+    ) -> None:
         self._store, self._collect_after_seconds = store, collect_after_seconds
         self._threads = ThreadPoolExecutor(DRAFT_THREADS, name)
-        self.pending = 0
-        self._closed = False
+        self._max_pending = max_pending
+        self._pending: Counter[str] = Counter()
+        self._shares: dict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(DRAFT_THREADS_PER_USER))
+        self._stopped = False
+
+    @property
+    def pending(self) -> int:
+        """The number of running and queued drafts."""
+        return self._pending.total()
 
     async def run(self, fn: Callable[[Tx], T], reads: ReadSet | None = None) -> T:
-        pacer = _Pacer(self._store, lambda: self._closed)
-        self.pending += 1
+        """A full queue still takes a user's first draft. If cancelled, the draft stops at its next checkpoint."""
+        user = current_user()
+        if self.pending >= self._max_pending and user in self._pending:  # each holds its documents in memory
+            message = f"{self._max_pending} plans and dry runs are already in progress"
+            raise Problem(429, "TooManyRequests", message, hint="retry in a few seconds", retry_after=5)
+        self._pending[user] += 1
         try:
-            return await run_queued(self._threads, partial(self._run, pacer, fn, reads), DRAFT_TIMEOUT_SECONDS)
+            return await self._run_within(self._shares[user], fn, reads)
         finally:
-            self.pending -= 1
+            self._pending[user] -= 1
+            if not self._pending[user]:
+                del self._pending[user], self._shares[user]
+
+    async def _run_within(self, share: asyncio.Semaphore, fn: Callable[[Tx], T], reads: ReadSet | None) -> T:
+        abandoned, queued_at = threading.Event(), time.monotonic()
+        call = partial(self._run, _Pacer(self._store, lambda: self._stopped or abandoned.is_set()), fn, reads)
+        try:
+            async with asyncio.timeout(DRAFT_TIMEOUT_SECONDS):
+                await share.acquire()
+        except TimeoutError:
+            raise TimedOut(DRAFT_TIMEOUT_SECONDS) from None
+        waited_seconds = time.monotonic() - queued_at
+        result = asyncio.ensure_future(run_queued(self._threads, call, DRAFT_TIMEOUT_SECONDS, waited_seconds))
+        try:
+            await asyncio.wait({result})
+        except asyncio.CancelledError:
+            abandoned.set()
+            # The thread counts against its user until it has stopped, or hanging up would be a way to get another.
+            await asyncio.gather(result, return_exceptions=True)
+            raise
+        finally:
+            share.release()
+        return result.result()
 
     def _run(self, pacer: _Pacer, fn: Callable[[Tx], T], reads: ReadSet | None) -> T:
         pacer.start()
+        pacer()
 
         def on_draft(attempt: Callable[[Tx], T]) -> T:
             with self._store.read() as snapshot:
@@ -133,8 +173,11 @@ class _DraftPool:
             if time.thread_time() - began >= self._collect_after_seconds:
                 gc.collect()
 
+    def stop(self) -> None:
+        self._stopped = True
+
     def close(self) -> None:
-        self._closed = True
+        self.stop()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
 
@@ -150,7 +193,7 @@ class Threads:
         self._readers = ThreadPoolExecutor(READER_THREADS, "http-read")
         self._writers = ThreadPoolExecutor(WRITER_THREADS, "http-write")
         self._groups: dict[asyncio.AbstractEventLoop, WriteGroups] = defaultdict(lambda: WriteGroups(self._write_all))
-        self._dry_runs = _DraftPool(store, "http-plan", LARGE_PLAN_CPU_SECONDS)
+        self._dry_runs = _DraftPool(store, "http-plan", LARGE_PLAN_CPU_SECONDS, MAX_DRY_RUNS)
         self._rehearsals = _DraftPool(store, "http-rehearse")
         """Separate from the dry-run pool, so that viewers cannot delay real writes."""
 
@@ -177,6 +220,8 @@ class Threads:
     async def write(self, fn: Callable[[Tx], T], *, dry_run: bool = False, rehearse: bool = False) -> T:
         """Run `fn` in a write transaction. A dry run uses a `Draft` instead, and never involves the writer.
 
+        A dry run stops, and raises ClientDisconnect, if its caller hangs up.
+
         If `rehearse` is true, `fn` first runs on a draft, so that a rejected request never takes the write lock. The
         real write then reuses the draft's merges and validation (`memo.py`) and batches its lookups (`read_ahead.py`).
         `fn` may raise RehearsalOutdated a limited number of times to repeat the draft run.
@@ -184,10 +229,7 @@ class Threads:
         if (wrapper := _wrapper.get()) is not None:
             fn = cast("Callable[[Tx], T]", partial(wrapper, fn))
         if dry_run:
-            if self._dry_runs.pending >= MAX_DRY_RUNS:  # each holds its documents in memory
-                message = f"{MAX_DRY_RUNS} plans and dry runs are already in progress"
-                raise Problem(429, "TooManyRequests", message, hint="retry in a few seconds", retry_after=5)
-            return await self._dry_runs.run(fn)
+            return await while_connected(self._dry_runs.run(fn))
         return await (self._write_rehearsed(fn) if rehearse else self._write_grouped(fn))
 
     async def _write_rehearsed(self, fn: Callable[[Tx], T]) -> T:
@@ -218,6 +260,10 @@ class Threads:
         """Run a call that writes to the store. Raises OutcomeUnknown if the database stops responding."""
         return await await_write(self._store, asyncio.get_running_loop().run_in_executor(self._writers, call))
 
+    def stop_dry_runs(self) -> None:
+        """Make current and future dry runs raise Stopped, so that a shutdown does not wait for them."""
+        self._dry_runs.stop()
+
     def close(self) -> None:
         for loop, groups in self._groups.items():
             with suppress(RuntimeError):  # the event loop is already closed
@@ -228,12 +274,14 @@ class Threads:
         self._rehearsals.close()
 
 
-async def run_queued(threads: ThreadPoolExecutor, call: Callable[[], T], timeout_seconds: float) -> T:
+async def run_queued(
+    threads: ThreadPoolExecutor, call: Callable[[], T], timeout_seconds: float, waited_seconds: float = 0.0
+) -> T:
     """Run a call in a thread. Raises TimedOut, and never makes the call, if no thread takes it up in time."""
     queued = threads.submit(call)
     result = asyncio.wrap_future(queued)
     try:
-        await asyncio.wait({result}, timeout=timeout_seconds)
+        await asyncio.wait({result}, timeout=timeout_seconds - waited_seconds)
         if not result.done() and queued.cancel():
             raise TimedOut(timeout_seconds)
         return await result

@@ -274,6 +274,7 @@ class Server:
         """Finish in-flight work, then close the listeners, then the store."""
         log.info("stopping")
         self._ready = False
+        app.state.threads.stop_dry_runs()
         await self.finish_work()
         app.state.hub.close()
         await app.state.streams.close()

@@ -21,7 +21,7 @@ from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.controller import Controller
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.environment import Threads
-from rmctl.controllers.runtime.outcomes import FAILING_REASON
+from rmctl.controllers.runtime.outcomes import FAILING_REASON, Stopped
 from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import earliest, next_after
@@ -73,9 +73,12 @@ class Sandbox:
         has_time: Callable[[], bool] = lambda: True,
         *,
         preload: Iterable[str] = SCANNED_KINDS,
+        is_abandoned: Callable[[], bool] = lambda: False,
     ) -> None:
         """Take over `fleet`, which must be a copy that matches `tx`. If `tx` is a draft, its writes are applied."""
         self.fleet, self._has_time, self.clock = fleet, has_time, _VirtualClock(tx.now)
+        self.is_abandoned = is_abandoned
+        """Ends the current step early, since one with large bundles takes seconds."""
         self.launches, self.jobs = Launches(), JobHistories(self.clock.now)
         self.assumptions = Assumptions(fleet, self.launches)
         self.problem = ""
@@ -175,6 +178,8 @@ class Sandbox:
             reconciles, self._is_running = self._loop.reconcile_count, True
             acted = self.write(self.assumptions.act)
             self._is_running = False
+            if self.is_abandoned():
+                raise Stopped
             if not acted and reconciles == self._loop.reconcile_count and self._domain.trigger.due_at > self.clock.time:
                 return True
             self.clock.time += TICK_SECONDS
@@ -208,7 +213,7 @@ class _Watched:
         self.kind, self._controller, self._sandbox = controller.kind, controller, sandbox
 
     def observe(self, resource: AnyResource, reader: FleetReader) -> tuple[FleetReader, Any] | None:
-        is_skipped = not self._sandbox.skipped.isdisjoint((self.kind, resource.uid))
+        is_skipped = not self._sandbox.skipped.isdisjoint((self.kind, resource.uid)) or self._sandbox.is_abandoned()
         return None if is_skipped else (reader, self._controller.observe(resource, reader))
 
     def decide(self, resource: AnyResource, observed: tuple[FleetReader, Any] | None, facts: Facts) -> Decision:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
 
@@ -62,6 +62,8 @@ async def call(
 
     try:
         await request.app.router(_api_scope(request, method, path, query, media), receive, send)
+    except ClientDisconnect:  # the browser left during a dry run
+        raise
     except Exception as error:
         raise messages.problem_of(error) from error
     headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in started[0]["headers"]}
@@ -114,5 +116,5 @@ def _api_scope(request: Request, method: str, path: str, query: Mapping[str, str
         "root_path": "",
         "query_string": urlencode({name: value for name, value in query.items() if value}).encode(),
         "headers": [(b"content-type", media), (b"accept", JSON), (b"user-agent", USER_AGENT)],
-        "state": {"caller": messages.caller(request)},
+        "state": {"caller": messages.caller(request), "browser_receive": request.receive},
     }
