@@ -1,7 +1,8 @@
 """`./dev overload`: oversized requests against a real server under a 2 GB memory cap.
 
 Each request must return its expected status, no concurrent write may wait for 2 seconds, and a job that stops on
-disconnect must keep its process. Prints a table, and exits with 1 on a miss. Arguments select cases by substring.
+disconnect must keep its process. The cases of a user who is limited to one project have tighter bounds.
+Prints a table, and exits with 1 on a miss. Arguments select cases by substring.
 """
 
 from __future__ import annotations
@@ -10,27 +11,31 @@ import json
 import math
 import os
 import resource
+import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 import httpx
 
+from rmctl.api.http.middleware import PROXY
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.fleet import Fleet, a_fleet
+from tests.support.fleet import COMMAND, Fleet, a_fleet
 from tests.support.http_serving import API, a_document
 from tests.support.waiting import until
 
 MEMORY_BYTES = 2 * 1024**3
 MAX_WAIT_SECONDS = 2.0
 MAX_REJECTION_SECONDS = 1.0
+MAX_REJECTION_MIB = 100
 CPU_TOLERANCE_SECONDS = 0.03
 PROBE_INTERVAL_SECONDS = 0.05
 WITNESS = f"{API}/jobs/witness.primary.main"
-ROW = "{:<36} {:>8} {:>7} {:>9} {:>9} {:>11} {:>11} {:>9}  {}"
+ROW = "{:<44} {:>8} {:>7} {:>9} {:>9} {:>11} {:>11} {:>9} {:>9}  {}"
 
 
 class Case(NamedTuple):
@@ -41,11 +46,14 @@ class Case(NamedTuple):
     status: int
     at_most_the_cpu_of: str = ""
     """For an invalid request, an earlier valid one to compare with. The rejection must also arrive within a second."""
+    role: str = ""
+    """If set, a limited user sends the request. It may take a second of CPU time, delay a write by a second, and add
+    100 MiB to the idle server's memory."""
 
 
 def bundles(name: str, number: int, **entry: Any) -> Callable[[], list[dict[str, Any]]]:
     """The jobs do not fit on any node, so that the machine is not flooded with processes."""
-    job = a_job_entry("main", command=["true"], requirements={"requiredCapacity": 1000}, **entry)
+    job = a_job_entry("main", requirements={"requiredCapacity": 1000}, **{"command": ["true"]} | entry)
     return lambda: [a_document(name=f"{name}-{at}", spec=a_bundle(job, pool="default")) for at in range(number)]
 
 
@@ -66,9 +74,43 @@ def with_ports(number: int) -> Callable[[], list[dict[str, Any]]]:
     return lambda: [a_document("template", "t", {"requirements": {"requiredHostPorts": [*ports, "1025/tcp"]}})]
 
 
+def with_routes(bundle_count: int, job_count: int, *, hosts: bool = False) -> Callable[[], list[dict[str, Any]]]:
+    """Each job has 200 routes, which differ in their path or host."""
+
+    def route(name: str) -> dict[str, Any]:
+        claim = {"host": f"{name}.example.com"} if hosts else {"host": "big.example.com", "path": f"/{name}"}
+        return claim | {"tls": False}
+
+    def job(bundle: int, number: int) -> dict[str, Any]:
+        routes = [route(f"r{bundle}-{number}-{at}") for at in range(200)]
+        return a_job_entry(f"j{number}", routes=routes, requirements={"requiredHostPorts": [f"{19000 + number}/tcp"]})
+
+    return lambda: [
+        a_document(name=f"r{at}", spec=a_bundle(*(job(at, number) for number in range(job_count)), pool="default"))
+        for at in range(bundle_count)
+    ]
+
+
+def numbers_as_snapshots() -> dict[str, Any]:
+    return {"action": "restore", "snapshots": unknown_fields(300_000)}
+
+
 SMALL, LARGE = "plan, 3 bundles of 1 job", "plan, 200 bundles of 1 job"
 OPERATION, CONTROL = "volumes/a.primary.b/operation", "jobs/a.primary.b/control"
+HANGUP, COMPOSE = "limited: plan after 4 hangups", "validate, 20,000 unknown keys in x-rmctl"
 CASES = (
+    Case("limited: plan, 1,000 paths", "plan", with_routes(1, 5), 422, role="viewer"),
+    Case("limited: apply, 3,000 paths", "batch", with_routes(1, 15), 422, role="operator"),
+    Case("limited: apply, 3,000 hosts", "batch", with_routes(1, 15, hosts=True), 422, role="operator"),
+    Case("limited: apply, 12,800 paths", "batch", with_routes(1, 64), 422, role="operator"),
+    Case("limited: plan, 12,800 paths", "plan", with_routes(1, 64), 422, role="viewer"),
+    Case("limited: plan, 300 bundles of 200 hosts", "plan", with_routes(300, 1, hosts=True), 422, role="viewer"),
+    Case("limited: plan, 300,000 empty routes", "plan", bundles("a", 1, routes=[{}] * 300_000), 422, role="viewer"),
+    Case(
+        "limited: plan, 400,000 numbers in command", "plan", bundles("a", 1, command=[1] * 400_000), 422, role="viewer"
+    ),
+    Case("limited: restore, 300,000 numbers", "bundles/a/operation", numbers_as_snapshots, 422, role="operator"),
+    Case(HANGUP, "plan", bundles("a", 1), 200, role="viewer"),
     Case("plan, 1 unknown field", "plan", bundles("a", 1, k=1), 422),
     Case(SMALL, "plan", bundles("a", 3), 200),
     Case(LARGE, "plan", bundles("a", 200), 200),
@@ -95,12 +137,21 @@ CASES = (
     Case("apply, 5,000 changed templates", "batch", templates(5000, "false"), 200),
     Case("apply, 160 bundles of 64 jobs", "batch", bundles("c", 160, count=64), 200),
 )
-"""Successful applies come last, because the server keeps reconciling their jobs afterwards."""
+"""Cases with a memory bound come first, because the peak never falls. Successful applies come last, because the server
+keeps reconciling their jobs afterwards."""
+ABANDONED_PLANS = (with_routes(1, 64), with_routes(300, 1, hosts=True), *[bundles("a", 100, count=64)] * 2)
+"""The last two are valid, and would keep all of their user's threads busy."""
 
 
 def main(words: list[str]) -> int:
-    print(ROW.format("request", "KB", "status", "took", "CPU", "write wait", "CPU in wait", "peak RSS", "result"))
+    print(
+        ROW.format(
+            "request", "KB", "status", "took", "CPU", "write wait", "CPU in wait", "peak RSS", "over idle", "result"
+        )
+    )
     results = list(run([case for case in CASES if not words or any(word in case.name for word in words)]))
+    if not words or any(word in COMPOSE for word in words):
+        results.append(validate_compose_file())
     return 0 if results and all(results) else 1
 
 
@@ -113,19 +164,24 @@ def run(cases: list[Case]) -> Iterator[bool]:
         fleet.agent("node-a")
         with connect(fleet) as client:
             witness, cpu = start_witness(client), {}
+            idle_mib = memory_mib(server.pid, "VmRSS")
             for case in cases:
-                content = case.body()
-                content = {"documents": content} if isinstance(content, list) else content
-                body = json.dumps(content, separators=(",", ":")).encode()
+                body, headers = encode(case.body()), log_in(client, case.role)
+                if case.name == HANGUP:
+                    for abandoned in ABANDONED_PLANS:
+                        post(client, "plan", encode(abandoned()), headers, timeout_seconds=1)
                 with WriteProbe(fleet, server.pid) as probe:
                     start, cpu_before = time.monotonic(), cpu_seconds(server.pid)
-                    status = post(client, case.route, body)
+                    status = post(client, case.route, body, headers)
                     elapsed, cpu[case.name] = time.monotonic() - start, cpu_seconds(server.pid) - cpu_before
                 # The process's CPU time has a resolution of 10 ms, and includes the probe's writes.
                 cpu_limit = cpu.get(case.at_most_the_cpu_of, math.inf) + CPU_TOLERANCE_SECONDS
+                peak_mib = memory_mib(server.pid, "VmHWM")
+                max_wait = MAX_REJECTION_SECONDS if case.role else MAX_WAIT_SECONDS
                 misses = [
+                    *(cost_misses(cpu[case.name], peak_mib - idle_mib) if case.role else []),
                     *([f"expected {case.status}"] if status != case.status else []),
-                    *(["a write was blocked"] if probe.longest >= MAX_WAIT_SECONDS else []),
+                    *(["a write was blocked"] if probe.longest >= max_wait else []),
                     *(["costs more than a valid request"] if cpu[case.name] > cpu_limit else []),
                     *(["rejected slowly"] if case.at_most_the_cpu_of and elapsed > MAX_REJECTION_SECONDS else []),
                     *(["a write failed"] if probe.failed else []),
@@ -138,10 +194,70 @@ def run(cases: list[Case]) -> Iterator[bool]:
                     f"{cpu[case.name]:.2f} s",
                     f"{probe.longest:.2f} s",
                     f"{probe.cpu:.2f} s",
-                    peak(server.pid),
+                    f"{peak_mib} MiB",
+                    f"{peak_mib - idle_mib} MiB",
                 )
-                print(ROW.format(case.name, *cells, f"MISS: {', '.join(misses)}" if misses else "ok"), flush=True)
-                yield not misses
+                yield report(case.name, cells, misses)
+
+
+def validate_compose_file() -> bool:
+    """This runs in the client, where unknown keys are a warning.
+
+    Reading this much YAML takes seconds, so the CPU bound applies to the time beyond that of a valid file with the same
+    keys. The row shows the whole time, as the best of three.
+    """
+
+    def validate(section: str, keys: int) -> tuple[int, float, int]:
+        extension = "".join(f"      {key}: 1\n" for key in unknown_fields(keys))
+        path.write_text(f"name: a\nservices:\n  web:\n    image: web:1\n    {section}:\n{extension}")
+        command, peak_mib = [*COMMAND, "validate", "-f", str(path)], 0
+        with subprocess.Popen(
+            command, env=fleet.environment, stdout=subprocess.DEVNULL, stderr=subprocess.STDOUT
+        ) as process:
+            # `ru_maxrss` would include this process's memory, which the child has until its exec.
+            with suppress(KeyError):  # it has exited
+                while True:
+                    time.sleep(0.01)
+                    peak_mib = memory_mib(process.pid, "VmHWM")
+            cpu = cpu_seconds(process.pid)
+        return process.returncode, cpu, peak_mib
+
+    with a_fleet() as fleet:
+        path = fleet.directory / "compose.yaml"
+        _, _, idle_mib = validate("x-rmctl", 1)
+        rounds = [(validate("x-other", 20_000), validate("x-rmctl", 20_000)) for _ in range(3)]
+        (_, valid_cpu, _), (code, cpu, peak_mib) = map(min, zip(*rounds, strict=True))
+        size = path.stat().st_size
+    cells = (size // 1000, code, "", f"{cpu:.2f} s", "", "", f"{peak_mib} MiB", f"{peak_mib - idle_mib} MiB")
+    return report(
+        COMPOSE, cells, [*(["expected 0"] if code else []), *cost_misses(cpu - valid_cpu, peak_mib - idle_mib)]
+    )
+
+
+def cost_misses(cpu: float, added_mib: int) -> Iterator[str]:
+    if cpu >= MAX_REJECTION_SECONDS:
+        yield "too much CPU time"
+    if added_mib >= MAX_REJECTION_MIB:
+        yield "too much memory"
+
+
+def report(name: str, cells: tuple[object, ...], misses: list[str]) -> bool:
+    print(ROW.format(name, *cells, f"MISS: {', '.join(misses)}" if misses else "ok"), flush=True)
+    return not misses
+
+
+def encode(content: Any) -> bytes:
+    return json.dumps({"documents": content} if isinstance(content, list) else content, separators=(",", ":")).encode()
+
+
+def log_in(client: httpx.Client, role: str) -> dict[str, str]:
+    """Return the headers of a user who is limited to one project. On the socket, only proxied requests use tokens."""
+    if not role:
+        return {}
+    issued = client.post(f"{API}/tokens/users", json={"name": role, "role": role, "projects": ["default"]})
+    headers = {"Authorization": f"Bearer {issued.json()['token']}", PROXY.decode(): "listener"}
+    assert "rmctl-limited" in client.get(WITNESS, headers=headers).headers
+    return headers
 
 
 def connect(fleet: Fleet) -> httpx.Client:
@@ -163,17 +279,18 @@ def attempt_of(client: httpx.Client) -> object:
     return status["phase"], status.get("attempt"), status.get("pid")
 
 
-def post(client: httpx.Client, route: str, body: bytes) -> int:
+def post(client: httpx.Client, route: str, body: bytes, headers: dict[str, str], timeout_seconds: float = 120) -> int:
     """Returns the response's status code, or 0 if there was no response."""
+    headers = headers | {"Content-Type": "application/json"}
     try:
-        return client.post(f"{API}/{route}", content=body, headers={"Content-Type": "application/json"}).status_code
+        return client.post(f"{API}/{route}", content=body, headers=headers, timeout=timeout_seconds).status_code
     except httpx.TransportError:
         return 0
 
 
-def peak(pid: int) -> str:
+def memory_mib(pid: int, field: str) -> int:
     fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-    return f"{int(fields['VmHWM'].split()[0]) // 1024} MiB"
+    return int(fields[field].split()[0]) // 1024
 
 
 def cpu_seconds(pid: int) -> float:
