@@ -29,7 +29,7 @@ from rmctl.controllers.admission.pool import validate_pool
 from rmctl.controllers.admission.reservation import validate_reservation
 from rmctl.controllers.admission.spare_pool import validate_spare_pool
 from rmctl.controllers.admission.template import validate_template
-from rmctl.controllers.admission.traffic import validate_address, validate_edge
+from rmctl.controllers.admission.traffic import check_route_count, validate_address, validate_edge
 from rmctl.controllers.admission.volume import validate_volume
 from rmctl.controllers.admission.webhook import validate_webhook
 from rmctl.controllers.messages import retry_command
@@ -48,6 +48,8 @@ class Hooks(NamedTuple):
     `validate` returns its errors. `on_create`, `validate_update` and `validate_deletion` raise Problem.
     """
 
+    check_counts: Callable[[Ref, Document, Document, Lookups], FieldError | None] = lambda *_: None
+    """Checks limits that span several collections before any item is validated, given the new and the stored spec."""
     validate: Callable[[Ref, Any, Lookups], Iterable[FieldError | str]] = lambda *_: ()
     """Checks a new or changed spec. It reads only through the lookups, so that its result can be cached."""
     warnings: Callable[[Tx, Any, Any], Iterable[str]] = lambda *_: ()
@@ -127,6 +129,7 @@ HOOKS = {
     ),
     "alert": Hooks(validate=validate_alert),
     "bundle": Hooks(
+        check_counts=check_route_count,
         validate=validate_bundle,
         warnings=affected_jobs.warn_of_stopped_jobs,
         interrupted=affected_jobs.interrupted_by_bundle,

@@ -46,7 +46,6 @@ from rmctl.api.http.resources.volumes import (
 from rmctl.api.http.services import Caller
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_blobs
-from rmctl.controllers.admission.traffic import check_route_count
 from rmctl.controllers.runtime.outcomes import FAILING_REASON
 from rmctl.controllers.runtime.pausing import describe_pause
 from rmctl.resources import canonical_json, conditions, merge
@@ -423,7 +422,7 @@ def _check_spec(
 ) -> _ValidatedSpec:
     """Validate a new or changed spec. The store is read only through `lookups`, so that the result can be cached."""
     _check_size(ref, spec)
-    if ref.kind == "bundle" and (excess := check_route_count(ref, spec, live.document if live else {}, lookups)):
+    if excess := hooks_of(ref.kind).check_counts(ref, spec, live.document if live else {}, lookups):
         return _ValidatedSpec(spec, errors=[excess])
     spec, parsed, malformed, warnings = validation.check_spec(ref.kind, spec, options.validation, new=live is None)
     if options.caller and (filled := caller_limits.with_defaults(options.caller, spec, parsed, lookups)) != spec:
