@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.compatibility.releases import output, released
+from tests.compatibility.releases import COMMITS, output, released
 from tests.compatibility.test_everyday_commands import current  # noqa: F401  a fixture
 from tests.support.fleet import Fleet
 from tests.support.http_serving import serving
@@ -35,9 +35,10 @@ def test_an_old_server_gets_the_bundle_that_its_own_client_sends(current: Fleet,
     assert output(old, "get", "bundles", "-o", "name") == "bundle/shop\n"
 
 
-def test_the_previous_client_and_this_one_send_the_same_bundle(current: Fleet) -> None:  # noqa: F811
+@pytest.mark.parametrize("version", [version for version in COMMITS if version != "0.2.0"])
+def test_a_released_client_and_this_one_send_the_same_bundle(current: Fleet, version: str) -> None:  # noqa: F811
     current.server()
-    with released("0.3.0", current) as previous:
+    with released(version, current) as previous:
         for project in ("shop", "plain"):
             arguments = ("apply", "-f", f"{project}/compose.yaml")
             output(previous, *arguments)

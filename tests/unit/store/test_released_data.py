@@ -1,6 +1,7 @@
 """The data directories of released versions open without data loss or job restarts.
 
-`make_full_store.sh` writes schema-0012, `make_batch_store.sh` schema-0014, and `make_volume_store.sh` schema-0016.
+`make_full_store.sh` writes schema-0012, `make_batch_store.sh` schema-0014, `make_volume_store.sh` schema-0016, and
+`make_drill_store.sh` schema-0020.
 """
 
 from __future__ import annotations
@@ -40,10 +41,11 @@ from tests.support.stores import ON_POSTGRES
 from tests.support.waiting import until
 
 SITE = Ref("bundle", "site", "default")
-RUNNING_JOBS = {"schema-0012": 8, "schema-0014": 13, "schema-0016": 13}
+RUNNING_JOBS = {"schema-0012": 8, "schema-0014": 13, "schema-0016": 13, "schema-0020": 15}
 only_0014 = pytest.mark.parametrize("upgraded", ["schema-0014"], indirect=True)
 only_0016 = pytest.mark.parametrize("upgraded", ["schema-0016"], indirect=True)
-ADDED_KINDS = {"schema-0016": ("volume", "edge", "route", "address")}
+only_0020 = pytest.mark.parametrize("upgraded", ["schema-0020"], indirect=True)
+ADDED_KINDS = dict.fromkeys(("schema-0016", "schema-0020"), ("volume", "edge", "route", "address"))
 PEM = "not a real PEM file"
 ADDED_SECRETS = {
     "schema-0016": {
@@ -52,6 +54,12 @@ ADDED_SECRETS = {
         ("shop", "lan", "tls.key"): PEM,
         ("user--ana", "solver", "license"): "not a real license",
     }
+}
+ADDED_SECRETS["schema-0020"] = ADDED_SECRETS["schema-0016"] | {
+    ("wiki", "backups", "password"): "not a real password",
+    ("wiki", "lan", "tls.crt"): PEM,
+    ("wiki", "lan", "tls.key"): PEM,
+    ("wiki", "staff", "ana"): "not a real login",
 }
 
 
@@ -111,10 +119,10 @@ class Upgraded:
             }
 
 
-def with_proxy_reload(jobs: dict[Ref, tuple[Any, ...]]) -> dict[Ref, tuple[Any, ...]]:
+def with_proxy_reload(upgraded: Upgraded, jobs: dict[Ref, tuple[Any, ...]]) -> dict[Ref, tuple[Any, ...]]:
     """Returns the jobs after the one reload that turns on the request log of 0.3.0's HAProxy."""
     proxy = Ref("job", "rmctl-edge.primary.vault", "default")
-    if proxy not in jobs:
+    if upgraded.name != "schema-0016":
         return jobs
     generation = jobs[proxy][1]
     return jobs | {proxy: (*jobs[proxy][:-1], ["start/1/1", "lists/1/1/1/3", f"lists/1/1/{generation}/4"])}
@@ -180,7 +188,7 @@ def test_no_job_restarts(upgraded: Upgraded, tmp_path: Path) -> None:
         upgraded.move_to_postgres(tmp_path / "moved")
     before = upgraded.jobs()
     upgraded.reconcile_everything()
-    assert upgraded.jobs() == with_proxy_reload(before)
+    assert upgraded.jobs() == with_proxy_reload(upgraded, before)
     assert [phase for _, _, phase, *_ in before.values()].count("running") == RUNNING_JOBS[upgraded.name]
 
 
@@ -190,7 +198,7 @@ def test_a_change_after_the_upgrade_restarts_only_its_bundle(upgraded: Upgraded)
         web, proxy, once = site.document["jobs"]
         resources.replace(tx, site, document={**site.document, "jobs": [web, {**proxy, "env": {"A": "b"}}, once]})
 
-    before = with_proxy_reload(upgraded.jobs())
+    before = with_proxy_reload(upgraded, upgraded.jobs())
     upgraded.store.write(change_proxy)
     upgraded.reconcile_everything()
     assert {ref.name.partition(".")[0] for ref, job in upgraded.jobs().items() if job != before[ref]} == {"site"}
@@ -322,7 +330,7 @@ def test_volumes_backups_routes_and_personal_projects_continue(
         assert (integrity.verify(tx), capacity_audit.audit(tx)) == ((), ())
         keys = {(resource.uid, effect.key) for resource in stored for effect in effects.list_of(tx, resource.uid)}
     upgraded.reconcile_everything()
-    assert (upgraded.jobs(), upgraded.store.write(describe_data_and_traffic)) == (with_proxy_reload(jobs), before)
+    assert (upgraded.jobs(), upgraded.store.write(describe_data_and_traffic)) == (with_proxy_reload(upgraded, jobs), before)
     with upgraded.store.read() as tx:
         owners = [resource for resource in stored if resource.ref.kind in ADDED_KINDS["schema-0016"]]
         assert {(owner.uid, effect.key) for owner in owners for effect in effects.list_of(tx, owner.uid)} <= keys
