@@ -91,11 +91,18 @@ def run_python(code: str, *args: object, **options: Any) -> subprocess.Completed
 
 
 @contextmanager
-def forking_command(address: Path) -> Iterator[Sequence[str]]:
-    """Start a fork server on this socket path, and yield a command that any process can run instead of `rmctl`."""
+def forking_command(address: Path, tree: Path = ROOT, enter: Sequence[str] = ()) -> Iterator[Sequence[str]]:
+    """Start a fork server on this socket path, and yield a command that any process can run instead of `rmctl`.
+
+    `tree` may be an unpacked release. `enter` is a prefix for the fork server's command, such as `nsenter`.
+    """
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as requests:
         requests.bind(str(address))
-        server = _start_fork_server(requests, "everything", ENVIRONMENT)
+        if tree == ROOT:
+            server = _start_fork_server(requests, "everything", ENVIRONMENT, enter)
+        else:
+            # Python searches its working directory first, so only the package `tests` comes from this checkout.
+            server = _start_fork_server(requests, "release", ENVIRONMENT | {"PYTHONPATH": str(ROOT)}, enter, tree)
     try:
         yield (sys.executable, "-I", "-S", fork_command.__file__, str(address))
     finally:
@@ -130,9 +137,11 @@ def _fork_server(preload: str, clock: tuple[tuple[str, str], ...]) -> socket.soc
     return control
 
 
-def _start_fork_server(requests: socket.socket, preload: str, env: Mapping[str, str]) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-m", "tests.support.fork_server", str(requests.fileno()), preload]
-    return subprocess.Popen(command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, pass_fds=[requests.fileno()])
+def _start_fork_server(
+    requests: socket.socket, preload: str, env: Mapping[str, str], enter: Sequence[str] = (), tree: Path = ROOT
+) -> subprocess.Popen[bytes]:
+    command = [*enter, sys.executable, "-m", "tests.support.fork_server", str(requests.fileno()), preload]
+    return subprocess.Popen(command, cwd=tree, env=env, stdin=subprocess.DEVNULL, pass_fds=[requests.fileno()])
 
 
 class Forked:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pkgutil
 import sys
+from contextlib import suppress
 from functools import cache
 from importlib import import_module, metadata
 
@@ -31,8 +32,7 @@ MODULES = (
 
 def client() -> None:
     """Forking takes time in proportion to the process's size, so clients have a small fork server of their own."""
-    commands = import_module("rmctl.cli.commands")
-    for name in (*CLIENT_MODULES, *(m.name for m in pkgutil.walk_packages(commands.__path__, f"{commands.__name__}."))):
+    for name in (*CLIENT_MODULES, *_command_modules()):
         import_module(name)
 
 
@@ -44,6 +44,18 @@ def everything() -> None:
     for path in import_module("rmctl.api.http.roles").PERMISSIONS:  # fills the cache of regular expressions
         compile_path(path)
     _prepare_server_start()
+
+
+def release() -> None:
+    """An earlier release may lack some of the modules, and nothing in it is patched."""
+    for name in (*CLIENT_MODULES, *_command_modules(), *MODULES):
+        with suppress(ModuleNotFoundError):
+            import_module(name)
+
+
+def _command_modules() -> list[str]:
+    commands = import_module("rmctl.cli.commands")
+    return [module.name for module in pkgutil.walk_packages(commands.__path__, f"{commands.__name__}.")]
 
 
 def _prepare_server_start() -> None:

@@ -35,6 +35,7 @@ PROGRAMS = {
     "haproxy": Program("haproxy", "sbin/haproxy"),
     "ip": Program("iproute2", "sbin/ip"),
     "iptables": Program("iptables", "sbin/iptables"),
+    "jq": Program("jq"),
     "keepalived": Program("keepalived", "sbin/keepalived"),
     "kubectl": Program("kubernetes-client"),
     "netavark": Program("netavark", "lib/podman/netavark"),

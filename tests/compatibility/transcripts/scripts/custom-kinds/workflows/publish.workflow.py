@@ -1,0 +1,18 @@
+"""Builds a page, waits for approval, and pushes it. Each step appends a line to ~/steps."""
+
+from pathlib import Path
+
+from rmctl import workflow
+
+
+def log(line):
+    with (Path.home() / "steps").open("a") as steps:
+        print(line, file=steps)
+
+
+@workflow("publish")
+def publish(ctx, params):
+    ctx.step("build", lambda: log(f"built {params['text']}"))
+    approver = ctx.checkpoint("approval")
+    ctx.step("push", lambda: log(f"pushed for {approver}"))
+    return {"approver": approver}
