@@ -16,6 +16,8 @@ from tests.compatibility.transcripts.script import APPLY_AGAIN, DEPLOY, NAMES, S
 pytestmark = pytest.mark.needs(*PROGRAMS)
 NIGHT_SCRIPTS = ("backups", "pipes")
 """restic's key derivation is expensive, and an idle pipe takes more than a minute."""
+CI_UPGRADES = {("compose", "0.3.0"), *((name, PREVIOUS) for name in NAMES if name != "slurm")}
+"""0.3.0 ignored compose settings that later releases enforce. Slurm's users apply no file."""
 
 
 @pytest.fixture(scope="module")
@@ -54,12 +56,7 @@ def test_a_script_has_the_results_of_the_previous_release(machine: Machine, name
 
 @pytest.mark.parametrize(
     ("name", "release"),
-    [
-        # 0.3.0 ignored compose settings that later releases enforce.
-        case(name, release, in_ci=release == PREVIOUS or (name, release) == ("compose", "0.3.0"))
-        for release in RECORDED_RELEASES
-        for name in NAMES
-    ],
+    [case(name, release, in_ci=(name, release) in CI_UPGRADES) for release in RECORDED_RELEASES for name in NAMES],
 )
 def test_unchanged_files_change_nothing_after_an_upgrade(machine: Machine, name: str, release: str) -> None:
     script = read_script(name)

@@ -1,4 +1,4 @@
-"""Runs a script against a real server and agents, of this checkout or of a release.
+"""Runs a script against a real server and agent, of this checkout or of a release.
 
 Everything runs in one network namespace with its own Podman, so that the scripts can use fixed ports.
 """

@@ -24,7 +24,7 @@ class Script(NamedTuple):
 
     @property
     def digest(self) -> str:
-        """Ties a recording to the commands and files from which it was made. Comments do not count."""
+        """Ties a recording to the commands and here-documents from which it was made. Comments do not count."""
         return hashlib.sha256(repr(self.sections).encode()).hexdigest()[:12]
 
 

@@ -26,7 +26,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
 from rmctl.store import catalogs, diagnosis, effects, job_usage, nodes, queue, resources, tasks
 from rmctl.store.auth import api_tokens, certificates, secrets
-from rmctl.store.capacity import capacity_audit, volumes
+from rmctl.store.capacity import capacity_audit, project_usage, volumes
 from rmctl.store.cluster.postgres.restore import restore
 from rmctl.store.db import tables
 from rmctl.store.db.transaction import Tx
@@ -330,7 +330,10 @@ def test_volumes_backups_routes_and_personal_projects_continue(
         assert (integrity.verify(tx), capacity_audit.audit(tx)) == ((), ())
         keys = {(resource.uid, effect.key) for resource in stored for effect in effects.list_of(tx, resource.uid)}
     upgraded.reconcile_everything()
-    assert (upgraded.jobs(), upgraded.store.write(describe_data_and_traffic)) == (with_proxy_reload(upgraded, jobs), before)
+    assert (upgraded.jobs(), upgraded.store.write(describe_data_and_traffic)) == (
+        with_proxy_reload(upgraded, jobs),
+        before,
+    )
     with upgraded.store.read() as tx:
         owners = [resource for resource in stored if resource.ref.kind in ADDED_KINDS["schema-0016"]]
         assert {(owner.uid, effect.key) for owner in owners for effect in effects.list_of(tx, owner.uid)} <= keys
@@ -342,3 +345,23 @@ def test_each_certificate_and_the_acme_account_have_their_key(upgraded: Upgraded
     with upgraded.store.read() as tx:
         names = [certificates.find_account(tx)["key"], *(certificate.id for certificate in certificates.list_all(tx))]
     assert [values.value(certificates.PROJECT, name, certificates.KEY) for name in names] == [PEM] * 3
+
+
+@only_0020
+@pytest.mark.parametrize("backend", ["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres"))])
+def test_drills_image_volumes_route_options_and_usage_continue(
+    upgraded: Upgraded, tmp_path: Path, backend: str
+) -> None:
+    if backend == "postgres":
+        upgraded.move_to_postgres(tmp_path / "moved")
+    jobs = upgraded.jobs()
+    upgraded.reconcile_everything()
+    assert upgraded.jobs() == jobs
+    with upgraded.store.read() as tx:
+        pages = resources.get(tx, Ref("volume", "wiki.primary.pages", "wiki")).status
+        assert [(past.action, past.phase) for past in pages.finished] == [("verify", "done"), ("backup", "done")]
+        assert pages.last_proof.backup == pages.last_backup.id
+        statuses = [volume.status for volume in resources.list_all(tx, "volume")]
+        assert [(status.image_path, status.state) for status in statuses if status.image_path] == [("/state", "InUse")]
+        assert [ready_reason(route) for route in resources.list_all(tx, "route")] == ["Serving"] * 6
+        assert {row.project for row in project_usage.list_since(tx, 0)} == {"default", "shop", "wiki"}

@@ -1,4 +1,4 @@
-"""Builds a page, waits for approval, and pushes it. Each step appends a line to ~/steps."""
+"""Builds a page, waits for approval and pushes it, and logs each step to ~/steps."""
 
 from pathlib import Path
 
