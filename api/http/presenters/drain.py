@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
 from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.controllers.kinds.drain.report import retry_command
 from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import utc_time
@@ -94,7 +95,7 @@ class DrainPresenter(Presenter[Drain]):
     def _remedy(self) -> str:
         status = self.resource.status
         if status.force_helps:
-            return command("drain", self.resource.spec.node, "--force", "--reason", "TEXT")
+            return retry_command(self.resource.spec, status, "--force", "--reason", "TEXT")
         if any(job.obstacle == "NoSecret" for job in status.jobs):
             return "rmctl secret set NAME KEY"
         blocked = next(job for job in status.jobs if job.start_problem)

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from rmctl.controllers.kinds.drain.jobs import DEPARTED_STATES
 from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine
 from rmctl.controllers.messages import counted
-from rmctl.resources.commands import quoted
+from rmctl.resources.commands import command, quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.drain import Drain, DrainCounts, DrainPhase, DrainStatus, StayingReservation
+from rmctl.resources.kinds.drain import Drain, DrainCounts, DrainPhase, DrainSpec, DrainStatus, StayingReservation
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.reasons import DrainReason
 from rmctl.resources.records.event import Event
@@ -135,9 +135,23 @@ def join_names(names: Sequence[str]) -> str:
     return ", ".join(names[:MAX_NAMES_LISTED]) + more
 
 
+def retry_command(spec: DrainSpec, status: DrainStatus, *extra: str) -> str:
+    """Repeat the drain's options. The defaults would restart jobs that were to hand over, and terminate the machine."""
+    options = ["--strategy", spec.strategy] if spec.strategy else []
+    remaining = {job.job_id for job in status.jobs if job.status not in DEPARTED_STATES}
+    for job, strategy in spec.strategies.items():
+        if job in remaining:  # the command rejects a job that is not on the node
+            options += ["--strategy", f"{job}={strategy}"]
+    if spec.when_empty == "keep":
+        options.append("--keep-node")
+    if spec.move_volumes:
+        options.append("--move-volumes")
+    return command("drain", spec.node, *options, *extra)
+
+
 def _remedy(drain: Drain, status: DrainStatus) -> str:
     node = drain.spec.node
-    retry = f"Run {quoted('drain', node, '--move-volumes' if drain.spec.move_volumes else '')} to retry"
+    retry = f"Run `{retry_command(drain.spec, status)}` to retry"
     if status.phase == "failed":
         return f"{retry}, or {quoted('why', f'node/{node}')} for details"
     if not status.force_helps:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from rmctl.api.http.presenters.base import Sources
+from rmctl.api.http.presenters.drain import DrainPresenter
 from rmctl.controllers.planning import drain_preview
 from rmctl.controllers.providers.agent_commands import Handover
 from rmctl.controllers.workloads.move_phases import MIN_HANDOVER_GRACE_SECONDS
+from rmctl.resources.conditions import find
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.migration import JOB_UID_LABEL
@@ -222,3 +225,26 @@ def test_a_handover_does_not_switch_a_bundle_that_is_only_in_a_ready_list(fleet)
     migrate(fleet, "handover")
     offer_to_take_over(fleet, 4)
     assert (fleet.get("migration/m").status.phase, active_role(fleet, SHOP)) == ("done", UNSWITCHED)
+
+
+@pytest.mark.parametrize(
+    ("spec", "options"),
+    [
+        ({"strategy": "handover", "whenEmpty": "keep"}, "--strategy handover --keep-node"),
+        (
+            {"strategies": {"shop/primary/web": "overlap", "gone/primary/web": "handover"}, "moveVolumes": True},
+            "--strategy shop/primary/web=overlap --move-volumes",
+        ),
+    ],
+)
+def test_the_advice_to_retry_or_force_a_drain_repeats_its_options(fleet, spec, options):
+    channel(fleet)
+    node = fleet.get(WEB).status.node
+    protect(fleet, SHOP)
+    drain(fleet, WEB, timeoutMs=2000, **spec)
+    fleet.advance(3)
+    partial = fleet.get(f"drain/{node}")
+    assert f"Run `rmctl drain {node} {options}` to retry" in find(partial.status.conditions, "Stalled").message
+    with fleet.store.read() as tx:
+        steps = DrainPresenter(partial, fleet.clock.time).explain(tx, Sources()).steps
+    assert steps[0] == f"rmctl drain {node} {options} --force --reason TEXT"
