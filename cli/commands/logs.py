@@ -39,7 +39,9 @@ def logs(
     context: typer.Context,
     job: Annotated[
         str | None,
-        typer.Argument(metavar="[JOB]", help="BUNDLE/ROLE/JOB, BUNDLE/JOB, BUNDLE for all of its jobs, or route/NAME"),
+        typer.Argument(
+            metavar="[JOB]", help="BUNDLE/ROLE/JOB, BUNDLE/JOB, BUNDLE for one replica's jobs, or route/NAME"
+        ),
     ] = None,
     selector: Annotated[
         str | None,
