@@ -39,7 +39,7 @@ def test_an_unknown_command_prints_usage(arguments: list[str]) -> None:
     result = subprocess.run([str(ROOT / "dev"), *arguments], capture_output=True, text=True, check=False)
     listed = re.findall(r"^  (\w+)", result.stderr, re.MULTILINE)
     expected = "bench check compose crash day defects demo docs failover fuzz golden lab mutants night overload"
-    expected += " rmctl screenshot setup sim slurm soak streams test traffic transcripts volumes"
+    expected += " rmctl screenshot setup sim slurm soak streams test trace traffic transcripts volumes"
     assert (result.returncode, result.stdout, sorted(listed)) == (64, "", expected.split())
 
 

@@ -1,0 +1,1 @@
+"""Compares the decisions that the controllers make in two commits."""

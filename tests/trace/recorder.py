@@ -1,0 +1,124 @@
+"""Records the decisions of the source tree in the current directory: `python -m tests.trace.recorder OUTPUT CASE...`.
+
+The output is a ZIP archive with one file per test or seed, and one line per decision. It has a comment only if a case
+failed. This package is copied into the tree of each commit, so it finds test files and controllers by name.
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from functools import wraps
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+from zipfile import ZIP_DEFLATED, ZipFile
+
+import pytest
+from coverage import Coverage
+
+from tests.trace.encoding import encode
+
+SEEDS = Path(__file__).with_name("seeds.py")
+OPTIONS = ("-q", "--tb=short", "--assert=plain", "--show-capture=no", "-p", "no:cacheprovider", "-p", "pytest_timeout")
+
+
+class Recorder:
+    """A pytest plugin that writes each test's decisions to the archive."""
+
+    def __init__(self, archive: ZipFile, seeds: Sequence[str]) -> None:
+        self._archive = archive
+        self._seeds = seeds
+        self._decisions: list[tuple[Any, float, Any]] = []
+        self.recorded_cases: set[str] = set()
+
+    def pytest_generate_tests(self, metafunc: pytest.Metafunc) -> None:
+        if "traced_seed" in metafunc.fixturenames:
+            metafunc.parametrize("traced_seed", self._seeds)
+
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
+        items[:] = [item for item in items if _is_traced(item)]
+
+    def pytest_collection_finish(self) -> None:
+        classes = {type(controller) for module in _modules_with("CONTROLLERS") for controller in module.CONTROLLERS}
+        for cls in classes:
+            cls.decide = self._wrap_decide(cls.decide)
+        for module in _modules_with("decide_paused"):
+            module.decide_paused = self._wrap_decide_paused(module.decide_paused)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_protocol(self, item: pytest.Item) -> Iterator[None]:
+        name = item.callspec.id if item.path == SEEDS else f"{item.path.name}::{item.nodeid.partition('::')[2]}"
+        case = name.partition("::")[0]
+        if coverage := Coverage.current():
+            coverage.switch_context(case)
+        with pytest.MonkeyPatch.context() as patch:
+            # Most tests fake the clock, but leave the seed of each reconcile to `secrets`.
+            patch.setattr(random, "_urandom", random.Random(0).randbytes)
+            result = yield
+        # Encoding waits until now, because the reconcile loop would catch its errors, and some tests count calls.
+        lines = [encode("/".join(filter(None, ref)), now, decision) for ref, now, decision in self._decisions]
+        self._decisions.clear()
+        self._archive.writestr(name, "\n".join(lines))
+        if lines:
+            self.recorded_cases.add(case)
+        return result
+
+    def _wrap_decide(self, decide: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(decide)
+        def record(controller: Any, resource: Any, view: Any, facts: Any) -> Any:
+            decision = decide(controller, resource, view, facts)
+            self._decisions.append((resource.ref, facts.now, decision))
+            return decision
+
+        return record
+
+    def _wrap_decide_paused(self, decide_paused: Callable[..., Any]) -> Callable[..., Any]:
+        def record(tx: Any, resource: Any) -> Any:
+            decision = decide_paused(tx, resource)
+            if decision is not None:
+                self._decisions.append((resource.ref, tx.now, decision))
+            return decision
+
+        return record
+
+
+def main(output: str, cases: Sequence[str]) -> None:
+    files = [find_test_file(Path("tests"), case) for case in cases if case.endswith(".py")]
+    seeds = [case for case in cases if not case.endswith(".py")]
+    with ZipFile(output, "w", ZIP_DEFLATED, compresslevel=1) as archive:
+        recorder = Recorder(archive, seeds)
+        # SEEDS is collected even without seeds, because it imports every controller.
+        code = pytest.main([*OPTIONS, *map(str, files), str(SEEDS)], [recorder])
+        if code == pytest.ExitCode.TESTS_FAILED:
+            archive.comment = b"a case failed"  # its decisions are still compared, because they usually show why
+        elif code != pytest.ExitCode.OK:
+            sys.exit(f"the cases could not be run: pytest exited with {code:d}")
+        elif silent := [case for case in cases if case not in recorder.recorded_cases]:
+            sys.exit(f"no decision was recorded for {', '.join(silent)}")
+
+
+def find_test_file(directory: Path, name: str) -> Path:
+    paths = list(directory.rglob(name))
+    if len(paths) != 1:
+        sys.exit(f"found {len(paths)} test files named {name}, expected 1")
+    return paths[0]
+
+
+def _is_traced(item: pytest.Item) -> bool:
+    """Hypothesis derives its examples from a test's source text, so an edit would change them."""
+    is_property = getattr(item.function, "is_hypothesis_test", False)
+    return not is_property and not any(item.get_closest_marker(marker) for marker in ("needs", "night", "skip"))
+
+
+def _modules_with(attribute: str) -> list[ModuleType]:
+    loaded = [module for name, module in sys.modules.items() if name.startswith("rmctl.")]
+    modules = [module for module in loaded if attribute in vars(module)]
+    if not modules:
+        pytest.exit(f"no module defines {attribute}: update tests/trace/recorder.py")
+    return modules
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], sys.argv[2:])
