@@ -6,10 +6,13 @@ failed. This package is copied into the tree of each commit, so it finds test fi
 
 from __future__ import annotations
 
+import os
 import random
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import wraps
+from itertools import count
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -53,9 +56,7 @@ class Recorder:
         case = name.partition("::")[0]
         if coverage := Coverage.current():
             coverage.switch_context(case)
-        with pytest.MonkeyPatch.context() as patch:
-            # Most tests fake the clock, but leave the seed of each reconcile to `secrets`.
-            patch.setattr(random, "_urandom", random.Random(0).randbytes)
+        with _seeded_randomness():
             result = yield
         # Encoding waits until now, because the reconcile loop would catch its errors, and some tests count calls.
         lines = [encode("/".join(filter(None, ref)), now, decision) for ref, now, decision in self._decisions]
@@ -110,6 +111,17 @@ def _is_traced(item: pytest.Item) -> bool:
     """Hypothesis derives its examples from a test's source text, so an edit would change them."""
     is_property = getattr(item.function, "is_hypothesis_test", False)
     return not is_property and not any(item.get_closest_marker(marker) for marker in ("needs", "night", "skip"))
+
+
+@contextmanager
+def _seeded_randomness() -> Iterator[None]:
+    """The tests fake the clock, but some use `secrets`, random UUIDs, or the EC2 mock's instance IDs."""
+    instance_ids = (f"i-{number:017x}" for number in count(1))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(random, "_urandom", random.Random(0).randbytes)
+        patch.setattr(os, "urandom", random.Random(1).randbytes)
+        patch.setattr("moto.ec2.models.instances.random_instance_id", lambda: next(instance_ids))
+        yield
 
 
 def _modules_with(attribute: str) -> list[ModuleType]:

@@ -73,6 +73,7 @@ def record(directory: Path, cases: Sequence[str], wrapper: Sequence[str] = ()) -
     # Variables such as RMCTL_WHOLE change what the tests do, and the cache would not notice.
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("RM", "PYTEST_"))}
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+    environment["PYTHONHASHSEED"] = "0"  # some tests iterate over sets
     # -S leaves out the editable installation, through which a commit could import modules from the working tree.
     environment["PYTHONPATH"] = sysconfig.get_path("purelib")
     command = [sys.executable, "-S", *wrapper, "-m", "tests.trace.recorder", str(output), *cases]
