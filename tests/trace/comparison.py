@@ -13,6 +13,8 @@ from tests.trace.encoding import CLASS_KEY
 
 CLASS_NAME = re.compile(rf'"{CLASS_KEY}": "([^"]+)"')
 ABSENT = object()
+RELEASE_PATH = ".payload.replay.version"
+"""A placement event names the rmctl release, which is not a result of deciding."""
 
 
 class Comparison:
@@ -53,7 +55,7 @@ class Comparison:
         elif isinstance(old, list) and isinstance(new, list):
             for index, items in enumerate(zip_longest(old, new, fillvalue=ABSENT)):
                 yield from self._compare_values(f"{path}[{index}]", *items)
-        elif _show(old) != _show(new):
+        elif _show(old) != _show(new) and not path.endswith(RELEASE_PATH):
             yield from (path.removeprefix("."), f"  old: {_show(old)}", f"  new: {_show(new)}")
 
     def _match_classes(self, old_value: dict[str, Any], new_value: dict[str, Any]) -> bool:

@@ -2,7 +2,22 @@
 
 from __future__ import annotations
 
+from functools import partialmethod
+from itertools import count
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509 import CertificateBuilder
+
 from tests.simulation.world import World
+
+
+@pytest.fixture(autouse=True)
+def _reproducible_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Decisions contain the digests of certificates, and OpenSSL's random numbers cannot be seeded."""
+    numbers = count(1)
+    monkeypatch.setattr(ec, "generate_private_key", lambda curve: ec.derive_private_key(next(numbers), curve))
+    monkeypatch.setattr(CertificateBuilder, "sign", partialmethod(CertificateBuilder.sign, ecdsa_deterministic=True))
 
 
 def test_seed(traced_seed: str) -> None:

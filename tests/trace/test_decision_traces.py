@@ -25,7 +25,8 @@ from tests.trace.encoding import encode
 
 Cordon = make_dataclass("Cordon", ["node", "reason", "cause"])
 BLOCK, UNBLOCK, CORDON = (Decision(changes=(cls("a", "drain", ""),)) for cls in (Block, Unblock, Cordon))
-SOME_CASES = ("--case", "test_job_lifecycle.py", "--case", "moves:1")
+SOME_CASES = ("--case=test_job_lifecycle.py", "--case=test_restored_server.py", "--case=traffic:2")
+"""Their decisions contain EC2 instance IDs and certificate digests, which are normally random."""
 
 
 def a_recording(**tests: list[Decision]) -> ZipFile:
@@ -68,6 +69,11 @@ def test_the_first_difference_is_shown_field_by_field():
 )
 def test_every_part_of_a_decision_is_compared(field, old, new):
     assert f"\n  {field}" in find_difference([Decision(**{field: old})], [Decision(**{field: new})])
+
+
+def test_the_release_in_a_placement_event_is_ignored():
+    old, new = (Event("Placed", "", payload={"replay": {"version": version}}) for version in ("0.4.0", "0.5.0"))
+    assert find_difference([Decision(events=(old,))], [Decision(events=(new,))]) is None
 
 
 def test_an_additional_or_missing_decision_is_a_difference():
