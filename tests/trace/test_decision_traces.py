@@ -116,14 +116,14 @@ def test_each_listed_test_file_exists_once():
 
 
 @pytest.fixture
-def checkout(tmp_path_factory, monkeypatch) -> Iterator[Path]:
-    """A repository whose only commit is a copy of the working tree. The tests share one cache."""
+def checkout(tmp_path, monkeypatch) -> Iterator[Path]:
+    """A repository whose only commit is a copy of the working tree."""
     with recordings.unpack(recordings.get_tree(None)) as directory:
         git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.invalid")
         for arguments in (("init", "-q"), ("add", "--all"), ("commit", "-qm", "Copy")):
             subprocess.run([*git, *arguments], cwd=directory, check=True)
         monkeypatch.setattr(recordings, "ROOT", directory)
-        monkeypatch.setattr(recordings, "CACHE", tmp_path_factory.getbasetemp() / "traces")
+        monkeypatch.setattr(recordings, "CACHE", tmp_path / "traces")
         monkeypatch.setenv("PYTHONHASHSEED", "random")
         yield directory
 
@@ -137,9 +137,9 @@ def substitute(directory: Path, pattern: str, replacement: str) -> None:
 
 @pytest.mark.night
 def test_two_swapped_steps_are_detected(checkout, capsys):
-    steps = r"(?s)(    stop_unwanted,\n)(.*?)(    run_wanted,\n)"
+    steps = r"(?s)(    delisting\.hold_stops,\n)(.*?)(    stop_order\.hold_stops,\n)"
     substitute(checkout / "controllers/kinds/job", steps, r"\3\2\1")
-    assert main(["HEAD", *SOME_CASES]) == 1
+    assert main(["HEAD", "--case=compose:1"]) == 1
     assert re.search(r"decision \d+ differs\n  job/", capsys.readouterr().out)
 
 
