@@ -12,6 +12,7 @@ from rmctl.controllers.kinds.job import (
     causes,
     control,
     cron,
+    cron_report,
     delisting,
     demotion,
     end_time,
@@ -255,7 +256,7 @@ CONVERGE: tuple[Step, ...] = (
     # After the delisting, which an instance finishes before it waits for its dependents.
     stop_order.hold_stops,
     # After both, and before the stop, which kills a move's old instance once its timeout has passed.
-    delisting.pause_move,
+    moves.pause_timeout,
     # Before `run_wanted`, which may replace an instance on a lost node, or decide to keep it after all.
     stop_unwanted,
     run_wanted,
@@ -265,7 +266,7 @@ CONVERGE: tuple[Step, ...] = (
     gang.start_together,
     gang.cancel_obsolete_starts,
     # The reports amend the conditions that `run_wanted` has set, each on top of the previous one.
-    cron.report,
+    cron_report.report,
     moves.report,
     updates.report,
     delisting.report,

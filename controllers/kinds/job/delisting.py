@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from rmctl.controllers.kinds.job import instances, open_requests, permits, request_hold
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
-from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources.commands import quoted
@@ -138,22 +137,6 @@ def _same_entry(builder: DecisionBuilder) -> list[Job]:
     return [other for other in builder.view.sibling_jobs if other.spec.entry == entry]
 
 
-def pause_move(builder: DecisionBuilder) -> DecisionBuilder:
-    """Suspend the move's `stoppingSource` timeout until the stop command is sent.
-
-    That timeout is the old instance's grace period, so it must not run while the stop is being delayed.
-    """
-    move = builder.status.move
-    if move is None or move.phase != "stoppingSource":
-        return builder
-    stop = next((stop for stop in builder.status.pending_stops if stop.instance == move.source), None)
-    if stop is None and all(before.instance != move.source for before in builder.job.status.pending_stops):
-        return builder
-    deadline = move_record.step_now(builder, move.phase).deadline if stop is None else None
-    steps = (*move.steps[:-1], move.steps[-1].model_copy(update={"deadline": deadline}))
-    return move_record.with_fields(builder, steps=steps, reason="" if stop is None else _explain(stop))
-
-
 def report(builder: DecisionBuilder) -> DecisionBuilder:
     """Report what a pending stop is waiting for.
 
@@ -165,10 +148,10 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
         builder = builder.adding(enqueue=waiting)
     if not status.pending_stops:
         return builder
-    return builder.adding_clause(_explain(status.pending_stops[0]))
+    return builder.adding_clause(explain(status.pending_stops[0]))
 
 
-def _explain(stop: PendingStop) -> str:
+def explain(stop: PendingStop) -> str:
     if stop.dependents:
         return f"the stop is waiting for {abridged(stop.dependents, MAX_NAMED_JOBS)} to exit first"
     if not stop.waiting_for:

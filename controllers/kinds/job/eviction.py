@@ -5,12 +5,10 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job import exits, gate
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, StartSent, StartUnknown, may_have_started
+from rmctl.controllers.kinds.job.stopping import KILL_GRACE_SECONDS
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
-
-KILL_GRACE_SECONDS = 5.0
-"""Grace period for jobs to stop after a forced drain times out."""
 
 
 def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import after, cron, messages
+from rmctl.controllers.kinds.job import after, cron_report, messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.messages import dormant, fix_and_restart, next_try
 from rmctl.resources.commands import quoted
@@ -30,10 +30,10 @@ def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
         return _bundle_broken(idle)
     if after.is_waiting(builder) and not builder.view.is_placed_early:
         return after.wait(idle)
-    between_runs = None if spec.schedule is None else cron.decide_between_runs(idle)
+    between_runs = None if spec.schedule is None else cron_report.decide_between_runs(idle)
     if between_runs is not None:
         return between_runs
-    start = cron.start_time(spec, status)
+    start = cron_report.start_time(spec, status)
     if start is not None:
         lead_seconds = 0.0 if builder.view.pool is None else builder.view.pool.spec.lead_seconds
         if builder.now < start - lead_seconds:

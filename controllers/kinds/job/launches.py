@@ -59,13 +59,6 @@ def use_up(builder: DecisionBuilder, node: str, *, lost: bool) -> DecisionBuilde
     return _with_launches(builder, [*others, Launch(node=node, used_up_at=builder.now, lost=lost)])
 
 
-def trust_image(builder: DecisionBuilder, node: str) -> DecisionBuilder:
-    """Forget the start rejections recorded for the node's machine image, now that the job is running on that image."""
-    refusals = builder.status.refusals
-    image = builder.view.image_of_new_instance(node, builder.now) if refusals else ""
-    return builder.with_status(refusals=tuple(r for r in refusals if r.machine_image != image)) if image else builder
-
-
 def _charged(builder: DecisionBuilder, launch: Launch) -> Launch | None:
     """Return the launch with its outcome applied, or None if it no longer counts towards the hourly launch limit."""
     if launch.used_up_at is None:

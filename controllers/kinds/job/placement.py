@@ -26,10 +26,10 @@ from rmctl.controllers.kinds.job.conversions import (
     with_placement,
 )
 from rmctl.controllers.kinds.job.decision import LARGE_BACKLOG, DecisionBuilder
+from rmctl.controllers.kinds.job.departure import plan_departure
 from rmctl.controllers.kinds.job.exits import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.gate import skip_restored_ids
 from rmctl.controllers.kinds.job.idle import decide_if_idle
-from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.restart_policy import (
     NO_EXCLUSION,
     RESTART_BACKOFF_SECONDS,
@@ -238,7 +238,7 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     builder = launches.charge(_without_lost_data(builder))
     view, status = builder.view, builder.status
     provisioner = view.provisioner(pool).for_job(builder.job, status, builder.now)
-    departure = colocation.plan_departure(builder, provisioner.policy)
+    departure = plan_departure(builder, provisioner.policy)
     left_behind = dict.fromkeys((*departure.allocation_ids, *shared_node.stale_allocations(builder)))
     without = [*(allocation.id for allocation in builder.ended_allocations), *left_behind]
     excluded = {**builder.facts.excluded, **departure.nodes}

@@ -6,13 +6,12 @@ from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job import (
     addresses,
     after,
-    cron,
     demotion,
     effects,
     gate,
     image_volumes,
     instances,
-    launches,
+    paused_output,
     ranks,
     ready_lists,
     replica_restart,
@@ -20,10 +19,10 @@ from rmctl.controllers.kinds.job import (
     volumes,
 )
 from rmctl.controllers.kinds.job.conversions import unpinned_reason
+from rmctl.controllers.kinds.job.cron_report import start_time
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown
 from rmctl.controllers.kinds.job.messages import delayed_start
-from rmctl.controllers.kinds.job.moves import colocation, paused_output
 from rmctl.controllers.kinds.job.stopping import (
     await_report,
     blocking_instances,
@@ -39,6 +38,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.job import Job, JobStatus, TakenFrom
+from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
@@ -133,7 +133,7 @@ def issue_start(
     `planned` is the job's status at the time it was scheduled.
     """
     node, devices = allocation.node, tuple(booking.device for booking in allocation.devices)
-    start = cron.start_time(builder.job.spec, builder.status)
+    start = start_time(builder.job.spec, builder.status)
     if start is not None and start > builder.now:
         ready = condition("Ready", False, "Scheduled", f"is assigned to {node} and will start at {rfc3339(start)}")
         return builder.with_status(phase="scheduled").report(ready, placed_on=node, next_reconcile=start, cite=cite)
@@ -229,7 +229,7 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
     node = builder.view.node(allocation.node)
     node_view = builder.view.fleet.node(allocation.node)
     is_running = row.state in ("running", "ready")
-    builder = launches.trust_image(builder, allocation.node) if is_running else builder
+    builder = trust_image(builder, allocation.node) if is_running else builder
     builder = builder.with_status(
         phase="running" if is_running else "stopping" if row.state == "stopping" else "starting",
         zone=node.zone or None,
@@ -254,7 +254,7 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
         and builder.job.status.ready_at != whole_milliseconds(row.ready_at)
     ):
         event = Event("JobUpdated", _became_ready(row))
-        builder = builder.adding(events=(event,), enqueue=colocation.jobs_to_follow(builder, allocation.node))
+        builder = builder.adding(events=(event,), enqueue=_jobs_to_follow(builder, allocation.node))
     if row.state == "running" and row.not_ready_detail:
         builder = builder.blocked_by("StartDelayed", row.not_ready_detail)
     if is_running and node.silent:
@@ -265,6 +265,18 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
     if is_running and silent is None and (paused := paused_output.report(builder, allocation.node)) is not None:
         return paused
     return builder.report(silent or _ready(builder.job, row, allocation.node), placed_on=allocation.node)
+
+
+def trust_image(builder: DecisionBuilder, node: str) -> DecisionBuilder:
+    """Forget the start rejections recorded for the node's machine image, now that the job is running on that image."""
+    refusals = builder.status.refusals
+    image = builder.view.image_of_new_instance(node, builder.now) if refusals else ""
+    return builder.with_status(refusals=tuple(r for r in refusals if r.machine_image != image)) if image else builder
+
+
+def _jobs_to_follow(builder: DecisionBuilder, node: str) -> tuple[Ref, ...]:
+    """Return the co-located jobs that are on a node other than `node`."""
+    return tuple(peer.ref for peer in builder.colocated if peer.node not in (None, node))
 
 
 def _ready(job: Job, row: Instance, node: str) -> Condition:

@@ -8,7 +8,6 @@ from typing import NamedTuple
 from rmctl.controllers.fleet.node_loss import fenced
 from rmctl.controllers.kinds.job import effects, instances, open_requests
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.eviction import KILL_GRACE_SECONDS
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
     NodeLost,
@@ -36,6 +35,8 @@ from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
+KILL_GRACE_SECONDS = 5.0
+"""Grace period for jobs to stop after a forced drain times out."""
 UNFENCED = "it was started before onDisconnect was set to stop, so its node will not stop it"
 
 

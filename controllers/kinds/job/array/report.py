@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import addresses, launches, preemption, queueing, stopping
+from rmctl.controllers.kinds.job import addresses, preemption, queueing, stopping
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.idle import decide_if_idle, ended
 from rmctl.controllers.kinds.job.messages import delayed_start
 from rmctl.controllers.kinds.job.restart_policy import mark_failed
+from rmctl.controllers.kinds.job.running import trust_image
 from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.controllers.providers.slot_commands import START_SLOTS
 from rmctl.controllers.scheduling.queue_messages import describe_victims
@@ -122,7 +123,7 @@ def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
     view, slots = array.view.job, array.slots.values()
     running = {slot.node for slot in slots if slot.state in ("open", "closing") and slot.number in array.reported}
     for node in sorted(running) if builder.status.refusals else ():
-        builder = launches.trust_image(builder, node)
+        builder = trust_image(builder, node)
     silence = _silence(array)
     phase: Phase = "running" if running else "starting"
     if any(not view.node(node).silent for node in running):

@@ -10,55 +10,14 @@ handover can fail, the other jobs stop their old instances only after it complet
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-
 from rmctl.controllers.kinds.job import gate, shared_node
-from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.workloads.disruption import Request
-from rmctl.placement import PoolPolicy, plan
 from rmctl.resources.kinds.job import Move, MovePhase
-from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.names import job_display_name
 from rmctl.resources.records.event import Event
-from rmctl.resources.values import changed
-
-
-@dataclass(frozen=True)
-class Departure:
-    """The nodes that a group of co-located jobs must leave.
-
-    `nodes` maps each node to the reason for leaving it. `allocation_ids` are those of the other jobs on these nodes.
-    """
-
-    nodes: Mapping[str, str] = field(default_factory=dict)
-    allocation_ids: tuple[str, ...] = ()
-
-
-def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
-    """Return the nodes that this job and its co-located jobs must leave because a job cannot start there.
-
-    The result is empty unless another node fits the whole group and is not known to lack any of the jobs' programs.
-    """
-    view, others = builder.view, builder.colocated
-    reasons = {
-        node: f"cannot run the command of {job_display_name(peer.ref.name)}" for peer in others for node in peer.lacking
-    }
-    nodes_to_leave = reasons.keys() | {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
-    if not others or not nodes_to_leave:
-        return Departure()
-    owners = {peer.job.owner for peer in others}
-    nodes = [node for name in sorted(nodes_to_leave) if (node := view.fleet.node(name)) is not None]
-    allocation_ids = tuple(name for node in nodes for name, claim in node.claims.items() if claim.owner in owners)
-    if not reasons and not allocation_ids:
-        return Departure()
-    with view.fleet.without((*(allocation.id for allocation in builder.ended_allocations), *allocation_ids)) as fleet:
-        excluded = {**builder.facts.excluded, **reasons}
-        request = placement_request(builder.job, builder.status, view, fleet, excluded, now=builder.now)
-        result = plan(changed(request, second_chance=frozenset()), fleet, policy)
-    return Departure(reasons, allocation_ids) if result.placed else Departure()
 
 
 def follow(builder: DecisionBuilder) -> DecisionBuilder:
@@ -81,11 +40,6 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _shares_replica_with(builder: DecisionBuilder, peer: Sibling) -> bool:
     return builder.job.spec.shares_replica and peer.job.spec.shares_replica
-
-
-def jobs_to_follow(builder: DecisionBuilder, node: str) -> tuple[Ref, ...]:
-    """Return the co-located jobs that are on a node other than `node`."""
-    return tuple(peer.ref for peer in builder.colocated if peer.node not in (None, node))
 
 
 def colocation_blocker(builder: DecisionBuilder, node: str) -> str:

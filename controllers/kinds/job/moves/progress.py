@@ -10,7 +10,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.controllers.fleet.changes import FreeSlot
-from rmctl.controllers.kinds.job import effects, gate, instances, messages, permits, replica_restart, shared_node
+from rmctl.controllers.kinds.job import (
+    delisting,
+    effects,
+    gate,
+    instances,
+    messages,
+    permits,
+    replica_restart,
+    shared_node,
+)
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
@@ -109,6 +118,22 @@ def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
         "Ready", False, "Starting", f"is starting on {move.target_node} after moving from {move.source_node}"
     )
     return builder.with_status(phase="starting").report(ready, placed_on=move.target_node)
+
+
+def pause_timeout(builder: DecisionBuilder) -> DecisionBuilder:
+    """Suspend the move's `stoppingSource` timeout until the stop command is sent.
+
+    That timeout is the old instance's grace period, so it must not run while the stop is being delayed.
+    """
+    move = builder.status.move
+    if move is None or move.phase != "stoppingSource":
+        return builder
+    stop = next((stop for stop in builder.status.pending_stops if stop.instance == move.source), None)
+    if stop is None and all(before.instance != move.source for before in builder.job.status.pending_stops):
+        return builder
+    deadline = move_record.step_now(builder, move.phase).deadline if stop is None else None
+    steps = (*move.steps[:-1], move.steps[-1].model_copy(update={"deadline": deadline}))
+    return move_record.with_fields(builder, steps=steps, reason="" if stop is None else delisting.explain(stop))
 
 
 def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
