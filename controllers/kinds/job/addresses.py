@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.kinds.job import gate, permits, stopping
+from rmctl.controllers.kinds.job import gate, stopping
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import Running, StartSent, StartUnknown
+from rmctl.controllers.kinds.job.life import RELEASABLE
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.peers import restarting_peers
 from rmctl.resources.kinds.job_references import Place, changed_peers, format_peers, reference_of
@@ -23,7 +23,7 @@ def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
     current = format_peers(spec.peers)
     if current == status.peers or builder.outdated:
         return builder
-    is_running = isinstance(builder.wanted_state, Running | StartSent | StartUnknown)
+    is_running = builder.wanted_life not in (None, *RELEASABLE)
     changed = [spec.peers[key] for key in changed_peers(spec.peers, status.peers)]
     if not is_running or not changed:
         return builder.with_status(peers=current)
@@ -32,7 +32,10 @@ def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
         return builder.with_status(peers=current).adding(events=(event,))
     if builder.job.outlasts_stop:  # it would not start again
         return builder
-    if permits.is_ready(builder) and (waiting := stopping.defer_for_older_instance(builder, "addresses")) is not None:
+    if (
+        builder.wanted_life == "serving"
+        and (waiting := stopping.defer_for_older_instance(builder, "addresses")) is not None
+    ):
         return waiting
     event = Event("PeerMoved", f"restarted because {_describe_changes(changed)}")
     return gate.end_instance(builder, Request("addresses"), event=event, peers=current, **gate.in_place(builder))

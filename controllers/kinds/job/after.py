@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.controllers.kinds.job import gate
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import NotStarted, Running
+from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.restart_policy import mark_failed, without_verdict
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.runtime.watches import Watches
@@ -38,7 +38,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     """
     if not is_waiting(builder) or builder.outdated or not builder.job.spec.active:
         return builder
-    if builder.status.phase == "completed" or not isinstance(builder.wanted_state, NotStarted | None):
+    if builder.status.phase == "completed" or builder.wanted_life not in ("allocated", None):
         return builder.with_status(dependencies_met=True)  # `after` was added to a job that had already started
     dependencies, verdict = builder.view.dependencies, builder.status.verdict
     if verdict is not None:

@@ -6,7 +6,7 @@ This runs before the job looks at its instance's exit, so a request that was acc
 from __future__ import annotations
 
 from rmctl.controllers.fleet.tier_rollouts.rescue import is_retried
-from rmctl.controllers.kinds.job import effects, gate, permits
+from rmctl.controllers.kinds.job import effects, gate
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import InstanceId, Running
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, mark_failed, unreported_end, without_verdict
@@ -38,7 +38,7 @@ def follow_rescue(builder: DecisionBuilder) -> DecisionBuilder:
     job, pool = builder.job, builder.view.pool
     if pool is None or pool.status.improvement is None or not is_retried(changed(job, status=builder.status), pool):
         return builder
-    if permits.is_ready(builder) or builder.active_move is not None or not job.spec.active:
+    if builder.wanted_life == "serving" or builder.active_move is not None or not job.spec.active:
         return builder
     return _requeue(builder, builder.status.attempt, Request("move"))
 

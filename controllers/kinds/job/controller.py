@@ -45,7 +45,7 @@ from rmctl.controllers.kinds.job.array.view import ArrayView
 from rmctl.controllers.kinds.job.decision import RETRY_SECONDS, DecisionBuilder
 from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.gang import placement as gang_placement
-from rmctl.controllers.kinds.job.instances import ENDED, NodeLost, NotStarted
+from rmctl.controllers.kinds.job.life import ENDED, RELEASABLE
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.view import JobView, node_state, observe
@@ -185,11 +185,11 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
         return moves.report_gap(builder)
     allocation = builder.wanted_allocation
     if allocation is not None:
-        state = builder.states[allocation.instance]
-        if not isinstance(state, ENDED):
+        state, life = builder.states[allocation.instance], builder.wanted_life
+        if life not in ENDED:
             return running.reconcile_running(_release_abandoned_allocations(builder), allocation, state)
         recovered = gang.after_end(cron.after_end(exits.after_end(builder, allocation, state)))
-        if isinstance(state, NodeLost) and placement.may_return(builder, allocation):
+        if life == "presumedLost" and placement.may_return(builder, allocation):
             return placement.move_or_wait(builder, _with_ended_allocations(recovered), allocation)
         builder = recovered
     builder = _with_ended_allocations(builder)
@@ -300,9 +300,5 @@ def _release_abandoned_allocations(builder: DecisionBuilder) -> DecisionBuilder:
 def _with_ended_allocations(builder: DecisionBuilder) -> DecisionBuilder:
     """Set `ended_allocations` to those whose instances have ended or never started, except a move's target."""
     allocations = (allocation for allocation in builder.view.allocations if allocation.instance != builder.move_target)
-    ended = tuple(
-        allocation
-        for allocation in allocations
-        if isinstance(builder.states[allocation.instance], (*ENDED, NotStarted))
-    )
+    ended = tuple(allocation for allocation in allocations if builder.life(allocation.instance) in RELEASABLE)
     return changed(builder, ended_allocations=ended)

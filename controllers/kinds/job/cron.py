@@ -12,7 +12,8 @@ from typing import Any, Literal
 from rmctl.controllers.kinds.job import gate, messages
 from rmctl.controllers.kinds.job.cron_report import last_handled, open_run
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import InstanceId, may_have_started
+from rmctl.controllers.kinds.job.instances import InstanceId
+from rmctl.controllers.kinds.job.life import MAY_BE_RUNNING
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, restart_limit
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
@@ -53,7 +54,7 @@ def due_time(schedule: Schedule, since: float, now: float, lead: float = 0.0) ->
 def follow_schedule(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin the run that is due, and end any run that missed its start deadline, was stopped or is being replaced."""
     spec, schedule = builder.job.spec, builder.job.spec.schedule
-    is_running = may_have_started(builder.wanted_state)
+    is_running = builder.wanted_life in MAY_BE_RUNNING
     if schedule is None or not spec.is_cron:
         return _without_schedule(builder, is_running=is_running)
     if builder.status.schedule is None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.instances import InstanceState
+from rmctl.controllers.kinds.job.life import Life, life_of
 from rmctl.controllers.kinds.job.restart_policy import (
     after_clock_change,
     recent_restarts,
@@ -106,6 +107,19 @@ class DecisionBuilder(Builder[JobStatus]):
     @property
     def wanted_state(self) -> InstanceState | None:
         return self.states.get(self.wanted) if self.states else None
+
+    @property
+    def wanted_life(self) -> Life | None:
+        return self.life(self.wanted) if self.states else None
+
+    def life(self, instance: str | None) -> Life | None:
+        """Return the life state of an instance, or None if it has no allocation."""
+        for allocation in self.view.allocations:
+            if allocation.instance == instance:
+                is_silent = self.view.node(allocation.node).silent
+                is_desired = instance in (self.wanted, self.move_target)
+                return life_of(self.states[instance], is_silent=is_silent, is_desired=is_desired)
+        return None
 
     @property
     def wanted_allocation(self) -> Allocation | None:

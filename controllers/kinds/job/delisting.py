@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rmctl.controllers.kinds.job import instances, open_requests, permits, request_hold
+from rmctl.controllers.kinds.job import instances, open_requests, request_hold
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.workloads.disruption import is_serving
@@ -110,7 +110,7 @@ def _users_with_alternative(builder: DecisionBuilder, row: Instance) -> Iterator
         for other in _same_entry(builder)
         if is_listed_as_ready(other) or (spec.address and is_serving(other) and not other.deleting)
     }
-    if not job.deleting and permits.is_ready(builder):
+    if not job.deleting and builder.wanted_life == "serving":
         ready_roles.add(spec.role)
     name, port = job_display_name(job.name), first_port(spec.requirements.reachable_ports(row.ports))
     own = (name, builder.view.node(row.node).address, port)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from rmctl.controllers.kinds.job import exits, gate
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
-from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, StartSent, StartUnknown, may_have_started
+from rmctl.controllers.kinds.job.instances import NotStarted, StartSent, StartUnknown
+from rmctl.controllers.kinds.job.life import ENDED
 from rmctl.controllers.kinds.job.stopping import KILL_GRACE_SECONDS
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources.records.allocation import Allocation
@@ -51,7 +52,7 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
         event = Event("JobUpdated", f"is stopped and is leaving {allocation.node}, which is draining")
         return gate.end_instance(builder, Request("stoppedJob"), event=event)
     is_booting = bool(builder.view.node(allocation.node).machine)  # start attempts cannot have reached it
-    if isinstance(builder.wanted_state, StartSent) and (is_booting or not may_have_started(builder.wanted_state)):
+    if builder.wanted_life == "unsent" or (is_booting and isinstance(builder.wanted_state, StartSent)):
         event = Event("JobUpdated", f"has not started and is leaving {allocation.node}, which is draining")
         return gate.end_instance(builder, Request("notRunning"), event=event)
     return builder
@@ -72,8 +73,6 @@ def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
 
 def live_allocation(builder: DecisionBuilder) -> Allocation | None:
     allocation = builder.wanted_allocation
-    return (
-        None
-        if allocation is None or builder.job.deleting or isinstance(builder.states[allocation.instance], ENDED)
-        else allocation
-    )
+    if allocation is None or builder.job.deleting or builder.wanted_life in ENDED:
+        return None
+    return allocation

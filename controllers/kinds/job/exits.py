@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from rmctl.controllers.kinds.job import restart_policy, retries
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import ENDED, Exited, InstanceState, NodeLost, StartRefused
+from rmctl.controllers.kinds.job.instances import Exited, InstanceState, NodeLost, StartRefused
+from rmctl.controllers.kinds.job.life import ENDED
 from rmctl.controllers.kinds.job.restart_policy import InstanceEnd, Recovery
 from rmctl.resources.kinds.job import Job, LastExit
 from rmctl.resources.model import updated
@@ -22,7 +23,7 @@ SERVER_CAUSES: frozenset[ExitCause] = frozenset(
 
 
 def after_end(builder: DecisionBuilder, allocation: Allocation, state: InstanceState) -> DecisionBuilder:
-    """Recover from the desired instance's exit. `state` must be one of `ENDED`."""
+    """Recover from the desired instance's exit. Its life state must be in `ENDED`."""
     if isinstance(state, StartRefused):
         image = builder.view.image_of_new_instance(allocation.node, builder.now)
         return _apply_recovery(
@@ -68,7 +69,7 @@ def _is_about_to_fail(builder: DecisionBuilder) -> bool:
     if allocation is None or job.spec.schedule is not None or job.status.migration is not None:
         return False
     state = builder.states[allocation.instance]
-    if isinstance(state, ENDED):
+    if builder.wanted_life in ENDED:
         return _has_failed_for_good(after_end(builder, allocation, state))
     return allocation.node in view.evicting and _has_failed_for_good(
         recover(builder, eviction(builder, allocation.node))

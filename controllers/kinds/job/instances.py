@@ -98,8 +98,6 @@ class NodeLost(NamedTuple):
 
 
 InstanceState = NotStarted | StartSent | StartUnknown | Running | StartRefused | Exited | Missing | NodeLost
-ENDED = (StartRefused, Exited, Missing, NodeLost)
-"""States in which no process remains, so the allocation can be released."""
 
 
 def state_of(allocation: Allocation, spec: JobSpec, view: JobView, now: float) -> InstanceState:
@@ -134,11 +132,6 @@ def _state_of_exited_member(row: Instance, view: JobView) -> InstanceState:
     if begin.state == "rejected":
         return StartRefused(begin)
     return StartSent(begin) if not begin.final and view.node(row.node).connected else Exited(row)
-
-
-def may_have_started(state: InstanceState | None) -> bool:
-    """Return True if the instance is running, or if an attempt was made to start it and it may be running."""
-    return isinstance(state, Running | StartUnknown) or (isinstance(state, StartSent) and state.record.attempts > 0)
 
 
 def stops_of(view: JobView, instance: str) -> list[EffectRecord]:

@@ -10,7 +10,6 @@ from rmctl.controllers.fleet.changes import AddNode
 from rmctl.controllers.kinds.job import gate
 from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import NotStarted
 from rmctl.controllers.kinds.job.restart_policy import FAILURE, LOSS, RULES
 from rmctl.controllers.scheduling.provisioner import Assignment
 from rmctl.controllers.workloads.disruption import Request
@@ -99,11 +98,7 @@ def has_reported_devices(builder: DecisionBuilder, allocation: Allocation) -> bo
 def allocate_reported_devices(builder: DecisionBuilder) -> DecisionBuilder:
     """Reschedule the job once its new machine reports its actual devices. The job stays if they meet its needs."""
     allocation = builder.wanted_allocation
-    if (
-        allocation is None
-        or not isinstance(builder.wanted_state, NotStarted)
-        or not has_reported_devices(builder, allocation)
-    ):
+    if allocation is None or builder.wanted_life != "allocated" or not has_reported_devices(builder, allocation):
         return builder
     node, pool = builder.view.fleet.node(allocation.node), builder.view.pool
     if node is None or pool is None:

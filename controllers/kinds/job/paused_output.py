@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import ENDED
+from rmctl.controllers.kinds.job.life import ENDED
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Move
@@ -43,8 +43,7 @@ def _is_paused(builder: DecisionBuilder, move: Move) -> bool:
 
 
 def _awaits_target_exit(builder: DecisionBuilder, move: Move) -> bool:
-    target = builder.states.get(move.target or "")
-    return move.phase == "aborted" and target is not None and not isinstance(target, ENDED)
+    return move.phase == "aborted" and builder.life(move.target) not in (None, *ENDED)
 
 
 def _describe_release(builder: DecisionBuilder, move: Move) -> str:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import Running, may_have_started
+from rmctl.controllers.kinds.job.instances import Running
+from rmctl.controllers.kinds.job.life import MAY_BE_RUNNING
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads import disruption, move_phases
 from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
@@ -90,7 +91,7 @@ def defer_for_rollout(builder: DecisionBuilder, request: Request) -> DecisionBui
     job, view = builder.job, builder.view
     if not (view.is_superseded or view.halted_by) or request.cause not in ("update", "ownerRestart", "reload"):
         return None
-    if not is_service(job.spec) or job.spec.gang_size is not None or not is_ready(builder):
+    if not is_service(job.spec) or job.spec.gang_size is not None or builder.wanted_life != "serving":
         return None
     if disruption.is_protected(as_observed(builder)):
         return None
@@ -117,17 +118,9 @@ def take(builder: DecisionBuilder, request: Request, verdict: Proceed) -> Decisi
     return builder.adding(events=(disruption.last_ready_warning(builder.job, permit.cause),))
 
 
-def is_ready(builder: DecisionBuilder) -> bool:
-    """Return True if the node's latest report shows the desired instance as ready. The status may lag behind."""
-    state = builder.wanted_state
-    if not isinstance(state, Running) or builder.view.node(state.row.node).silent:
-        return False
-    return state.row.state == "ready" and state.row.ready
-
-
 def as_observed(builder: DecisionBuilder) -> Job:
     """Return the job with its status updated from the node's latest report."""
-    ready, started = is_ready(builder), may_have_started(builder.wanted_state)
+    ready, started = builder.wanted_life == "serving", builder.wanted_life in MAY_BE_RUNNING
     phase = "running" if ready else "starting" if started else "pending"
     allocation = builder.wanted_allocation
     status = updated(

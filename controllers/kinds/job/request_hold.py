@@ -6,9 +6,10 @@ confirm, as it does for any other backend: see `delisting`.
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import instances, open_requests, permits
+from rmctl.controllers.kinds.job import instances, open_requests
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import ENDED, Running
+from rmctl.controllers.kinds.job.instances import Running
+from rmctl.controllers.kinds.job.life import ENDED
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources import conditions
@@ -28,7 +29,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     seconds = max((route.spec.max_hold_seconds for route in open_requests.own_routes(builder)), default=0)
     previous = instances.wanted(job.uid, job.status)
     state = builder.states.get(previous)
-    if not seconds or not _will_restart(builder) or isinstance(state, ENDED):
+    if not seconds or not _will_restart(builder) or builder.life(previous) in ENDED:
         return builder.with_status(hold_until=None)
     was_ready = isinstance(state, Running) and state.row.state == "ready" and state.row.ready
     if was_ready and previous in builder.draining and _is_last_backend(builder):
@@ -48,7 +49,7 @@ def _is_last_backend(builder: DecisionBuilder) -> bool:
     name = job_display_name(builder.job.name)
     routes = [route.spec for route in open_requests.own_routes(builder)]
     is_routed = any(route.hold_until or name in (place.job for place in route.backends) for route in routes)
-    return is_routed and not permits.is_ready(builder) and not any(map(is_listed_as_ready, _fellows(builder)))
+    return is_routed and builder.wanted_life != "serving" and not any(map(is_listed_as_ready, _fellows(builder)))
 
 
 def _fellows(builder: DecisionBuilder) -> list[Job]:

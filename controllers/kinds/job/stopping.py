@@ -9,9 +9,6 @@ from rmctl.controllers.fleet.node_loss import fenced
 from rmctl.controllers.kinds.job import effects, instances, open_requests
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
-    ENDED,
-    NodeLost,
-    NotStarted,
     Running,
     StartSent,
     is_lost_with_node,
@@ -20,6 +17,7 @@ from rmctl.controllers.kinds.job.instances import (
     start_of,
     unconfirmed_starts,
 )
+from rmctl.controllers.kinds.job.life import RELEASABLE
 from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import node_lost_command
@@ -62,8 +60,9 @@ def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> Decision
     for allocation in view.allocations:
         state = builder.states[allocation.instance]
         start = start_of(view, allocation.instance)
+        is_lost = builder.life(allocation.instance) == "presumedLost"
         open_start = start is not None and not (start.final or start.cancelled)
-        if start is not None and open_start and (isinstance(state, NodeLost) or allocation.instance not in keep):
+        if start is not None and open_start and (is_lost or allocation.instance not in keep):
             cancel.append(start.key)
         started = isinstance(state, Running) or (isinstance(state, StartSent) and start and start.final)
         if allocation.instance not in keep and started:
@@ -106,7 +105,7 @@ def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:
     stops = [record for record in view.effects.values() if record.kind == effects.STOP]
     if not stops:
         return []
-    lost = {instance for instance, state in builder.states.items() if isinstance(state, NodeLost)}
+    lost = {instance for instance in builder.states if builder.life(instance) == "presumedLost"}
     lost |= {row.id for row in unwanted_instances(view) if _is_lost_with_node(builder, row)}
     return [r.key for r in stops if r.request["instance"] in lost and not (r.final or r.cancelled)]
 
@@ -122,7 +121,7 @@ def live_allocations(builder: DecisionBuilder) -> list[LiveInstance]:
     return [
         LiveInstance(allocation.instance, allocation.node)
         for allocation in builder.view.allocations
-        if not isinstance(builder.states[allocation.instance], (*ENDED, NotStarted))
+        if builder.life(allocation.instance) not in RELEASABLE
     ]
 
 
@@ -170,7 +169,7 @@ def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> Dec
 def delete(builder: DecisionBuilder) -> DecisionBuilder:
     """Stop every instance, wait until all have ended, release their capacity, then remove the finalizer."""
     view = builder.view
-    ended = tuple(c for c in view.allocations if isinstance(builder.states[c.instance], (*ENDED, NotStarted)))
+    ended = tuple(c for c in view.allocations if builder.life(c.instance) in RELEASABLE)
     holders = live_allocations(builder)
     unallocated = [
         LiveInstance(row.id, row.node) for row in unwanted_instances(view) if not _is_lost_with_node(builder, row)

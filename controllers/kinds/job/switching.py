@@ -20,7 +20,7 @@ def request_switch(builder: DecisionBuilder) -> DecisionBuilder:
     spec, view = builder.job.spec, builder.view
     if spec.failover_seconds is None or spec.is_standby or not (view.drains or view.volumes):
         return builder
-    if not permits.is_ready(builder):
+    if builder.wanted_life != "serving":
         return builder
     for volume in view.volumes.values():
         if volume and (operation := volume.status.operation) and operation.awaits_switch_of == spec.bundle:

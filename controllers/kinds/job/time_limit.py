@@ -13,7 +13,8 @@ from typing import NamedTuple
 from rmctl.controllers.fleet.changes import Prolong
 from rmctl.controllers.kinds.job import effects
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import ENDED, start_of
+from rmctl.controllers.kinds.job.instances import start_of
+from rmctl.controllers.kinds.job.life import ENDED
 from rmctl.placement import NodeView
 from rmctl.placement.request import CONTROL, driver_label
 from rmctl.resources.instants import rfc3339
@@ -43,7 +44,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     seconds, status = None if start is None else start.request["spec"].get("timeLimitSeconds"), builder.status
     if not (seconds or builder.job.spec.time_limit_seconds or status.time_limit_seconds or status.time_limit_pending):
         return builder
-    if allocation is None or start is None or isinstance(builder.wanted_state, ENDED):
+    if allocation is None or start is None or builder.wanted_life in ENDED:
         return follow_instances(builder, (), view.effects.values())
     limited = Limited(allocation, view.instance(allocation.instance), seconds, not builder.outdated)
     return follow_instances(builder, (limited,), view.effects.values())

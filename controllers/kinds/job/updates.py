@@ -14,7 +14,8 @@ from rmctl.controllers.kinds.job import after, cron, exits, gate, messages, perm
 from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.effects import CHECK, HANDOVER, PULL, check_program, pull, pull_key_prefix
-from rmctl.controllers.kinds.job.instances import ENDED, InstanceId, Running
+from rmctl.controllers.kinds.job.instances import InstanceId, Running
+from rmctl.controllers.kinds.job.life import ENDED
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, with_new_run, without_failures
@@ -144,7 +145,7 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
         failed = builder.status.failed_replacement
         if failed is not None and failed.fingerprint == run_fingerprint(spec):
             return builder.deferring(request.stored_as, "ReplacementFailed", failed.reason + _forcing_hint(builder))
-        if not permits.is_ready(builder):
+        if builder.wanted_life != "serving":
             return None
         verdict = permits.check(builder, changed(request, overlap=strategy != "stopThenStart"))
         if isinstance(verdict, Wait) and move_start.may_wait_indefinitely(verdict):
@@ -387,8 +388,9 @@ def _find_node(
 
 def _begin_run(builder: DecisionBuilder, request: Request, node: str | None) -> DecisionBuilder:
     """Begin a run of the new spec, which the rules allow. `node` is preferred because it has the image."""
-    job, allocation, state = builder.job, builder.wanted_allocation, builder.wanted_state
-    if job.spec.runs_to_completion and allocation is not None and isinstance(state, ENDED):
+    job, allocation = builder.job, builder.wanted_allocation
+    if job.spec.runs_to_completion and allocation is not None and builder.wanted_life in ENDED:
+        state = builder.states[allocation.instance]
         builder = cron.after_end(exits.after_end(builder, allocation, state))  # so the finished run is not repeated
     size = job.spec.gang_size
     attempt = 1 if size is None else builder.status.next_attempt  # a gang's members tell its attempts apart by number

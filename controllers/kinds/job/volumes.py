@@ -8,7 +8,8 @@ from typing import NamedTuple
 from rmctl.controllers.fleet.volume_requests import EnsureVolume
 from rmctl.controllers.kinds.job import gate, image_volumes
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running, start_of
+from rmctl.controllers.kinds.job.instances import Running, start_of
+from rmctl.controllers.kinds.job.life import RELEASABLE
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads.disruption import Request, co_located, is_serving
 from rmctl.resources import conditions
@@ -87,8 +88,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     allocation = builder.wanted_allocation
     if not _has_volumes(builder) or allocation is None or builder.job.deleting:
         return builder
-    state = builder.states[allocation.instance]
-    reason = "" if isinstance(state, (*ENDED, NotStarted)) else _reason_to_stop(builder, allocation.node)
+    reason = "" if builder.wanted_life in RELEASABLE else _reason_to_stop(builder, allocation.node)
     if not reason:
         return builder
     # A backup or a move has passed the rules before it held the volume, and has given the job its permit.

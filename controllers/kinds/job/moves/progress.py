@@ -21,15 +21,8 @@ from rmctl.controllers.kinds.job import (
     shared_node,
 )
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import (
-    ENDED,
-    Exited,
-    InstanceState,
-    NotStarted,
-    Running,
-    StartRefused,
-    StartSent,
-)
+from rmctl.controllers.kinds.job.instances import Exited, InstanceState, Running, StartRefused, StartSent
+from rmctl.controllers.kinds.job.life import ENDED, RELEASABLE
 from rmctl.controllers.kinds.job.moves import colocation, dependency_wait
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.moves import start as move_start
@@ -102,11 +95,10 @@ def is_between_instances(builder: DecisionBuilder) -> bool:
 def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
     """Report the status of a job that is between its old and new instances."""
     move = move_record.current_move(builder)
-    source = builder.states.get(move.source)
     if move.phase == "stoppingSource":
         message = f"is stopping on {move.source_node} and will then start on {move.target_node}"
         ready = condition("Ready", False, "Stopping", message)
-        if builder.view.node(move.source_node).silent and not isinstance(source, ENDED):
+        if builder.view.node(move.source_node).silent and builder.life(move.source) not in ENDED:
             message = (
                 f"must stop on {move.source_node}, which is not responding, before it can start on {move.target_node}"
             )
@@ -300,10 +292,9 @@ def _describe_target_failure(target: InstanceState | None) -> str:
 
 
 def _observe_move(builder: DecisionBuilder, move: Move) -> MoveState:
-    source = builder.states.get(move.source)
     follows = colocation.have_left(builder, move) and not builder.job.deleting
     return MoveState(
-        source_over=source is None or isinstance(source, ENDED),
+        source_over=builder.life(move.source) in (None, *ENDED),
         target=_target_state(builder, move),
         paused=_step_state(builder, "pause") == "applied" and _step_state(builder, "apply") != "rejected",
         booting=_is_booting(builder, move),
@@ -353,15 +344,15 @@ def _target_state(builder: DecisionBuilder, move: Move) -> TargetState:
     if move.target is None:
         return "none"
     key = instances.parse_id(move.target)
-    state = builder.states.get(move.target)
+    state, life = builder.states.get(move.target), builder.life(move.target)
     begin = builder.view.effects.get(key.begin_key)
     if state is None:
         allocated = any(allocation.id == move.target for allocation in builder.reserved)
         return "ordered" if allocated else "over"
     refused = begin is not None and begin.state == "rejected" and begin.code != CANCELLED
-    if isinstance(state, ENDED) or refused:
+    if life in ENDED or refused:
         return "over"
-    if isinstance(state, NotStarted) and move.is_finished:
+    if life == "allocated" and move.is_finished:
         return "over"
     if not isinstance(state, Running):
         failed = builder.view.node(move.target_node or "").failed_machine
@@ -498,14 +489,14 @@ def _is_settled(builder: DecisionBuilder, move: Move) -> bool:
 def _retained_until(builder: DecisionBuilder) -> float | None:
     """Return until when a completed handover stays in the status, to tell the bundle why the job is not ready yet."""
     move = builder.status.move
-    if move is None or move.phase != "done" or permits.is_ready(builder):
+    if move is None or move.phase != "done" or builder.wanted_life == "serving":
         return None
     ends_at = move_phases.handover_grace_ends_at(builder.status, builder.job.spec.failover_seconds)
     return next_after(builder.now, [ends_at])
 
 
 def _is_over(builder: DecisionBuilder, instance: str) -> bool:
-    return instance not in builder.states or isinstance(builder.states[instance], (*ENDED, NotStarted))
+    return builder.life(instance) in (None, *RELEASABLE)
 
 
 def _close(builder: DecisionBuilder) -> DecisionBuilder:

@@ -14,7 +14,8 @@ from rmctl.controllers.kinds.job.conversions import (
     reservation_of,
 )
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
-from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running
+from rmctl.controllers.kinds.job.instances import Running
+from rmctl.controllers.kinds.job.life import ENDED
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.messages import counted, missing_pool
@@ -97,7 +98,7 @@ def find_target(builder: DecisionBuilder) -> DecisionBuilder:
     if abort_reason:
         return move_record.end(builder, "aborted", abort_reason)
     state = builder.wanted_state
-    if state is None or isinstance(state, ENDED):
+    if builder.wanted_life in (None, *ENDED):
         return move_record.end(builder, "aborted", "the job is not running and will be rescheduled automatically")
     if not isinstance(state, Running) or state.row.state not in ("running", "ready"):
         return move_record.with_fields(builder, reason="is waiting for the job to start")
@@ -255,7 +256,7 @@ def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
     allocation = next(
         (allocation for allocation in builder.view.allocations if allocation.instance == move.target), None
     )
-    state = builder.states.get(move.target or "")
+    is_unused = builder.life(move.target) == "allocated"
     if allocation is not None:
         problem = _launch_problem(builder, allocation.node)
         if problem or launches.has_reported_devices(builder, allocation):
@@ -263,7 +264,7 @@ def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
             if problem:
                 warning = Event("JobUpdated", f"cannot move to {allocation.node}: {problem}", "Warning")
                 builder = builder.adding(events=(warning,))
-            return builder.adding(ledger_changes=(Release(allocation.id),) if isinstance(state, NotStarted) else ())
+            return builder.adding(ledger_changes=(Release(allocation.id),) if is_unused else ())
     if not move.is_replacement and colocation.have_left(builder, move):
         return builder
     verdict = permits.check(builder, request_of(builder))
