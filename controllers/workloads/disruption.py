@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import chain
+from typing import Literal, NamedTuple
 
 from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.workloads.disruption_causes import (
@@ -29,7 +31,7 @@ from rmctl.resources.commands import Name, quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain, DrainSpec
-from rmctl.resources.kinds.job import DisruptionCause, Job, Permit
+from rmctl.resources.kinds.job import DisruptionCause, Job, Permit, Phase
 from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.job_protection import Protection, protection_of
 from rmctl.resources.kinds.migration import Strategy
@@ -43,6 +45,8 @@ PERMIT_TIMEOUT_SECONDS = 600.0
 """The default for owners that do not set `update.readyTimeoutSeconds`."""
 FINAL_SHARE_OF_DRAIN = 1 / 3
 """The final fraction of a forced drain's timeout, during which the drain no longer waits for permits."""
+PendingChange = Literal["none", "preparing", "blocked"]
+"""`preparing`: the job has yet to find out whether its new spec can run. `blocked`: it would not start again."""
 
 
 @dataclass(frozen=True)
@@ -105,6 +109,38 @@ class Budget:
                 return cls()
 
 
+class Subject(NamedTuple):
+    """What the rules know about the instance or slot to be disrupted.
+
+    A job's own reconcile takes this from the node's latest report. Everyone else has only the job's stored status.
+    """
+
+    job: Job
+    node: str | None
+    phase: Phase
+    may_have_started: bool
+    is_serving: bool
+    is_unheard: bool
+    pending_change: PendingChange
+
+    @staticmethod
+    def of(job: Job) -> Subject:
+        return Subject(
+            job=job,
+            node=job.status.node,
+            phase=job.status.phase,
+            may_have_started=_may_have_started(job),
+            is_serving=is_serving(job),
+            is_unheard=is_unheard(job),
+            pending_change=pending_change_of(job, is_observed=job.status.observed_generation == job.generation),
+        )
+
+    @property
+    def is_protected(self) -> bool:
+        """A job that is known not to be ready may be disrupted despite its protection, so that it can be fixed."""
+        return self.job.status.protection is not None and (self.is_serving or self.is_unheard)
+
+
 @dataclass(frozen=True)
 class Proceed:
     needs_permit: bool = True
@@ -117,33 +153,46 @@ class Proceed:
 @dataclass(frozen=True)
 class Wait:
     reason: Rule
-    job: Job
+    subject: Subject
     """The blocking job, which is still running, protected, unheard, outdated, holding a permit, not ready, or taking
     over."""
+
+    @property
+    def job(self) -> Job:
+        return self.subject.job
 
     @property
     def is_brief(self) -> bool:
         """Whether the wait ends by itself, after a preparation, another job's turn or the bundle's switch."""
         if self.reason == "UpdateBlocked":
-            return _is_preparing_update(self.job)
+            return self.subject.pending_change == "preparing"
         return meaning_of("job", self.reason).awaits_turn
 
 
 def may_disrupt(
     job: Job, siblings: Sequence[Job], request: Request, budget: Budget, together: Sequence[Job] = ()
 ) -> Proceed | Wait:
-    """Decide whether the job may be disrupted. `siblings` are the other jobs in its bundle or node service.
+    """Apply `check_rules` to a job as it is stored."""
+    return check_rules(Subject.of(job), siblings, request, budget, together)
+
+
+def check_rules(
+    subject: Subject, siblings: Sequence[Job], request: Request, budget: Budget, together: Sequence[Job] = ()
+) -> Proceed | Wait:
+    """Decide whether the subject may be disrupted. `siblings` are the other jobs in its bundle or node service.
 
     The siblings in `together` stop with the job, as its co-located jobs do in a move. All of them must be allowed, and
     they do not wait for each other's permits.
     """
+    job = subject.job
     waived = waived_rules(job, request, budget)
-    if "RunningToCompletion" not in waived and (member := running_gang_member(job, siblings)) is not None:
+    if "RunningToCompletion" not in waived and (member := _find_running_gang_member(subject, siblings)) is not None:
         return Wait("RunningToCompletion", member)
     group = co_located(job, siblings) if request.stored_as == "move" else together
     stopping = {job.uid, *(member.uid for member in group)}
     others = [sibling for sibling in siblings if sibling.uid not in stopping]
-    verdicts = [_evaluate(member, others, request, budget) for member in (job, *group) if not _is_ahead(member, job)]
+    members = (Subject.of(member) for member in group if not _is_ahead(member, subject))
+    verdicts = [_evaluate(member, others, request, budget) for member in (subject, *members)]
     return first_wait(verdicts) or verdicts[0]
 
 
@@ -168,7 +217,7 @@ def waived_rules(job: Job, request: Request, budget: Budget) -> frozenset[Rule]:
 
 def find_own_wait(job: Job, request: Request) -> Wait | None:
     """Return the rule that the job itself invokes against a request, whatever the state of its siblings."""
-    verdict = _evaluate(job, (), request, Budget())
+    verdict = _evaluate(Subject.of(job), (), request, Budget())
     return verdict if isinstance(verdict, Wait) else None
 
 
@@ -214,52 +263,56 @@ def protection_in_force(job: Job, budget: Budget, now: float) -> Protection | No
     return max(current, key=lambda protection: protection.until) if current else None
 
 
-def _is_ahead(member: Job, job: Job) -> bool:
-    """Return True if a job of the same replica has gone to another node, where it cannot start until `job` follows."""
-    is_elsewhere = job.status.node is not None and member.status.node not in (None, job.status.node)
-    return (
-        is_elsewhere and member.spec.shares_replica and job.status.shares_replica and member.status.phase == "starting"
-    )
+def _is_ahead(member: Job, subject: Subject) -> bool:
+    """Return True if a job of the same replica is on another node, and cannot start until the subject follows."""
+    is_elsewhere = subject.node is not None and member.status.node not in (None, subject.node)
+    shares_replica = member.spec.shares_replica and subject.job.status.shares_replica
+    return is_elsewhere and shares_replica and member.status.phase == "starting"
 
 
-def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget) -> Proceed | Wait:
+def _evaluate(subject: Subject, others: Sequence[Job], request: Request, budget: Budget) -> Proceed | Wait:
+    job = subject.job
     waived = waived_rules(job, request, budget)
-    if "RunningToCompletion" not in waived and is_running_to_completion(job):
-        return Wait("RunningToCompletion", job)
-    if PROTECTED not in waived and is_protected(job):
-        return Wait(PROTECTED, job)
-    if "NodeSilent" not in waived and is_unheard(job):
-        return Wait("NodeSilent", job)
-    if not is_serving(job):
+    if "RunningToCompletion" not in waived and _is_finite(job) and subject.may_have_started:
+        return Wait("RunningToCompletion", subject)
+    if PROTECTED not in waived and subject.is_protected:
+        return Wait(PROTECTED, subject)
+    if "NodeSilent" not in waived and subject.is_unheard:
+        return Wait("NodeSilent", subject)
+    if not subject.is_serving:
         return Proceed(needs_permit=False)
-    if "UpdateBlocked" not in waived and (_is_preparing_update(job) or _would_stay_down(job)):
-        return Wait("UpdateBlocked", job)
+    if "UpdateBlocked" not in waived and subject.pending_change != "none":
+        return Wait("UpdateBlocked", subject)
     peers = peers_of(job, others, with_stopped=request.stored_as == "move")
     is_last = bool(peers) and not request.overlap and not any(map(is_available, peers))
     if "Busy" not in waived:
         other_replica, same_group = _permit_holders(job, others)
         if other_replica or len(same_group) >= budget.max_unavailable:
-            return Wait("Busy", (other_replica or same_group)[0])
+            return Wait("Busy", Subject.of((other_replica or same_group)[0]))
         if is_last and same_group and not (request.forced or job.spec.node_service):
-            return Wait("Busy", same_group[0])  # unlike `LastReady`, this wait ends by itself
+            return Wait("Busy", Subject.of(same_group[0]))  # unlike `LastReady`, this wait ends by itself
     if is_last and "LastReady" not in waived:
-        return Wait("LastReady", peers[0])
+        return Wait("LastReady", Subject.of(peers[0]))
     if "Active" not in waived and (successor := find_successor(job, others)) is not None:
-        return _find_wait_for_switch(job, others) or Wait("Active", successor)
+        return _find_wait_for_switch(job, others) or Wait("Active", Subject.of(successor))
     return Proceed(exempt="Busy" in waived, leaves_none_ready=is_last)
 
 
 def is_protected(job: Job) -> bool:
-    """A job that is known not to be ready may be disrupted despite its protection, so that it can be fixed."""
+    """Like `Subject.is_protected`, for a job's owner, which sees too little of the status to build a subject."""
     return job.status.protection is not None and (is_serving(job) or is_unheard(job))
 
 
-def _is_preparing_update(job: Job) -> bool:
-    """Return True if the job has yet to find out whether its new spec can run."""
+def pending_change_of(job: Job, *, is_observed: bool) -> PendingChange:
+    """`is_observed` is True if the job's status reflects its current spec."""
     status = job.status
-    if status.observed_generation != job.generation:
-        return status.run_fingerprint not in ("", run_fingerprint(job.spec))
-    return status.deferred is not None and meaning_of("job", status.deferred.reason).is_preparation
+    if is_observed:
+        is_preparing = status.deferred is not None and meaning_of("job", status.deferred.reason).is_preparation
+    else:
+        is_preparing = status.run_fingerprint not in ("", run_fingerprint(job.spec))
+    if is_preparing:
+        return "preparing"
+    return "blocked" if _would_stay_down(job) else "none"
 
 
 def _would_stay_down(job: Job) -> bool:
@@ -300,7 +353,7 @@ def _find_wait_for_switch(job: Job, others: Sequence[Job]) -> Wait | None:
     """A switch takes the traffic away from the whole replica, and restarts its jobs with `onDemotion: restart`."""
     replica = (other for other in others if other.spec.role == job.spec.role and not other.deleting)
     affected = (other for other in replica if is_protected(other) or other.spec.on_demotion == "restart")
-    return first_wait(_evaluate(other, (), Request("plannedSwitch"), Budget()) for other in affected)
+    return first_wait(_evaluate(Subject.of(other), (), Request("plannedSwitch"), Budget()) for other in affected)
 
 
 def is_available(job: Job) -> bool:
@@ -352,18 +405,28 @@ def is_unheard(job: Job) -> bool:
 
 def is_running_to_completion(job: Job) -> bool:
     """Return True if the job runs to completion and may already have started."""
+    return _is_finite(job) and _may_have_started(job)
+
+
+def _is_finite(job: Job) -> bool:
     was_service = job.spec.is_cron and job.status.schedule is None and not job.spec.run_to_completion
-    if not job.spec.runs_to_completion or was_service:
-        return False
+    return job.spec.runs_to_completion and not was_service
+
+
+def _may_have_started(job: Job) -> bool:
     return job.status.phase in ("starting", "running") and (job.status.instance_id or job.status.tasks) is not None
 
 
-def running_gang_member(job: Job, siblings: Sequence[Job]) -> Job | None:
-    """Return a running member of the job's gang, preferably the job itself. Disrupting one member stops them all."""
+def _find_running_gang_member(subject: Subject, siblings: Sequence[Job]) -> Subject | None:
+    """Return a running member of the subject's gang, preferably the subject. Disrupting one member stops them all."""
+    job = subject.job
     if job.spec.gang_size is None:
         return None
-    members = (other for other in (job, *siblings) if is_same_group(job, other) and not other.deleting)
-    return next((other for other in members if other.status.phase == "running" and other.status.gang is not None), None)
+    others = (Subject.of(other) for other in siblings if other.status.phase == "running" and is_same_group(job, other))
+    for member in chain((subject,), others):
+        if member.phase == "running" and member.job.status.gang is not None and not member.job.deleting:
+            return member
+    return None
 
 
 def is_same_group(job: Job, other: Job) -> bool:
@@ -428,7 +491,7 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
             clear = quoted("protect", holder, "--clear")
             return f"{name} is protected until {rfc3339(protection.until)}; run {clear} to proceed now"
         case "NodeSilent":
-            return f"{wait.job.status.node}, which runs {name}, is not responding and must return or be declared lost"
+            return f"{wait.subject.node}, which runs {name}, is not responding and must return or be declared lost"
         case "UpdateBlocked":
             if wait.is_brief:
                 return f"{name} is preparing its update, which goes first"

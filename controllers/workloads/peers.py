@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 
 from rmctl.controllers.runtime.pausing import was_paused
-from rmctl.controllers.workloads.disruption import Proceed, Wait, is_serving
+from rmctl.controllers.workloads.disruption import Proceed, Subject, Wait, is_serving
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_references import LISTS, changed_peers, first_port, job_references, reference_of
@@ -41,7 +41,7 @@ def after_backup(job: Job, siblings: Iterable[Job], verdict: Proceed | Wait) -> 
     if isinstance(verdict, Wait) or not verdict.needs_permit or verdict.exempt or _goes_first(job.spec):
         return verdict
     backups = (other for other in siblings if other.spec.entry == job.spec.entry and _goes_first(other.spec))
-    return next((Wait("Busy", backup) for backup in backups if _awaits_address_restart(backup)), verdict)
+    return next((Wait("Busy", Subject.of(backup)) for backup in backups if _awaits_address_restart(backup)), verdict)
 
 
 def _goes_first(spec: JobSpec) -> bool:

@@ -21,7 +21,7 @@ GUARDED_CALLS = {
     "restart_policy.after_end": {f"{JOB}/exits.py"},
     "restart_policy.after_refusal": {f"{JOB}/exits.py", f"{JOB}/array/endings.py"},
     "effects.stop": {f"{JOB}/stopping.py"},
-    "acquire": {f"{JOB}/gate.py", f"{JOB}/reloading.py"},
+    "acquire": {f"{JOB}/gate.py", f"{JOB}/reloading.py", f"{JOB}/moves/start.py"},
     "stop_abandoned": {f"{JOB}/array/endings.py"},
 }
 """Functions that advance the attempt, send a stop or take a permit, each with the modules that may call it."""

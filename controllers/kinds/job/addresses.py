@@ -38,7 +38,9 @@ def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
     ):
         return waiting
     event = Event("PeerMoved", f"restarted because {_describe_changes(changed)}")
-    return gate.end_instance(builder, Request("addresses"), event=event, peers=current, **gate.in_place(builder))
+    return gate.end_instance(
+        builder, Request("addresses"), event=event, peers=current, **gate.in_place(builder)
+    ).builder
 
 
 def _describe_changes(changed: Sequence[Sequence[Place]]) -> str:

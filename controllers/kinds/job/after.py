@@ -54,7 +54,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         names = (other.name for other in dependencies if other.state != "missing" or other.name in seen)
         return builder.with_status(dependencies_seen=tuple(names))
     if builder.wanted_allocation is not None:
-        builder = gate.end_instance(builder, Request("notRunning"))
+        builder = gate.end_instance(builder, Request("notRunning")).builder
     failed = mark_failed(builder.job, builder.status, Verdict(reason="DependencyFailed", message=_failure(blocking)))
     return changed(builder, status=failed.status).adding(events=failed.events)
 

@@ -8,7 +8,9 @@ from __future__ import annotations
 from rmctl.controllers.fleet.tier_rollouts.rescue import is_retried
 from rmctl.controllers.kinds.job import effects, gate
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.gate import Ended
 from rmctl.controllers.kinds.job.instances import InstanceId, Running
+from rmctl.controllers.kinds.job.permits import Deferred
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, mark_failed, unreported_end, without_verdict
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
@@ -46,9 +48,10 @@ def follow_rescue(builder: DecisionBuilder) -> DecisionBuilder:
 def _requeue(builder: DecisionBuilder, attempt: int, request: Request) -> DecisionBuilder:
     """Move on to the attempt after `attempt`, whether that one is running, has completed or has failed."""
     if builder.status.attempt <= attempt:
-        builder = end_attempt(builder, request, "requeued", "requeued", gate.attempt_of(builder, attempt + 1))
-    if builder.status.attempt <= attempt:  # the gate has recorded what the job is waiting for
-        return builder
+        outcome = end_attempt(builder, request, "requeued", "requeued", gate.attempt_of(builder, attempt + 1))
+        builder = outcome.builder
+        if isinstance(outcome, Deferred):
+            return builder
     status = builder.status
     requeued = updated(
         without_verdict(status),
@@ -77,7 +80,7 @@ def follow_cancellation(builder: DecisionBuilder) -> DecisionBuilder:
     verdict = Verdict(reason="Cancelled", message=f"cancelled by {cancellation.by}")
     if builder.status.verdict != verdict:
         if job.spec.tasks is None:
-            builder = end_attempt(builder, Request("stop"), "cancelled", verdict.message)
+            builder = end_attempt(builder, Request("stop"), "cancelled", verdict.message).builder
         builder = changed(builder, status=mark_failed(job, builder.status, verdict).status)
     return builder.with_status(
         run_fingerprint=run_fingerprint(job.spec), history_generation=job.spec.history_generation, requeuing=False
@@ -91,7 +94,7 @@ def _is_restarted(member: Job, cancellation: Cancellation) -> bool:
 
 def end_attempt(
     builder: DecisionBuilder, request: Request, cause: ExitCause, reason: str, successor: InstanceId | None = None
-) -> DecisionBuilder:
+) -> Ended | Deferred:
     """Abandon the desired instance, which the later steps then stop."""
     last_exit = builder.status.last_exit
     if (allocation := builder.wanted_allocation) is not None:

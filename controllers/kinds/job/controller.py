@@ -170,7 +170,7 @@ def _may_replace_instance(builder: DecisionBuilder) -> bool:
 def end_if_deleted(builder: DecisionBuilder) -> DecisionBuilder:
     if not builder.job.deleting:
         return builder
-    return gate.end_instance(builder, Request("scaleDown" if builder.view.is_owner_staying else "deletion"))
+    return gate.end_instance(builder, Request("scaleDown" if builder.view.is_owner_staying else "deletion")).builder
 
 
 def stop_unwanted(builder: DecisionBuilder) -> DecisionBuilder:

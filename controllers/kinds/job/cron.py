@@ -116,7 +116,7 @@ def _without_schedule(builder: DecisionBuilder, *, is_running: bool) -> Decision
     if had_schedule:
         builder = builder.with_status(schedule=None)
     if builder.job.spec.schedule is not None:
-        return gate.end_instance(builder, Request("nextRun")) if is_running else builder
+        return gate.end_instance(builder, Request("nextRun")).builder if is_running else builder
     return builder.with_status(phase="pending") if had_schedule and not is_running else builder
 
 
@@ -185,7 +185,7 @@ def _open_due_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: b
         )
     if run is not None and is_running:
         builder = _update_cron_status(builder, run=run.model_copy(update={"replaced": True}))
-        builder = gate.end_instance(_close_run(builder, "stopped", BY_NEXT_RUN), Request("nextRun"))
+        builder = gate.end_instance(_close_run(builder, "stopped", BY_NEXT_RUN), Request("nextRun")).builder
     elif run is not None:
         failed = run.started_at is not None
         builder = _new_attempt(
@@ -203,7 +203,7 @@ def _begin_run(builder: DecisionBuilder, run: Run) -> DecisionBuilder:
     job = builder.job
     if job.generation != builder.status.run_generation:
         first = InstanceId(job.uid, job.generation, 1)
-        builder = gate.end_instance(builder, Request("nextRun"), successor=first, issued=0)
+        builder = gate.end_instance(builder, Request("nextRun"), successor=first, issued=0).builder
     restarts = builder.status.restarts.model_copy(update={"at": (), "last_hour": 0})
     return _update_cron_status(builder, run=run).with_status(
         phase="pending",
@@ -278,7 +278,7 @@ def _obstacle(job: Job) -> str:
 
 def _new_attempt(builder: DecisionBuilder) -> DecisionBuilder:
     """Advance to a new attempt while no run is in progress."""
-    return gate.end_instance(builder, Request("notRunning"))
+    return gate.end_instance(builder, Request("notRunning")).builder
 
 
 def _cron_status(builder: DecisionBuilder) -> Clock:

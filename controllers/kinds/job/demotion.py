@@ -20,7 +20,7 @@ def restart(builder: DecisionBuilder) -> DecisionBuilder:
     if status.active_instance != builder.wanted or builder.outdated or is_moving:
         return builder
     event = Event("JobUpdated", "is restarting because its replica has become the standby")
-    return gate.end_instance(builder, Request("demotion"), event=event, **gate.in_place(builder))
+    return gate.end_instance(builder, Request("demotion"), event=event, **gate.in_place(builder)).builder
 
 
 def wait_for_address(builder: DecisionBuilder, node: str, cite: Event | None) -> DecisionBuilder | None:

@@ -47,7 +47,7 @@ def _end(builder: DecisionBuilder) -> DecisionBuilder:
         if builder.active_move is not None:
             builder = move_record.end(builder, "aborted", REASON)
         builder = cron.suspend(
-            control.end_attempt(builder, Request("endTime"), "stopped", REASON), "at its endDateTime"
+            control.end_attempt(builder, Request("endTime"), "stopped", REASON).builder, "at its endDateTime"
         )
         builder = builder.adding(events=(Event("JobUpdated", "has reached its endDateTime"),))
     return builder.with_status(

@@ -21,7 +21,7 @@ def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
     end = "has ended" if reservation is None or reservation.until == allocation.ends_at else "was preempted"
     reason = f"its reservation {end}, so it is leaving {allocation.node}"
     preempted = exits.unreported(builder, allocation.node, "preempted", reason)
-    return gate.end_instance(builder, Request("eviction"), successor=preempted)
+    return gate.end_instance(builder, Request("eviction"), successor=preempted).builder
 
 
 def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:
@@ -31,7 +31,7 @@ def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:
     if allocation is None or not problem or not isinstance(builder.wanted_state, NotStarted | StartSent | StartUnknown):
         return builder
     event = Event("JobUpdated", f"is leaving {allocation.node}: {problem}", "Warning")
-    return gate.end_instance(builder, Request("notRunning"), event=event)
+    return gate.end_instance(builder, Request("notRunning"), event=event).builder
 
 
 def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
@@ -45,16 +45,16 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     if allocation.node in builder.view.evicting:
         evicted = exits.eviction(builder, allocation.node)
-        return gate.end_instance(builder, Request("eviction"), successor=evicted, deferred=None)
+        return gate.end_instance(builder, Request("eviction"), successor=evicted, deferred=None).builder
     if not is_draining_node(builder, allocation.node):
         return builder
     if not builder.job.spec.active:
         event = Event("JobUpdated", f"is stopped and is leaving {allocation.node}, which is draining")
-        return gate.end_instance(builder, Request("stoppedJob"), event=event)
+        return gate.end_instance(builder, Request("stoppedJob"), event=event).builder
     is_booting = bool(builder.view.node(allocation.node).machine)  # start attempts cannot have reached it
     if builder.wanted_life == "unsent" or (is_booting and isinstance(builder.wanted_state, StartSent)):
         event = Event("JobUpdated", f"has not started and is leaving {allocation.node}, which is draining")
-        return gate.end_instance(builder, Request("notRunning"), event=event)
+        return gate.end_instance(builder, Request("notRunning"), event=event).builder
     return builder
 
 

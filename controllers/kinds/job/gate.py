@@ -7,15 +7,22 @@ restart policy for an instance that has ended by itself.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from rmctl.controllers.kinds.job import exits, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import InstanceId
+from rmctl.controllers.kinds.job.permits import Deferred
 from rmctl.controllers.kinds.job.restart_policy import InstanceEnd
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
+
+
+class Ended(NamedTuple):
+    """The instance is no longer desired, so the later steps stop it."""
+
+    builder: DecisionBuilder
 
 
 def end_instance(
@@ -25,15 +32,16 @@ def end_instance(
     successor: InstanceId | InstanceEnd | None = None,
     event: Event | None = None,
     **status: Any,
-) -> DecisionBuilder:
+) -> Ended | Deferred:
     """End the desired instance if the disruption rules allow it, and otherwise record what the job is waiting for.
 
     `successor` is the next desired instance, or an exit from which the restart policy derives it. The default is the
     next attempt, which counts no restart. `event` and the `status` fields apply only if the instance is ended.
     """
-    builder, granted = permits.acquire(builder, request)
-    if not granted:
-        return builder
+    outcome = permits.acquire(builder, request)
+    if isinstance(outcome, Deferred):
+        return outcome
+    builder = outcome.builder
     ended = {builder.wanted}
     builder = changed(
         builder,
@@ -42,7 +50,7 @@ def end_instance(
         ordered=builder.ordered | ended if request.is_ordered else builder.ordered,
     )
     if request.stored_as == "deletion":  # a job that is being deleted desires no instance
-        return builder
+        return Ended(builder)
     match successor:
         case InstanceEnd():
             builder = exits.recover(builder, successor)
@@ -52,7 +60,7 @@ def end_instance(
             builder = builder.with_status(attempt=builder.status.next_attempt)
     if status:
         builder = builder.with_status(**status)
-    return builder if event is None else builder.adding(events=(event,))
+    return Ended(builder if event is None else builder.adding(events=(event,)))
 
 
 def skip_restored_ids(builder: DecisionBuilder) -> DecisionBuilder:

@@ -116,4 +116,4 @@ def allocate_reported_devices(builder: DecisionBuilder) -> DecisionBuilder:
     event = None
     if rejection is not None:
         event = Event("JobUpdated", f"is leaving {node.name}: it {rejection.text}", "Warning")
-    return gate.end_instance(builder, Request("notRunning"), event=event)
+    return gate.end_instance(builder, Request("notRunning"), event=event).builder

@@ -66,7 +66,7 @@ def yield_if_late(builder: DecisionBuilder) -> DecisionBuilder:
         return builder.requeue_at(next_check(builder, allocation))
     if isinstance(state, StartSent):
         return builder.adding(cancel=(state.record.key,), events=(late_event(allocation),))
-    return gate.end_instance(builder, Request("notRunning"), event=late_event(allocation))
+    return gate.end_instance(builder, Request("notRunning"), event=late_event(allocation)).builder
 
 
 def watch_new_allocation(builder: DecisionBuilder) -> DecisionBuilder:

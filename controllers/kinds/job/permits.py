@@ -2,26 +2,39 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.life import MAY_BE_RUNNING
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads import disruption, move_phases
-from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
+from rmctl.controllers.workloads.disruption import Budget, Proceed, Request, Subject, Wait
 from rmctl.controllers.workloads.peers import after_backup
 from rmctl.controllers.workloads.stop_time import longest_stop
 from rmctl.controllers.workloads.traffic_fields import is_service
-from rmctl.resources.conditions import condition
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import DisruptionCause, Job, Permit
+from rmctl.resources.kinds.job import DisruptionCause, Job, Permit, Phase
 from rmctl.resources.kinds.job_protection import protection_of
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
+from rmctl.resources.records.task_rows import Slot
 from rmctl.resources.values import changed
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
+
+
+class Permitted(NamedTuple):
+    builder: DecisionBuilder
+
+
+class Deferred(NamedTuple):
+    """A rule forbids the disruption for now. The builder records what the job is waiting for."""
+
+    builder: DecisionBuilder
+    wait: Wait
 
 
 def _jobs_of(tx: Tx, bundle: Bundle) -> list[Ref]:
@@ -41,14 +54,14 @@ PROTECTION_WATCHES = (
 """The second is for a write that also changes the spec. Every creation passes `when`, so it cannot use that."""
 
 
-def acquire(builder: DecisionBuilder, request: Request) -> tuple[DecisionBuilder, bool]:
-    """Acquire a disruption permit, or record what is blocking it. Return whether the instance may be disrupted."""
+def acquire(builder: DecisionBuilder, request: Request) -> Permitted | Deferred:
+    """Acquire a disruption permit, or record what is blocking it."""
     if request.is_unconditional and _is_already_granted(builder, request):
-        return builder, True
+        return Permitted(builder)
     verdict = check(builder, request)
     if isinstance(verdict, Wait):
-        return wait(builder, request.stored_as, verdict), False
-    return take(builder, request, verdict), True
+        return Deferred(wait(builder, request.stored_as, verdict), verdict)
+    return Permitted(_take(builder, request, verdict))
 
 
 def _is_already_granted(builder: DecisionBuilder, request: Request) -> bool:
@@ -63,8 +76,19 @@ def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
     if not (view.allocations or builder.status.run_fingerprint or builder.job.spec.gang_size):
         return FIRST_RUN
     request = request.during(view.drains.get(builder.status.node or ""), builder.now)
-    verdict = disruption.may_disrupt(as_observed(builder), view.sibling_jobs, request, view.budget)
+    verdict = disruption.check_rules(subject_of(builder), view.sibling_jobs, request, view.budget)
     return after_backup(builder.job, view.sibling_jobs, verdict) if request.cause == "addresses" else verdict
+
+
+def check_slot(builder: DecisionBuilder, slot: Slot, request: Request) -> Proceed | Wait:
+    """Like `check`, for an array's slot, which has no peers and takes no permit."""
+    if request.is_unconditional or slot.state == "placed":
+        return Proceed(needs_permit=False)
+    is_silent = builder.view.node(slot.node).silent
+    subject = Subject.of(changed(builder.job, status=builder.status))._replace(
+        node=slot.node, phase="running", may_have_started=True, is_serving=not is_silent, is_unheard=is_silent
+    )
+    return disruption.check_rules(subject, (), request, Budget())
 
 
 def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> DecisionBuilder:
@@ -75,7 +99,7 @@ def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> Dec
     escalates_at = None if drain is None else disruption.drain_escalates_at(drain)
     on = {verdict.job.ref, job.belongs_to, Ref("drain", node)}
     if verdict.reason == "NodeSilent":
-        on.add(Ref("node", verdict.job.status.node or ""))
+        on.add(Ref("node", verdict.subject.node or ""))
     if verdict.reason == "Active":  # a protection of any of them withdraws the request to switch
         on.update(other.ref for other in builder.view.sibling_jobs if other.spec.role == job.spec.role)
     named = sorted(ref for ref in on if ref.name and ref != job.ref)
@@ -93,7 +117,7 @@ def defer_for_rollout(builder: DecisionBuilder, request: Request) -> DecisionBui
         return None
     if not is_service(job.spec) or job.spec.gang_size is not None or builder.wanted_life != "serving":
         return None
-    if disruption.is_protected(as_observed(builder)):
+    if subject_of(builder).is_protected:
         return None
     if view.is_superseded:
         message = "its pending update has been superseded, so it is waiting for its turn in the rollout"
@@ -107,7 +131,7 @@ def defer_for_rollout(builder: DecisionBuilder, request: Request) -> DecisionBui
     return builder.deferring(request.stored_as, "WaitingForJob", message, job.belongs_to, *peers)
 
 
-def take(builder: DecisionBuilder, request: Request, verdict: Proceed) -> DecisionBuilder:
+def _take(builder: DecisionBuilder, request: Request, verdict: Proceed) -> DecisionBuilder:
     if not verdict.needs_permit:
         return builder
     permit = disruption.permit_for(builder.wanted, request, verdict, builder.view.budget, builder.now)
@@ -118,22 +142,23 @@ def take(builder: DecisionBuilder, request: Request, verdict: Proceed) -> Decisi
     return builder.adding(events=(disruption.last_ready_warning(builder.job, permit.cause),))
 
 
-def as_observed(builder: DecisionBuilder) -> Job:
-    """Return the job with its status updated from the node's latest report."""
-    ready, started = builder.wanted_life == "serving", builder.wanted_life in MAY_BE_RUNNING
-    phase = "running" if ready else "starting" if started else "pending"
-    allocation = builder.wanted_allocation
-    status = updated(
-        builder.status,
-        observed_generation=builder.job.generation,
+def subject_of(builder: DecisionBuilder) -> Subject:
+    """Describe the desired instance by its life state, since the status may lag behind the node's latest report."""
+    job, life, allocation = changed(builder.job, status=builder.status), builder.wanted_life, builder.wanted_allocation
+    phase: Phase = "pending"
+    if life == "serving":
+        phase = "running"
+    elif life in MAY_BE_RUNNING:
+        phase = "starting"
+    return Subject(
+        job=job,
+        node=allocation.node if allocation is not None and life == "unheard" else job.status.node,
         phase=phase,
-        kept=ready,
-        instance_id=builder.wanted,
-        conditions=(),
+        may_have_started=life in MAY_BE_RUNNING,
+        is_serving=life == "serving",
+        is_unheard=life == "unheard",
+        pending_change=disruption.pending_change_of(job, is_observed=True),
     )
-    if started and allocation is not None and builder.view.node(allocation.node).silent:
-        status = updated(status, node=allocation.node, conditions=(condition("Ready", None, "NodeSilent", ""),))
-    return changed(builder.job, status=status)
 
 
 def settle(builder: DecisionBuilder) -> DecisionBuilder:

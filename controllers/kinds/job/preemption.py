@@ -35,7 +35,7 @@ def give_way(builder: DecisionBuilder) -> DecisionBuilder:
         successor=exits.unreported(builder, allocation.node, "preempted", f"was preempted for {preemptor}"),
         waiting_since=terms.queued_at,
         preemption=updated(terms, preempted_for=preemptor),
-    )
+    ).builder
 
 
 def record_terms(builder: DecisionBuilder) -> DecisionBuilder:

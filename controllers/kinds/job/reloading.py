@@ -49,8 +49,9 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     if without(sent, VALUES_KEY) != without(files, VALUES_KEY) or spec.runs_to_completion:
         if (held := permits.defer_for_rollout(builder, Request("reload"))) is not None:
             return held
-        builder, granted = permits.acquire(builder, Request("reload"))
-        if not granted:
+        outcome = permits.acquire(builder, Request("reload"))
+        builder = outcome.builder
+        if isinstance(outcome, permits.Deferred):
             return builder
     if any(not write.final for write in ready_lists.writes_to(builder, builder.wanted)):
         return builder.deferring("reload", "Reloading", "a ready list is being written")

@@ -119,7 +119,9 @@ def _start(builder: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
 
 
 def _release(builder: DecisionBuilder, allocation: Allocation, cause: str, retry_at: float) -> DecisionBuilder:
-    released = gate.end_instance(builder, Request("notRunning")).adding(ledger_changes=(Release(allocation.id),))
+    released = gate.end_instance(builder, Request("notRunning")).builder.adding(
+        ledger_changes=(Release(allocation.id),)
+    )
     return released.report(
         _starting(f"is releasing its capacity on {allocation.node}: {cause}"), next_reconcile=retry_at
     )

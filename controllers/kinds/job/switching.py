@@ -9,7 +9,7 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job import permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.workloads import disruption
-from rmctl.controllers.workloads.disruption import Request, Wait
+from rmctl.controllers.workloads.disruption import Request, Subject, Wait
 from rmctl.controllers.workloads.maintenance_windows import next_opening
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import DisruptionCause, Job
@@ -50,19 +50,19 @@ def _find_wait(builder: DecisionBuilder, drain: Drain) -> Wait | None:
     drains = filter(None, (view.sibling_drains.get(other.status.node or "") for other in standby))
     if any(disruption.is_forced(other) or not is_forced for other in drains):
         return None  # the standby has to leave just as soon, and would ask to switch back
-    job = permits.as_observed(builder)
+    subject = permits.subject_of(builder)
     staying = [other for other in view.sibling_jobs if not _is_leaving_too(builder, other)]
     if is_forced:
-        successor = disruption.find_successor(job, staying)
-        return None if successor is None else Wait("Active", successor)
+        successor = disruption.find_successor(subject.job, staying)
+        return None if successor is None else Wait("Active", Subject.of(successor))
     if view.pool is not None and next_opening(view.pool.spec.disruption.windows, builder.now) is not None:
         return None
     if _should_await_turn(builder):
         return None
     request = Request("move")  # after `rmctl stop`, no new instance takes over
-    if job.spec.active:
-        request = disruption.move_request(job, view.sibling_jobs, forced=False, drain=drain.spec)
-    verdict = disruption.may_disrupt(job, staying, changed(request, switch_only=True), view.budget)
+    if builder.job.spec.active:
+        request = disruption.move_request(subject.job, view.sibling_jobs, forced=False, drain=drain.spec)
+    verdict = disruption.check_rules(subject, staying, changed(request, switch_only=True), view.budget)
     return verdict if isinstance(verdict, Wait) and verdict.reason == "Active" else None
 
 

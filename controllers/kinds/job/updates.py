@@ -18,6 +18,7 @@ from rmctl.controllers.kinds.job.instances import InstanceId, Running
 from rmctl.controllers.kinds.job.life import ENDED
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.moves import start as move_start
+from rmctl.controllers.kinds.job.permits import Deferred
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, with_new_run, without_failures
 from rmctl.controllers.kinds.job.scheduling import seed_of
 from rmctl.controllers.messages import refused_start
@@ -395,7 +396,10 @@ def _begin_run(builder: DecisionBuilder, request: Request, node: str | None) -> 
     size = job.spec.gang_size
     attempt = 1 if size is None else builder.status.next_attempt  # a gang's members tell its attempts apart by number
     first = InstanceId(job.uid, job.generation, attempt)
-    builder = gate.end_instance(builder, request, successor=first, event=_lost_position_warning(builder))
+    outcome = gate.end_instance(builder, request, successor=first, event=_lost_position_warning(builder))
+    builder = outcome.builder
+    if isinstance(outcome, Deferred):
+        return builder
     status = builder.status
     new_run = updated(
         with_new_run(job, status),

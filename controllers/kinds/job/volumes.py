@@ -94,7 +94,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     # A backup or a move has passed the rules before it held the volume, and has given the job its permit.
     event = Event("JobUpdated", f"is stopping: {reason}")
     resuming = bool(builder.view.volumes or builder.view.image_volumes or builder.view.leaving_volume)
-    return gate.end_instance(builder, Request("volumeData"), event=event, resuming=resuming)
+    return gate.end_instance(builder, Request("volumeData"), event=event, resuming=resuming).builder
 
 
 def _has_volumes(builder: DecisionBuilder) -> bool:

@@ -10,7 +10,7 @@ import pytest
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.placement_requests import policy_of, request_for
-from rmctl.controllers.workloads.disruption import Budget, Request, Wait, may_disrupt
+from rmctl.controllers.workloads.disruption import Budget, Request, Subject, Wait, may_disrupt
 from rmctl.controllers.workloads.expansion import expand, run_fingerprint
 from rmctl.placement import place, plan
 from rmctl.resources.kinds.bundle import BundleSpec
@@ -74,7 +74,7 @@ def test_changing_the_limit_does_not_restart_the_job() -> None:
 
 def test_a_drain_lets_a_job_with_a_limit_finish() -> None:
     job = a_peer("ch.primary.fit", spec={"timeLimitSeconds": 60})
-    assert may_disrupt(job, (), Request("move"), Budget()) == Wait("RunningToCompletion", job)
+    assert may_disrupt(job, (), Request("move"), Budget()) == Wait("RunningToCompletion", Subject.of(job))
 
 
 def test_the_job_is_not_stopped_at_its_estimated_end() -> None:

@@ -97,7 +97,9 @@ def _restart(builder: DecisionBuilder, attempt: int) -> DecisionBuilder:
     event = None
     if builder.wanted_allocation is not None:
         event = Event("JobUpdated", f"is leaving attempt {builder.status.attempt} together with its gang")
-    builder = gate.end_instance(builder, Request("gang"), successor=gate.attempt_of(builder, attempt), event=event)
+    builder = gate.end_instance(
+        builder, Request("gang"), successor=gate.attempt_of(builder, attempt), event=event
+    ).builder
     return changed(builder, status=updated(without_verdict(builder.status), phase="pending"))
 
 

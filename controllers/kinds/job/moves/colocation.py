@@ -34,7 +34,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         is_due = peer.serves or _shares_replica_with(builder, peer)
         if node in peer.lacking and is_due and peer.node is not None and peer.node not in own:
             reason = f"is moving to {peer.node} to join {job_display_name(peer.ref.name)}, which cannot run on {node}"
-            return gate.end_instance(builder, Request("colocation"), event=Event("JobUpdated", reason))
+            return gate.end_instance(builder, Request("colocation"), event=Event("JobUpdated", reason)).builder
     return builder
 
 

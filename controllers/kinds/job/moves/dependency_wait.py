@@ -41,7 +41,7 @@ def pace_move(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _discard_target(builder: DecisionBuilder) -> DecisionBuilder:
-    return gate.end_instance(move_record.end(builder, "done", NOT_READY), Request("notRunning"))
+    return gate.end_instance(move_record.end(builder, "done", NOT_READY), Request("notRunning")).builder
 
 
 def _is_arriving(job: Job, node: str) -> bool:

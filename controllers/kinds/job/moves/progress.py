@@ -223,8 +223,7 @@ def _pass_gates(builder: DecisionBuilder, phase: MovePhase) -> tuple[DecisionBui
         return builder, True
     if move.phase == "cutover":  # its output is already paused
         return builder, True
-    request = move_start.request_of(builder)  # the old instance was not ready at its turn, but may be now
-    return move_start.take_permit(builder, request, permits.check(builder, request))
+    return move_start.acquire_permit(builder)  # the old instance was not ready at its turn, but may be now
 
 
 def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
@@ -441,7 +440,7 @@ def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
         builder,
         move_record.committed_request(builder),
         successor=instances.parse_id(move.target),
-    )
+    ).builder
     restarts = builder.status.restarts
     if move.is_replacement:
         started = updated(with_new_run(builder.job, builder.status), run_fingerprint=move.fingerprint)

@@ -108,7 +108,9 @@ def end(builder: DecisionBuilder, phase: MovePhase, reason: str) -> DecisionBuil
         return builder.adding(events=(Event("JobUpdated", outcome, "Normal" if phase == "done" else "Warning"),))
     node = builder.status.node or current_move(builder).source_node
     lost = exits.unreported(builder, node, "moveLost", outcome)
-    return gate.end_instance(builder, committed_request(builder), successor=lost, instance_id=None, instance_key=None)
+    return gate.end_instance(
+        builder, committed_request(builder), successor=lost, instance_id=None, instance_key=None
+    ).builder
 
 
 def committed_request(builder: DecisionBuilder) -> Request:

@@ -122,14 +122,14 @@ def find_target(builder: DecisionBuilder) -> DecisionBuilder:
 def _preempt(builder: DecisionBuilder, nomination: Nomination, verdict: Proceed | Wait) -> DecisionBuilder:
     """Preempt once it is the job's turn. `Active` does not hold it back, since a move switches only with a target."""
     if isinstance(verdict, Wait) and verdict.reason != "Active":
-        return take_permit(builder, request_of(builder), verdict)[0]
+        return acquire_permit(builder)[0]
     builder, description = queueing.preempt_for_next_instance(builder, nomination)
     return move_record.with_fields(builder, reason=f"is waiting for a node: {description}")
 
 
 def may_wait_indefinitely(verdict: Wait) -> bool:
     """Return True if a blocked move must not hold capacity on a target, because the job blocking it may need it."""
-    return not verdict.is_brief or verdict.job.status.phase == "pending"
+    return not verdict.is_brief or verdict.subject.phase == "pending"
 
 
 def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBuilder:
@@ -150,7 +150,7 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
             excluded_node=move.source_node,
             excluded_cause="evicted",
             excluded_reason=MOVING_AWAY,
-        )
+        ).builder
     is_starting = any(not sibling.serves for sibling in builder.view.siblings if sibling.ref == verdict.job.ref)
     if verdict.reason == "LastReady" and not is_starting and builder.now >= move_record.placing_deadline(builder):
         return move_record.end(builder, "aborted", reason)
@@ -301,7 +301,7 @@ def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
             return move_record.with_fields(queued, reason=reason), False
         if not isinstance(verdict, Wait):
             builder = builder.adding(guards=(TakeSlot(slot, limit),))
-    return take_permit(builder, request, verdict)
+    return acquire_permit(builder)
 
 
 def pass_turn(builder: DecisionBuilder) -> DecisionBuilder:
@@ -312,12 +312,14 @@ def pass_turn(builder: DecisionBuilder) -> DecisionBuilder:
     return builder
 
 
-def take_permit(builder: DecisionBuilder, request: Request, verdict: Proceed | Wait) -> tuple[DecisionBuilder, bool]:
-    """Take the permit or record the wait for it. Return the builder and whether the move may proceed."""
-    if isinstance(verdict, Wait):
-        waiting = permits.wait(builder, request.stored_as, verdict)
-        return move_record.with_fields(waiting, reason=f"is waiting: {explain(verdict, request.stored_as)}"), False
-    return move_record.with_fields(permits.take(builder, request, verdict), reason=""), True
+def acquire_permit(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
+    """Return the builder and whether the move may proceed. Otherwise, the move shows what it is waiting for."""
+    request = request_of(builder)
+    match permits.acquire(builder, request):
+        case permits.Deferred(waiting, wait):
+            return move_record.with_fields(waiting, reason=f"is waiting: {explain(wait, request.stored_as)}"), False
+        case permits.Permitted(permitted):
+            return move_record.with_fields(permitted, reason=""), True
 
 
 def request_of(builder: DecisionBuilder) -> Request:
