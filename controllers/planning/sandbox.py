@@ -14,6 +14,7 @@ from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.job.restart_policy import without_instance
+from rmctl.controllers.kinds.job.transitions import to_completed
 from rmctl.controllers.planning.assumptions import Assumptions
 from rmctl.controllers.planning.job_history import JobHistories
 from rmctl.controllers.planning.launch_preview import Launches
@@ -140,7 +141,7 @@ class Sandbox:
                 self.skipped.add(job.uid)
                 for allocation in ledger.list_allocations(tx, uid=job.uid):
                     ledger.release(tx, allocation.id)
-                resources.replace_status(tx, job, updated(without_instance(job.status), phase="completed", wait=None))
+                resources.replace_status(tx, job, updated(to_completed(without_instance(job.status)), wait=None))
 
         self.write(write)
 

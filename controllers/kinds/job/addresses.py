@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from rmctl.controllers.kinds.job import gate, stopping
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.life import RELEASABLE
+from rmctl.controllers.kinds.job.transitions import to_starting
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.peers import restarting_peers
 from rmctl.resources.kinds.job_references import Place, changed_peers, format_peers, reference_of
@@ -84,4 +85,6 @@ def wait(builder: DecisionBuilder, node: str, *, cite: Event | None = None) -> D
     """
     address = builder.view.node(node).address or None
     message = f"is assigned to {node} and {describe_missing(builder)}"
-    return builder.with_status(phase="starting", address=address).holding("Address", message, node=node, cite=cite)
+    return (
+        builder.transition(to_starting).with_status(address=address).holding("Address", message, node=node, cite=cite)
+    )

@@ -6,6 +6,7 @@ from rmctl.controllers.kinds.job import gate
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.restart_policy import mark_failed, without_verdict
+from rmctl.controllers.kinds.job.transitions import to_pending
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads.dependencies import (
@@ -81,7 +82,7 @@ def wait(builder: DecisionBuilder, node: str | None = None, *, cite: Event | Non
     message = f"is waiting for {'its dependencies' if blocking is None else blocking.describe()}"
     stalled = _find_stall(builder)
     if node is None:
-        return builder.with_status(phase="pending").holding("WaitingForJob", message, stalled=stalled)
+        return builder.transition(to_pending).holding("WaitingForJob", message, stalled=stalled)
     placed = builder.with_status(address=builder.view.node(node).address or None)
     return placed.holding(
         "WaitingForJob", f"is assigned to {node} and {message}", node=node, stalled=stalled, cite=cite

@@ -12,6 +12,7 @@ from rmctl.controllers.kinds.job.gate import Ended
 from rmctl.controllers.kinds.job.instances import InstanceId, Running
 from rmctl.controllers.kinds.job.permits import Deferred
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, mark_failed, unreported_end, without_verdict
+from rmctl.controllers.kinds.job.transitions import to_pending_without_backoff
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.gang_fields import gang_of, rerun_time
@@ -54,12 +55,9 @@ def _requeue(builder: DecisionBuilder, attempt: int, request: Request) -> Decisi
             return builder
     status = builder.status
     requeued = updated(
-        without_verdict(status),
-        phase="pending",
+        to_pending_without_backoff(without_verdict(status)),
         requeuing=True,
         dependencies_met=status.dependencies_met,
-        next_start_at=None,
-        owes_restart=False,
         gang=status.gang and updated(status.gang, queued_at=builder.now),
         **NO_EXCLUSION,
     )

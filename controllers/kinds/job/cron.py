@@ -15,6 +15,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import InstanceId
 from rmctl.controllers.kinds.job.life import MAY_BE_RUNNING
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, restart_limit
+from rmctl.controllers.kinds.job.transitions import to_pending, to_pending_without_backoff
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources import conditions
@@ -117,7 +118,7 @@ def _without_schedule(builder: DecisionBuilder, *, is_running: bool) -> Decision
         builder = builder.with_status(schedule=None)
     if builder.job.spec.schedule is not None:
         return gate.end_instance(builder, Request("nextRun")).builder if is_running else builder
-    return builder.with_status(phase="pending") if had_schedule and not is_running else builder
+    return builder.transition(to_pending) if had_schedule and not is_running else builder
 
 
 def _initialize_schedule(builder: DecisionBuilder, *, is_running: bool) -> DecisionBuilder:
@@ -205,13 +206,11 @@ def _begin_run(builder: DecisionBuilder, run: Run) -> DecisionBuilder:
         first = InstanceId(job.uid, job.generation, 1)
         builder = gate.end_instance(builder, Request("nextRun"), successor=first, issued=0).builder
     restarts = builder.status.restarts.model_copy(update={"at": (), "last_hour": 0})
-    return _update_cron_status(builder, run=run).with_status(
-        phase="pending",
+    pending = _update_cron_status(builder, run=run).transition(to_pending_without_backoff)
+    return pending.with_status(
         run_fingerprint=run_fingerprint(job.spec),
         restarts=restarts,
         consecutive_failures=0,
-        owes_restart=False,
-        next_start_at=None,
         image_digest=None,
         deferred=None,
         **NO_EXCLUSION,
@@ -240,7 +239,7 @@ def _close_run(builder: DecisionBuilder, outcome: RunOutcome, detail: str) -> De
     builder = _update_cron_status(builder, run=None, runs=(run, *runs)[:RUN_HISTORY_LIMIT])
     if _invalid_spec(builder.status) is None:
         builder = builder.with_status(verdict=None, terminal=None)
-    return builder.with_status(phase="pending", next_start_at=None, owes_restart=False)
+    return builder.transition(to_pending_without_backoff)
 
 
 def _invalid_spec(status: JobStatus) -> Verdict | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.transitions import to_dormant, to_scheduled
 from rmctl.controllers.messages import counted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.cron import next_time
@@ -35,13 +36,13 @@ def decide_between_runs(builder: DecisionBuilder) -> DecisionBuilder | None:
     """Return the decision for a cron job that is waiting for its next run, or None if a run is in progress."""
     if not builder.job.spec.is_cron:
         message = "is stopped: only the primary replica runs on the schedule"
-        return builder.with_status(phase="dormant").report(condition("Ready", True, "Dormant", message))
+        return builder.transition(to_dormant).report(condition("Ready", True, "Dormant", message))
     cron_status = builder.status.schedule or Clock(since=builder.now)
     if cron_status.run is not None:
         return None
     upcoming = _next_time(builder.job.spec, cron_status, builder.now)
     next_run = "no more runs before its endDateTime" if upcoming is None else f"next run at {rfc3339(upcoming)}"
-    return builder.with_status(phase="scheduled").report(_between_runs(cron_status, next_run), next_reconcile=upcoming)
+    return builder.transition(to_scheduled).report(_between_runs(cron_status, next_run), next_reconcile=upcoming)
 
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:

@@ -15,6 +15,7 @@ from rmctl.controllers.kinds.job.restart_policy import (
     restart_limit,
     without_instance,
 )
+from rmctl.controllers.kinds.job.transitions import Transition
 from rmctl.controllers.kinds.job.view import JobView, Sibling
 from rmctl.controllers.messages import fix_and_restart
 from rmctl.controllers.runtime.builder import Builder
@@ -201,6 +202,9 @@ class DecisionBuilder(Builder[JobStatus]):
         pool = (Ref("pool", self.job.spec.pool),) if reason in CAPACITY_WAITS else ()
         deferred = self.with_status(deferred=Deferral(cause=cause, reason=reason, message=message))
         return deferred.waiting(reason, *on, *pool, until=until)
+
+    def transition(self, to_phase: Transition) -> DecisionBuilder:
+        return changed(self, status=to_phase(self.status))
 
     def blocked_by(self, reason: str, message: str) -> DecisionBuilder:
         return self.with_status(blocker=Blocker(reason=reason, message=message))

@@ -11,6 +11,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Exited
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.time_limit import find_reservation
+from rmctl.controllers.kinds.job.transitions import back_to_failed, to_completed
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.instants import earliest, whole_milliseconds
@@ -50,9 +51,8 @@ def _end(builder: DecisionBuilder) -> DecisionBuilder:
             control.end_attempt(builder, Request("endTime"), "stopped", REASON).builder, "at its endDateTime"
         )
         builder = builder.adding(events=(Event("JobUpdated", "has reached its endDateTime"),))
-    return builder.with_status(
+    return builder.transition(to_completed if builder.status.verdict is None else back_to_failed).with_status(
         ended=True,
-        phase="completed" if builder.status.verdict is None else "dropped",
         run_fingerprint=run_fingerprint(job.spec),
         history_generation=job.spec.history_generation,
         consecutive_failures=0,

@@ -4,12 +4,21 @@ from __future__ import annotations
 
 from rmctl.controllers.kinds.job import after, cron_report, messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.transitions import (
+    back_to_failed,
+    to_backoff,
+    to_completed,
+    to_dormant,
+    to_pending_without_backoff,
+    to_scheduled,
+)
 from rmctl.controllers.messages import dormant, fix_and_restart, next_try
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import COMPLETED, condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import JobSpec, Verdict
 from rmctl.resources.reasons import JobReason
+from rmctl.resources.values import changed
 
 
 def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
@@ -46,7 +55,7 @@ def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
 def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
     if verdict.reason == "Cancelled":
         ready = condition("Ready", False, "Cancelled", f"was {verdict.message}")
-        cancelled = builder.blocked_by("Cancelled", verdict.message).with_status(phase="dropped")
+        cancelled = builder.blocked_by("Cancelled", verdict.message).transition(back_to_failed)
         return cancelled.report(ready, stalled=("Cancelled", f"it {ready.message}"))
     retry = builder.status.retry if builder.job.spec.active else None
     outlook = "will not be restarted" if retry is None else next_try(retry, "dropped")
@@ -54,17 +63,19 @@ def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
     stalled = (verdict.reason, fix_and_restart(verdict.message, builder.job.belongs_to, is_retried=retry is not None))
     if builder.status.ended:
         stalled = (verdict.reason, f"{verdict.message}. To run it again, set a later endDateTime")
-    dropped = builder.blocked_by("Dropped", verdict.message).with_status(phase="dropped")
+    dropped = builder.blocked_by("Dropped", verdict.message).transition(back_to_failed)
     return dropped.report(ready, stalled=stalled, next_reconcile=None if retry is None else retry.at)
 
 
 def ended(builder: DecisionBuilder, detail: str) -> DecisionBuilder:
-    message = f"completed: reached its endDateTime, {rfc3339(builder.status.ends_at or 0)}{detail and ','}{detail}"
-    return builder.with_status(phase="completed").report(condition("Ready", True, COMPLETED, message))
+    message = f"completed: reached its endDateTime, {rfc3339(builder.status.ends_at or 0)}"
+    if detail:
+        message += f",{detail}"
+    return builder.transition(to_completed).report(condition("Ready", True, COMPLETED, message))
 
 
 def _completed(builder: DecisionBuilder) -> DecisionBuilder:
-    last, builder = builder.status.last_exit, builder.with_status(phase="completed")
+    last, builder = builder.status.last_exit, builder.transition(to_completed)
     exit_ = "exit 0" if last is None else messages.last_exit(last)
     if not _is_server(builder.job.spec):
         return builder.report(condition("Ready", True, COMPLETED, f"completed: {exit_}"))
@@ -80,20 +91,20 @@ def _is_server(spec: JobSpec) -> bool:
 
 
 def _dormant(builder: DecisionBuilder) -> DecisionBuilder:
-    builder = builder.with_status(phase="dormant", next_start_at=None, owes_restart=False)
+    builder = builder.transition(to_dormant).with_status(next_start_at=None, owes_restart=False)
     return builder.report(condition("Ready", True, "Dormant", dormant(builder.job.ref)))
 
 
 def _bundle_broken(builder: DecisionBuilder) -> DecisionBuilder:
     bundle = builder.job.belongs_to
     message = f"will not be scheduled: {bundle} is broken. Run {quoted('why', bundle)} for details"
-    pending = builder.with_status(phase="pending", next_start_at=None, owes_restart=False)
+    pending = builder.transition(to_pending_without_backoff)
     return pending.report(condition("Ready", False, "Broken", message))
 
 
 def _scheduled(builder: DecisionBuilder, start: float, lead_seconds: float) -> DecisionBuilder:
     ready = condition("Ready", False, "Scheduled", f"is scheduled to start at {rfc3339(start)}")
-    return builder.with_status(phase="scheduled").report(ready, next_reconcile=start - lead_seconds)
+    return builder.transition(to_scheduled).report(ready, next_reconcile=start - lead_seconds)
 
 
 def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
@@ -109,5 +120,5 @@ def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
     reason: JobReason = "Starting" if refused else "CrashLooping" if looping else "Recovering"
     state, cause = messages.waiting_for_start(builder.job, builder.status)
     waiting, ready = waiting.blocked_by(reason, cause), condition("Ready", False, reason, f"{state}: {cause}")
-    backoff = waiting.with_status(phase="backoff", waiting_since=None)
+    backoff = changed(waiting, status=to_backoff(waiting.status, start)).with_status(waiting_since=None)
     return backoff.report(ready, placed_on=backoff.kept_on, next_reconcile=start)

@@ -37,6 +37,7 @@ from rmctl.controllers.kinds.job.restart_policy import (
     known_refusals,
 )
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
+from rmctl.controllers.kinds.job.transitions import to_pending
 from rmctl.controllers.kinds.job.view import RECONNECT_SECONDS, Sibling
 from rmctl.controllers.messages import missing_pool, starting_over
 from rmctl.controllers.scheduling.provisioner import Provisioner
@@ -149,11 +150,14 @@ def move_or_wait(
     if not unplaced.needs_capacity:
         return unplaced
     newly_pending, pending = builder.status.phase != "pending", unplaced.status
-    waiting = builder.with_status(
-        **{
-            name: getattr(pending, name)
-            for name in ("phase", "conditions", "blocker", "plans", "planned_at", "waiting_since", "queue", "node")
-        },
+    waiting = builder.transition(to_pending).with_status(
+        conditions=pending.conditions,
+        blocker=pending.blocker,
+        plans=pending.plans,
+        planned_at=pending.planned_at,
+        waiting_since=pending.waiting_since,
+        queue=pending.queue,
+        node=pending.node,
         wait=pending.wait,
         instance_id=allocation.instance,
         observed_generation=pending.observed_generation,
@@ -496,7 +500,8 @@ def _pending(builder: DecisionBuilder) -> DecisionBuilder:
     return (
         builder.releasing_allocations()
         .without_instance()
-        .with_status(phase="pending", waiting_since=builder.now if since is None else since)
+        .transition(to_pending)
+        .with_status(waiting_since=builder.now if since is None else since)
     )
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from rmctl.controllers.kinds.job import ranks
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.transitions import to_pending
 from rmctl.controllers.scheduling.placement_requests import asks_of
 from rmctl.resources.kinds.job import JobSpec, JobStatus
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec
@@ -27,7 +28,7 @@ def wait_for_reservation(builder: DecisionBuilder) -> DecisionBuilder | None:
     reservation = _find_awaited(builder.view.unbooked, job.spec, now)
     if reservation is None:
         return None
-    waiting = builder.without_instance().with_status(phase="pending")
+    waiting = builder.without_instance().transition(to_pending)
     waiting = waiting.blocked_by("WaitingForReservation", str(reservation.ref))
     waiting = waiting.adding(enqueue=(reservation.ref,) if reservation.status.priority != job.spec.priority else ())
     return waiting.holding("Reservation", f"is waiting for {reservation.ref} to be booked", reservation.ref)

@@ -7,6 +7,14 @@ from typing import Literal, NamedTuple
 
 from rmctl.controllers.cloud.launch_limits import image_refusals
 from rmctl.controllers.kinds.job import messages
+from rmctl.controllers.kinds.job.transitions import (
+    back_to_failed,
+    to_backoff,
+    to_completed,
+    to_failed,
+    to_pending,
+    to_pending_without_verdict,
+)
 from rmctl.controllers.messages import refused_start
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.durations import HOUR
@@ -104,10 +112,10 @@ def after_end(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, 
     """
     last, rule = end.exit, RULES[end.exit.cause]
     if completes(job.spec, last):
-        completed = updated(_without_streaks(status), last_exit=last, phase="completed", next_start_at=None)
+        completed = updated(to_completed(_without_streaks(status)), last_exit=last, next_start_at=None)
         return Recovery(completed, (Event("JobUpdated", f"completed: {end.summary}"),))
     status = updated(
-        _with_streaks(status, last), last_exit=last, attempt=status.next_attempt, phase="pending", next_start_at=None
+        to_pending(_with_streaks(status, last)), last_exit=last, attempt=status.next_attempt, next_start_at=None
     )
     recovery = _restart_or_fail(job, status, end, pool, now)
     status = recovery.status
@@ -125,7 +133,7 @@ def completes(spec: JobSpec, last: LastExit) -> bool:
 
 def after_failed_try(status: JobStatus, end: InstanceEnd, retry: Retry) -> JobStatus:
     """Return the status of a failed service whose try has ended too. Its verdict and its counts stay as they are."""
-    return updated(status, last_exit=end.exit, attempt=status.next_attempt, phase="dropped", retry=retry)
+    return updated(back_to_failed(status), last_exit=end.exit, attempt=status.next_attempt, retry=retry)
 
 
 def reported_end(row: Instance) -> InstanceEnd:
@@ -237,7 +245,7 @@ def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool |
         return Recovery(status)
     if not rule.limited:
         due = now + _backoff_seconds(status.consecutive_internal_errors)
-        return Recovery(updated(status, phase="backoff", next_start_at=due))
+        return Recovery(to_backoff(status, due))
     allowed = restart_limit(spec, pool) or 0
     restarts = recent_restarts(status, now)
     if len(restarts) >= allowed and not spec.node_service:
@@ -246,7 +254,7 @@ def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool |
     due = now + spacing
     if not rule.backoff and not status.consecutive_failures:  # delay only after a recent restart
         due = max([now, *(at + spacing for at in restarts)])
-    return Recovery(updated(status, phase="backoff", owes_restart=True, next_start_at=due))
+    return Recovery(updated(to_backoff(status, due), owes_restart=True))
 
 
 def _backoff_seconds(consecutive_failures: int) -> float:
@@ -260,16 +268,7 @@ def _increment(status: JobStatus, counter: Counter) -> JobStatus:
 
 def mark_failed(job: Job, status: JobStatus, verdict: Verdict) -> Recovery:
     """Mark the job as failed. If an essential job hit its restart limit, the bundle emits the event instead."""
-    dropped = updated(
-        status,
-        phase="dropped",
-        verdict=verdict,
-        retry=None,
-        terminal=f"{verdict.reason}: {verdict.message}",
-        next_start_at=None,
-        owes_restart=False,
-        excluded_node=None,
-    )
+    dropped = updated(to_failed(status, verdict), excluded_node=None)
     breaks_bundle = verdict.reason == "RestartCeiling" and job.spec.requirements.essential
     events = () if breaks_bundle else (Event("JobDropped", verdict.message, "Warning"),)
     return Recovery(dropped, events)
@@ -348,7 +347,7 @@ def without_verdict(status: JobStatus) -> JobStatus:
     """Let a failed job try again, once its dependencies are met again."""
     if status.verdict is None:
         return status
-    return updated(status, verdict=None, retry=None, terminal=None, phase="pending", dependencies_met=False)
+    return updated(to_pending_without_verdict(status), dependencies_met=False)
 
 
 def without_instance(status: JobStatus) -> JobStatus:

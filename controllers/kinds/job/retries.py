@@ -9,6 +9,7 @@ from rmctl.controllers.kinds.job import restart_policy
 from rmctl.controllers.kinds.job.decision import MAX_RECOVERY_SECONDS, RECOVERY_MARGIN_SECONDS, DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, InstanceEnd, Recovery, without_failures
+from rmctl.controllers.kinds.job.transitions import to_pending
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.rollout_inputs import spec_version
 from rmctl.resources import conditions
@@ -37,7 +38,9 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         at = min(retry.at, builder.now + RETRY_INTERVAL_SECONDS)  # the clock may have been set back
         return builder.with_status(retry=updated(retry, at=at))
     # On the same node, the job keeps its address, so the jobs that refer to it are not restarted.
-    return builder.with_status(phase="pending", next_node=status.last_exit and status.last_exit.node, **NO_EXCLUSION)
+    return builder.transition(to_pending).with_status(
+        next_node=status.last_exit and status.last_exit.node, **NO_EXCLUSION
+    )
 
 
 def _follow_try(builder: DecisionBuilder, retry: Retry) -> DecisionBuilder:

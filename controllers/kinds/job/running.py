@@ -30,6 +30,7 @@ from rmctl.controllers.kinds.job.stopping import (
     silent_condition,
     wait_for_stop,
 )
+from rmctl.controllers.kinds.job.transitions import to_running, to_scheduled, to_starting, to_stopping
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.stop_chain import dependency_names
 from rmctl.resources import conditions
@@ -138,8 +139,8 @@ def issue_start(
     start = start_time(builder.job.spec, builder.status)
     if start is not None and start > builder.now:
         ready = condition("Ready", False, "Scheduled", f"is assigned to {node} and will start at {rfc3339(start)}")
-        return builder.with_status(phase="scheduled").report(ready, placed_on=node, next_reconcile=start, cite=cite)
-    builder = builder.with_status(phase="starting")
+        return builder.transition(to_scheduled).report(ready, placed_on=node, next_reconcile=start, cite=cite)
+    builder = builder.transition(to_starting)
     if are_planned(devices):
         # The job is enqueued when the machine reports its devices.
         return builder.report(_booting(builder, node), placed_on=node, cite=cite)
@@ -195,20 +196,18 @@ def _booting(builder: DecisionBuilder, node: str) -> Condition:
 
 def _wait_for_start(builder: DecisionBuilder, allocation: Allocation, start: EffectRecord) -> DecisionBuilder:
     if builder.view.node(allocation.node).machine:
-        return builder.with_status(phase="starting").report(
-            _booting(builder, allocation.node), placed_on=allocation.node
-        )
+        return builder.transition(to_starting).report(_booting(builder, allocation.node), placed_on=allocation.node)
     message = f"is starting on {allocation.node}"
     if start.error and start.state == "pending":
         message = delayed_start(start, lacks_secret=builder.view.absent_secret is not None)
         builder = builder.blocked_by("StartFailed" if start.code else "StartDelayed", start.error)
     ready = silent_condition(builder, allocation.instance, allocation.node, "is starting on")
-    starting = await_report(builder, start).with_status(phase="starting")
+    starting = await_report(builder, start).transition(to_starting)
     return starting.report(ready or _starting(message), placed_on=allocation.node)
 
 
 def _wait_for_outcome(builder: DecisionBuilder, allocation: Allocation, start: EffectRecord) -> DecisionBuilder:
-    builder = builder.with_status(phase="starting")
+    builder = builder.transition(to_starting)
     silent = silent_condition(builder, allocation.instance, allocation.node, "is starting on")
     if silent is not None:
         return builder.report(silent, placed_on=allocation.node)
@@ -231,9 +230,11 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
     node = builder.view.node(allocation.node)
     node_view = builder.view.fleet.node(allocation.node)
     is_running = row.state in ("running", "ready")
-    builder = trust_image(builder, allocation.node) if is_running else builder
+    if is_running:
+        builder = trust_image(builder, allocation.node).transition(to_running)
+    else:
+        builder = builder.transition(to_stopping if row.state == "stopping" else to_starting)
     builder = builder.with_status(
-        phase="running" if is_running else "stopping" if row.state == "stopping" else "starting",
         zone=node.zone or None,
         address=node.address or None,
         tier=builder.status.tier if node_view is None else node_view.tier,

@@ -19,6 +19,7 @@ from rmctl.controllers.kinds.job.instances import (
 )
 from rmctl.controllers.kinds.job.life import RELEASABLE
 from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS
+from rmctl.controllers.kinds.job.transitions import to_stopping
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER
@@ -156,7 +157,7 @@ def defer_for_older_instance(builder: DecisionBuilder, cause: DisruptionCause) -
 def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> DecisionBuilder:
     """Report the first older instance that is still stopping. The next instance starts once all have ended."""
     instance, node = live[0]
-    builder = builder.releasing_allocations().with_status(phase="stopping", node=node, instance_id=instance)
+    builder = builder.releasing_allocations().transition(to_stopping).with_status(node=node, instance_id=instance)
     if builder.view.node(node).silent:
         ready = condition("Ready", None, "NodeSilent", f"is stopping on {node}{_silent_node(builder, live[0])}")
     else:
@@ -184,7 +185,7 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
         progress += _silent_node(builder, live[0])
         builder = builder.blocked_by("Deleting", progress)
     ready = condition("Ready", False, "Deleting", deletion.progress(progress))
-    stopping = await_exits(builder, live).with_status(phase="stopping", node=node, next_start_at=None)
+    stopping = await_exits(builder, live).transition(to_stopping).with_status(node=node, next_start_at=None)
     return stopping.report(ready, placed_on=holders[0].node if holders else None)
 
 
@@ -192,7 +193,7 @@ def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
     finalizers, volume_node = builder.job.finalizers, builder.job.volume_node
     if volume_node is not None:  # its volumes may have kept an idle cloud instance from being terminated
         builder = builder.adding(enqueue=(Ref("node", volume_node),))
-    builder = builder.without_instance().with_status(phase="stopping", next_start_at=None)
+    builder = builder.without_instance().transition(to_stopping).with_status(next_start_at=None)
     if INSTANCE_FINALIZER in finalizers:
         builder = builder.adding(events=(Event("JobDeleted", "all instances have ended; capacity released"),))
     remaining = tuple(name for name in finalizers if name != INSTANCE_FINALIZER)

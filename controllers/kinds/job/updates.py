@@ -21,6 +21,7 @@ from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.permits import Deferred
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, with_new_run, without_failures
 from rmctl.controllers.kinds.job.scheduling import seed_of
+from rmctl.controllers.kinds.job.transitions import to_pending
 from rmctl.controllers.messages import refused_start
 from rmctl.controllers.scheduling.placement_requests import runner_of
 from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
@@ -402,10 +403,9 @@ def _begin_run(builder: DecisionBuilder, request: Request, node: str | None) -> 
         return builder
     status = builder.status
     new_run = updated(
-        with_new_run(job, status),
+        to_pending(with_new_run(job, status)),
         gang=None if size is None else GangProgress(size=size, queued_at=builder.now),
         issued=0,
-        phase="pending",
         next_node=node,
         data_node=status.data_node if job.spec.keeps_data and status.data_node in builder.view.nodes else None,
     )

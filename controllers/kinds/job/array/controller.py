@@ -11,6 +11,7 @@ from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import ArrayView
 from rmctl.controllers.kinds.job.control import follow_cancellation
 from rmctl.controllers.kinds.job.restart_policy import with_new_run, without_failures
+from rmctl.controllers.kinds.job.transitions import to_pending_without_verdict
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.workloads.task_ledger import DropTasks
 from rmctl.resources.instants import is_new
@@ -63,7 +64,7 @@ def follow_spec(array: ArrayState) -> None:
     elif job.spec.history_generation > status.history_generation:
         status = without_failures(job, status)
     if status.phase == "completed" or (status.verdict is not None and status.verdict.reason == "TasksFailed"):
-        status = updated(status, phase="pending", verdict=None, terminal=None)  # both follow from the totals
+        status = to_pending_without_verdict(status)  # both follow from the totals
     array.builder = changed(array.builder, status=updated(status, restarted_at=job.spec.restarted_at))
 
 

@@ -9,13 +9,22 @@ from rmctl.controllers.kinds.job.idle import decide_if_idle, ended
 from rmctl.controllers.kinds.job.messages import delayed_start
 from rmctl.controllers.kinds.job.restart_policy import mark_failed
 from rmctl.controllers.kinds.job.running import trust_image
+from rmctl.controllers.kinds.job.transitions import (
+    Transition,
+    to_completed,
+    to_pending,
+    to_running,
+    to_scheduled,
+    to_starting,
+    to_stopping,
+)
 from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.controllers.providers.slot_commands import START_SLOTS
 from rmctl.controllers.scheduling.queue_messages import describe_victims
 from rmctl.resources import deletion
 from rmctl.resources.conditions import COMPLETED, Condition, condition
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job import JobStatus, Phase, Verdict
+from rmctl.resources.kinds.job import JobStatus, Verdict
 from rmctl.resources.model import updated
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.messages import abridged
@@ -36,7 +45,7 @@ def report(array: ArrayState) -> None:
         builder = _finished(array, builder)
     elif not array.is_explained:
         waiting = condition("Ready", False, "Starting", "is waiting for a node")
-        builder = decide_if_idle(builder) or builder.with_status(phase="pending").report(waiting)
+        builder = decide_if_idle(builder) or builder.transition(to_pending).report(waiting)
     is_preempted = stored.preemption is not None and any(slot.state == "evicting" for slot in array.slots.values())
     keeps_age = builder.status.phase in ("pending", "starting", "running") or is_preempted
     counts = array.ledger.counts
@@ -91,7 +100,7 @@ def _deleting(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
         progress = f"stopping on {silence}"
         builder = builder.blocked_by("Deleting", progress)
     ready = condition("Ready", False, "Deleting", deletion.progress(progress))
-    return builder.with_status(phase="stopping").report(ready)
+    return builder.transition(to_stopping).report(ready)
 
 
 def _finished(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
@@ -114,7 +123,7 @@ def _finished(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
         return ended(builder, f" with {left} of {tasks} unfinished")
     message = f"completed: {tasks} succeeded"
     events = () if stored.phase == "completed" else (Event("JobUpdated", message),)
-    completed = builder.adding(events=events).with_status(phase="completed", next_start_at=None)
+    completed = builder.adding(events=events).transition(to_completed).with_status(next_start_at=None)
     return completed.report(condition("Ready", True, COMPLETED, message))
 
 
@@ -125,7 +134,7 @@ def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
     for node in sorted(running) if builder.status.refusals else ():
         builder = trust_image(builder, node)
     silence = _silence(array)
-    phase: Phase = "running" if running else "starting"
+    to_phase: Transition = to_running if running else to_starting
     if any(not view.node(node).silent for node in running):
         note = f"; some are on {silence}" if silence else ""
         if failing := array.progress.failing_nodes:
@@ -137,11 +146,12 @@ def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
         ready = condition("Ready", None, "NodeSilent", f"has tasks on {silence}")
     elif any(slot.state in ("placed", "open") for slot in slots):
         builder, ready = _starting(array, builder)
-        phase = "scheduled" if ready.reason == "Scheduled" else phase
+        if ready.reason == "Scheduled":
+            to_phase = to_scheduled
     else:
-        phase, ready = "stopping", condition("Ready", False, "Stopping", "is stopping its slots")
+        to_phase, ready = to_stopping, condition("Ready", False, "Stopping", "is stopping its slots")
     queue = queueing.if_preempting(builder.status.queue)
-    builder = builder.with_status(phase=phase, queue=queue, ever_ran=builder.status.ever_ran or bool(running))
+    builder = builder.transition(to_phase).with_status(queue=queue, ever_ran=builder.status.ever_ran or bool(running))
     return builder.report(ready, placed_on="has slots", cite=builder.cite)
 
 

@@ -19,6 +19,7 @@ from rmctl.controllers.kinds.job.ranks import (
     stage_of,
 )
 from rmctl.controllers.kinds.job.restart_policy import mark_failed, recent_restarts, restart_limit, without_verdict
+from rmctl.controllers.kinds.job.transitions import to_pending
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import NodeView
@@ -100,7 +101,7 @@ def _restart(builder: DecisionBuilder, attempt: int) -> DecisionBuilder:
     builder = gate.end_instance(
         builder, Request("gang"), successor=gate.attempt_of(builder, attempt), event=event
     ).builder
-    return changed(builder, status=updated(without_verdict(builder.status), phase="pending"))
+    return changed(builder, status=to_pending(without_verdict(builder.status)))
 
 
 def _follow_failure(builder: DecisionBuilder, others: list[Job]) -> DecisionBuilder:

@@ -12,6 +12,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.messages import with_never_fits
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, known_refusals
+from rmctl.controllers.kinds.job.transitions import to_pending
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, owner_of
 from rmctl.controllers.scheduling.provisioner import Provisioner
@@ -88,7 +89,7 @@ def _is_leaving(other: Job, job: Job) -> bool:
 
 def _wait(builder: DecisionBuilder, message: str, *, may_hold: bool) -> DecisionBuilder:
     """Wait for other members. With `may_hold`, keep the old allocation so that the gang can restart in place."""
-    waiting = builder.without_instance().with_status(phase="pending", waiting_since=None)
+    waiting = builder.without_instance().transition(to_pending).with_status(waiting_since=None)
     waiting = waiting.keeping_allocations() if may_hold else waiting.releasing_allocations()
     return waiting.holding("Gang", message, node=waiting.kept_on)
 

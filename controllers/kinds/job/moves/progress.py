@@ -33,6 +33,7 @@ from rmctl.controllers.kinds.job.restart_policy import (
     with_new_run,
     with_refusal,
 )
+from rmctl.controllers.kinds.job.transitions import to_starting, to_stopping
 from rmctl.controllers.workloads import move_phases
 from rmctl.controllers.workloads.disruption import Wait, explain
 from rmctl.controllers.workloads.move_phases import MoveState, TargetState
@@ -103,13 +104,13 @@ def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
                 f"must stop on {move.source_node}, which is not responding, before it can start on {move.target_node}"
             )
             ready = condition("Ready", None, "NodeSilent", message)
-        return builder.with_status(phase="stopping").report(ready, placed_on=move.target_node)
+        return builder.transition(to_stopping).report(ready, placed_on=move.target_node)
     if awaited := replica_restart.find_awaited(builder, move.target_node or ""):
-        return replica_restart.wait(builder.with_status(phase="starting"), move.target_node or "", awaited)
+        return replica_restart.wait(builder.transition(to_starting), move.target_node or "", awaited)
     ready = condition(
         "Ready", False, "Starting", f"is starting on {move.target_node} after moving from {move.source_node}"
     )
-    return builder.with_status(phase="starting").report(ready, placed_on=move.target_node)
+    return builder.transition(to_starting).report(ready, placed_on=move.target_node)
 
 
 def pause_timeout(builder: DecisionBuilder) -> DecisionBuilder:
