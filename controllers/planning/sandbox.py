@@ -13,7 +13,7 @@ from rmctl.controllers.fleet.changes import AddNode
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.kinds.job.restart_policy import without_instance
+from rmctl.controllers.kinds.job.instance_fields import without_instance
 from rmctl.controllers.kinds.job.transitions import to_completed
 from rmctl.controllers.planning.assumptions import Assumptions
 from rmctl.controllers.planning.job_history import JobHistories

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from rmctl.controllers.cloud.instance_description import GPU
-from rmctl.controllers.kinds.job import messages
+from rmctl.controllers.kinds.job import instance_fields, messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.instance_fields import Placement
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, known_refusals
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import counted, refused_start
@@ -122,10 +123,9 @@ def with_placement(
     builder: DecisionBuilder, allocation: Allocation, tier: str | None, reservation: TakenFrom | None
 ) -> DecisionBuilder:
     """Record in the status that the desired instance has this allocation, and count a restart that was owed."""
-    restarts, node = builder.status.restarts, builder.view.fleet.node(allocation.node)
-    devices = tuple(booking.device for booking in allocation.devices)
-    devices = () if are_planned(devices) else devices
-    return builder.with_status(
+    placement = placement_of(builder, allocation, tier, reservation)
+    restarts = builder.status.restarts
+    return changed(builder, status=instance_fields.placed(builder.status, placement)).with_status(
         restarts=updated(restarts, at=(*restarts.at, builder.now)) if builder.status.owes_restart else restarts,
         owes_restart=False,
         next_start_at=None,
@@ -133,6 +133,17 @@ def with_placement(
         planned_at=None,
         plans=0,
         next_node=None,
+        **NO_EXCLUSION,
+    )
+
+
+def placement_of(
+    builder: DecisionBuilder, allocation: Allocation, tier: str | None, reservation: TakenFrom | None
+) -> Placement:
+    node = builder.view.fleet.node(allocation.node)
+    devices = tuple(booking.device for booking in allocation.devices)
+    devices = () if are_planned(devices) else devices
+    return Placement(
         node=allocation.node,
         tier=tier,
         zone=None if node is None else node.zone or None,
@@ -141,7 +152,6 @@ def with_placement(
         devices=devices,
         gpu_index=gpu_index_on(node, devices),
         reservation=reservation,
-        **NO_EXCLUSION,
     )
 
 

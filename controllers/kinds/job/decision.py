@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job import instances
+from rmctl.controllers.kinds.job.instance_fields import without_instance
 from rmctl.controllers.kinds.job.instances import InstanceState
 from rmctl.controllers.kinds.job.life import Life, life_of
 from rmctl.controllers.kinds.job.restart_policy import (
     after_clock_change,
     recent_restarts,
     restart_limit,
-    without_instance,
 )
 from rmctl.controllers.kinds.job.transitions import Transition
 from rmctl.controllers.kinds.job.view import JobView, Sibling

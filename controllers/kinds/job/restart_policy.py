@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 
 from rmctl.controllers.cloud.launch_limits import image_refusals
 from rmctl.controllers.kinds.job import messages
+from rmctl.controllers.kinds.job.instance_fields import without_instance
 from rmctl.controllers.kinds.job.transitions import (
     back_to_failed,
     to_backoff,
@@ -348,25 +349,3 @@ def without_verdict(status: JobStatus) -> JobStatus:
     if status.verdict is None:
         return status
     return updated(to_pending_without_verdict(status), dependencies_met=False)
-
-
-def without_instance(status: JobStatus) -> JobStatus:
-    """Clear the fields that describe a placed instance."""
-    return updated(
-        status,
-        node=None,
-        tier=None,
-        zone=None,
-        address=None,
-        instance_key=None,
-        instance_id=None,
-        pid=None,
-        cpus=None,
-        unpinned_reason=None,
-        started_at=None,
-        ready_at=None,
-        ports=(),
-        devices=(),
-        reservation=None,
-        gpu_index=None,
-    )

@@ -14,6 +14,7 @@ from rmctl.controllers.kinds.job import (
     delisting,
     effects,
     gate,
+    instance_fields,
     instances,
     messages,
     permits,
@@ -21,6 +22,7 @@ from rmctl.controllers.kinds.job import (
     shared_node,
 )
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.instance_fields import Placement
 from rmctl.controllers.kinds.job.instances import Exited, InstanceState, Running, StartRefused, StartSent
 from rmctl.controllers.kinds.job.life import ENDED, RELEASABLE
 from rmctl.controllers.kinds.job.moves import colocation, dependency_wait
@@ -448,20 +450,17 @@ def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
         builder = changed(builder, status=started)
     else:
         builder = builder.with_status(restarts=restarts.model_copy(update={"moved": restarts.moved + 1}))
-    return builder.with_status(
+    placement = Placement(
         instance_id=move.target,
         instance_key=_target_key(builder, move),
         node=move.target_node,
         zone=None,
-        address=None,
-        pid=None,
-        cpus=None,
-        unpinned_reason=None,
-        started_at=None,
-        ready_at=None,
+        tier=builder.status.tier,
+        devices=builder.status.devices,
         gpu_index=move.gpu_index,
         reservation=move.reservation,
     )
+    return changed(builder, status=instance_fields.moved(builder.status, placement))
 
 
 def _target_key(builder: DecisionBuilder, move: Move) -> str:
