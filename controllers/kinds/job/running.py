@@ -4,22 +4,15 @@ from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job import (
-    addresses,
-    after,
-    demotion,
-    effects,
+    checks,
     gate,
-    image_volumes,
     instances,
     paused_output,
-    ranks,
-    ready_lists,
-    replica_restart,
     shared_node,
     volumes,
 )
+from rmctl.controllers.kinds.job.command import build_start
 from rmctl.controllers.kinds.job.conversions import unpinned_reason
-from rmctl.controllers.kinds.job.cron_report import start_time
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown
 from rmctl.controllers.kinds.job.messages import delayed_start
@@ -30,9 +23,8 @@ from rmctl.controllers.kinds.job.stopping import (
     silent_condition,
     wait_for_stop,
 )
-from rmctl.controllers.kinds.job.transitions import to_running, to_scheduled, to_starting, to_stopping
+from rmctl.controllers.kinds.job.transitions import to_running, to_starting, to_stopping
 from rmctl.controllers.workloads.disruption import Request
-from rmctl.controllers.workloads.stop_chain import dependency_names
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
@@ -44,7 +36,6 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.machine import are_planned
 
 MISPLACED_SECONDS = 1.0
 """How long a job that has given up the wrong node lets the rest of its replica settle."""
@@ -131,72 +122,26 @@ def _release(builder: DecisionBuilder, allocation: Allocation, cause: str, retry
 def issue_start(
     builder: DecisionBuilder, allocation: Allocation, planned: JobStatus, *, cite: Event | None = None
 ) -> DecisionBuilder:
-    """Start the desired instance on its node, once it is due and its devices and peer addresses are known.
+    """Start the desired instance on its node, once it passes `START_CHECKS`.
 
     `planned` is the job's status at the time it was scheduled.
     """
     node, devices = allocation.node, tuple(booking.device for booking in allocation.devices)
-    start = start_time(builder.job.spec, builder.status)
-    if start is not None and start > builder.now:
-        ready = condition("Ready", False, "Scheduled", f"is assigned to {node} and will start at {rfc3339(start)}")
-        return builder.transition(to_scheduled).report(ready, placed_on=node, next_reconcile=start, cite=cite)
     builder = builder.transition(to_starting)
-    if are_planned(devices):
-        # The job is enqueued when the machine reports its devices.
-        return builder.report(_booting(builder, node), placed_on=node, cite=cite)
-    if (straggler := shared_node.find_straggler(builder, node)) is not None:
-        return shared_node.wait_for_straggler(builder, node, straggler, cite=cite)
-    if after.is_waiting(builder):
-        return after.wait(builder, node, cite=cite)
-    if (awaited := replica_restart.find_awaited(builder, node)) is not None:
-        return replica_restart.wait(builder, node, awaited, cite=cite)
-    if addresses.describe_missing(builder):
-        return addresses.wait(builder, node, cite=cite)
-    if (waiting := demotion.wait_for_address(builder, node, cite)) is not None:
+    if (waiting := checks.find_wait(builder, checks.PendingStart(node, devices, cite))) is not None:
         return waiting
-    if ranks.is_member(builder) and (missing := ranks.describe_missing_addresses(builder)):
-        return builder.holding("Address", f"is assigned to {node} and {missing}", node=node, cite=cite)
-    if awaited_volume := volumes.describe_start_wait(builder, node):
-        return _wait_for_volume(builder, node, awaited_volume, cite)
-    instance = instances.parse_id(builder.wanted)
-    leader = ranks.leader_of(builder) if ranks.is_member(builder) else None
-    effect = effects.start(
-        builder.job,
-        instance,
-        node,
-        devices,
-        builder.status.gpu_index,
-        status=planned,
-        leader=leader,
-        mounts=volumes.mounts(builder) | image_volumes.mounts(builder.job, builder.view, node),
-        table=builder.view.table and ready_lists.table_for_start(builder),
-        after=dependency_names(builder.job, builder.view.sibling_jobs),
-    )
-    effect = effect if leader is None else effects.prepare(effect, instance)
+    effect = build_start(builder, instances.parse_id(builder.wanted), node, devices, planned)
     silent = silent_condition(builder, builder.wanted, node, "is starting on") if node in builder.view.nodes else None
     return builder.adding(effects=(effect,)).report(
         silent or _starting(f"is starting on {node}"), placed_on=node, cite=cite
     )
 
 
-def _wait_for_volume(builder: DecisionBuilder, node: str, subject: str, cite: Event | None) -> DecisionBuilder:
-    """A new volume is created only on a node that is connected, so a new instance has to boot first."""
-    if (stall := volumes.find_start_stall(builder)) is not None:
-        return volumes.hold(builder, stall, node, cite)
-    message = f"is assigned to {node} and is waiting for {subject}"
-    ready = _booting(builder, node) if builder.view.node(node).machine else _starting(message)
-    waiting = builder.waiting("Volume", *volumes.list_awaited(builder))
-    return waiting.report(ready, placed_on=node, cite=cite, next_reconcile=builder.now if builder.reserved else None)
-
-
-def _booting(builder: DecisionBuilder, node: str) -> Condition:
-    machine = builder.view.node(node).machine or "its machine"
-    return condition("Ready", False, "Provisioning", f"is waiting for {node}: {machine} is starting")
-
-
 def _wait_for_start(builder: DecisionBuilder, allocation: Allocation, start: EffectRecord) -> DecisionBuilder:
     if builder.view.node(allocation.node).machine:
-        return builder.transition(to_starting).report(_booting(builder, allocation.node), placed_on=allocation.node)
+        return builder.transition(to_starting).report(
+            checks.booting(builder, allocation.node), placed_on=allocation.node
+        )
     message = f"is starting on {allocation.node}"
     if start.error and start.state == "pending":
         message = delayed_start(start, lacks_secret=builder.view.absent_secret is not None)

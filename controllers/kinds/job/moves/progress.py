@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 from rmctl.controllers.fleet.changes import FreeSlot
 from rmctl.controllers.kinds.job import (
+    checks,
     delisting,
     effects,
     gate,
@@ -21,6 +22,7 @@ from rmctl.controllers.kinds.job import (
     replica_restart,
     shared_node,
 )
+from rmctl.controllers.kinds.job.command import build_start, target_key
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instance_fields import Placement
 from rmctl.controllers.kinds.job.instances import Exited, InstanceState, Running, StartRefused, StartSent
@@ -39,7 +41,6 @@ from rmctl.controllers.kinds.job.transitions import to_starting, to_stopping
 from rmctl.controllers.workloads import move_phases
 from rmctl.controllers.workloads.disruption import Wait, explain
 from rmctl.controllers.workloads.move_phases import MoveState, TargetState
-from rmctl.controllers.workloads.stop_chain import dependency_names
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.endings import ENDED_PHASES
 from rmctl.resources.instants import next_after
@@ -235,24 +236,13 @@ def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
         return builder
     state = builder.states.get(move.target or "")
     delayed = isinstance(state, StartSent) and state.record.state == "pending"
-    if move.phase == "startingTarget" and (waiting := _wait_for_replica(builder, move)):
-        return waiting
+    if move.phase == "startingTarget" and (wait := checks.find_target_wait(builder, move)) is not None:
+        return move_record.with_fields(wait.builder, reason=wait.reason)
     machine = builder.view.node(move.target_node or "").machine
     if machine:
         return move_record.with_fields(builder, reason=f"is waiting for {move.target_node}: {machine} is starting")
     error = state.record.error if isinstance(state, StartSent) and delayed else None
     return move_record.with_fields(builder, reason=f"cannot start on {move.target_node} yet: {error}" if error else "")
-
-
-def _wait_for_replica(builder: DecisionBuilder, move: Move) -> DecisionBuilder | None:
-    """Wait for the job of the replica that must stop or become ready before the target may start, if any."""
-    node = move.target_node or ""
-    if straggler := shared_node.find_straggler(builder, node):
-        return move_record.with_fields(builder.waiting("Straggler", *straggler.refs), reason=straggler.describe())
-    if move.strategy != "stopThenStart" or (awaited := replica_restart.find_awaited(builder, node)) is None:
-        return None
-    waiting = replica_restart.wait_on(builder, node, awaited)
-    return move_record.with_fields(waiting, reason=replica_restart.describe(awaited))
 
 
 def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: MoveState) -> DecisionBuilder:
@@ -393,7 +383,7 @@ def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -
     commands = move_phases.commands_for(
         move.strategy, move.phase, observed, pause_ordered=f"pause/{move.number}" in records
     )
-    if "begin" in commands and _wait_for_replica(builder, move):
+    if "begin" in commands and checks.find_target_wait(builder, move) is not None:
         commands -= {"begin"}
     take_over = records.get(f"apply/{move.number}")
     if "stop target" in commands and take_over is not None and not (take_over.final or take_over.cancelled):
@@ -411,17 +401,8 @@ def _effects(builder: DecisionBuilder, move: Move, commands: frozenset[move_phas
         target = instances.parse_id(move.target)
         devices = _target_devices(builder, move)
         if commands & {"prepare", "start"} and not are_planned(devices):
-            start = effects.start(
-                job,
-                target,
-                move.target_node,
-                devices,
-                move.gpu_index,
-                key=_target_key(builder, move),
-                takes_over=move.strategy == "handover",
-                status=with_new_run(job, builder.status) if move.is_replacement else None,
-                after=dependency_names(job, builder.view.sibling_jobs),
-            )
+            status = with_new_run(job, builder.status) if move.is_replacement else job.status
+            start = build_start(builder, target, move.target_node, devices, status, move)
             yield start if "start" in commands else effects.prepare(start, target)
         if "begin" in commands:
             yield effects.begin(job, target, move.target_node)
@@ -452,7 +433,7 @@ def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
         builder = builder.with_status(restarts=restarts.model_copy(update={"moved": restarts.moved + 1}))
     placement = Placement(
         instance_id=move.target,
-        instance_key=_target_key(builder, move),
+        instance_key=target_key(builder.job, move),
         node=move.target_node,
         zone=None,
         tier=builder.status.tier,
@@ -461,11 +442,6 @@ def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
         reservation=move.reservation,
     )
     return changed(builder, status=instance_fields.moved(builder.status, placement))
-
-
-def _target_key(builder: DecisionBuilder, move: Move) -> str:
-    role = builder.job.spec.role
-    return role if move.is_replacement else f"{role}@{move.migration}"
 
 
 def _is_settled(builder: DecisionBuilder, move: Move) -> bool:
