@@ -21,7 +21,11 @@ from rmctl.resources.records.event import Event
 REASON = "the job reached its endDateTime"
 
 
-def follow(builder: DecisionBuilder, allocations: Iterable[Allocation]) -> DecisionBuilder:
+def follow(builder: DecisionBuilder) -> DecisionBuilder:
+    return follow_allocations(builder, builder.view.allocations)
+
+
+def follow_allocations(builder: DecisionBuilder, allocations: Iterable[Allocation]) -> DecisionBuilder:
     spec, status = builder.job.spec, builder.status
     end = None if spec.end_date_time is None else whole_milliseconds(spec.end_date_time)
     if end is None and status.ends_at is None:

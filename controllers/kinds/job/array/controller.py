@@ -55,7 +55,7 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
 
 def follow_spec(array: ArrayState) -> None:
     """Adopt the current spec. It applies to new slots, and the others close when their batch is done."""
-    array.builder = follow_cancellation(end_time.follow(array.builder, array.allocations.values()))
+    array.builder = follow_cancellation(end_time.follow_allocations(array.builder, array.allocations.values()))
     job, status = array.job, array.builder.status
     if array.builder.outdated or array.is_discarding:
         array.end_turn()

@@ -1,0 +1,79 @@
+"""Stops the instances that a job no longer desires, and runs the one that it does."""
+
+from __future__ import annotations
+
+from rmctl.controllers.fleet.changes import Release
+from rmctl.controllers.kinds.job import (
+    cron,
+    eviction,
+    exits,
+    gate,
+    placement,
+    running,
+    stopping,
+)
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.gang import attempts as gang
+from rmctl.controllers.kinds.job.gang import placement as gang_placement
+from rmctl.controllers.kinds.job.life import ENDED, RELEASABLE
+from rmctl.controllers.kinds.job.moves import progress as moves
+from rmctl.controllers.workloads.disruption import Request
+from rmctl.resources.values import changed
+
+
+def end_if_deleted(builder: DecisionBuilder) -> DecisionBuilder:
+    if not builder.job.deleting:
+        return builder
+    return gate.end_instance(builder, Request("scaleDown" if builder.view.is_owner_staying else "deletion")).builder
+
+
+def stop_unwanted(builder: DecisionBuilder) -> DecisionBuilder:
+    return stopping.request_stops(builder, kill=moves.killed_instances(builder) | eviction.killed_instances(builder))
+
+
+def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
+    """Track the desired instance, recover from its exit, or schedule the job. This step also sets the conditions."""
+    if builder.job.deleting:
+        return stopping.delete(builder)
+    if moves.is_between_instances(builder):
+        return moves.report_gap(builder)
+    allocation = builder.wanted_allocation
+    if allocation is not None:
+        state, life = builder.states[allocation.instance], builder.wanted_life
+        if life not in ENDED:
+            return running.reconcile_running(_release_abandoned_allocations(builder), allocation, state)
+        recovered = gang.after_end(cron.after_end(exits.after_end(builder, allocation, state)))
+        if life == "presumedLost" and placement.may_return(builder, allocation):
+            return placement.move_or_wait(builder, _with_ended_allocations(recovered), allocation)
+        builder = recovered
+    builder = _with_ended_allocations(builder)
+    live = stopping.live_allocations(builder)
+    if live and exits.has_succeeded(builder):  # during a move, whose new instance is still being stopped
+        return placement.reconcile_unplaced(stopping.await_exits(builder, live))
+    if live:
+        return stopping.wait_for_stop(builder, live)
+    if builder.status.requeuing:
+        return placement.join_backlog(exits.with_last_exit(builder).with_status(requeuing=False, waiting_since=None))
+    if (terms := builder.status.preemption) is not None and terms.preempted_for is not None:
+        return placement.join_backlog(exits.with_last_exit(builder))  # its terms end with the capacity that it held
+    return placement.reconcile_unplaced(
+        builder, None if builder.job.spec.gang_size is None else gang_placement.schedule
+    )
+
+
+def _release_abandoned_allocations(builder: DecisionBuilder) -> DecisionBuilder:
+    """Release the allocations of ended instances that are no longer needed after a move."""
+    if len(builder.view.allocations) == 1:  # the desired instance's
+        return builder
+    keep = builder.protected_instances
+    ended = _with_ended_allocations(builder).ended_allocations
+    return builder.adding(
+        ledger_changes=tuple(Release(allocation.id) for allocation in ended if allocation.instance not in keep)
+    )
+
+
+def _with_ended_allocations(builder: DecisionBuilder) -> DecisionBuilder:
+    """Set `ended_allocations` to those whose instances have ended or never started, except a move's target."""
+    allocations = (allocation for allocation in builder.view.allocations if allocation.instance != builder.move_target)
+    ended = tuple(allocation for allocation in allocations if builder.life(allocation.instance) in RELEASABLE)
+    return changed(builder, ended_allocations=ended)

@@ -1,0 +1,87 @@
+"""The writes that enqueue a job, and what the runtime does for a job outside its reconciles."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rmctl.controllers.kinds.job import (
+    after,
+    permits,
+    volumes,
+)
+from rmctl.controllers.kinds.job.view import node_state
+from rmctl.controllers.runtime.pausing import was_paused
+from rmctl.controllers.runtime.watches import Hooks, Watches
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.resources.kinds.edge import Edge
+from rmctl.resources.kinds.job import Job, JobStatus
+from rmctl.resources.kinds.migration import Migration
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.route import Route
+from rmctl.resources.labels import PROXY_LABEL
+from rmctl.resources.model import updated
+from rmctl.resources.names import Ref, job_key
+from rmctl.store import listing, nodes, resources, tasks
+from rmctl.store.capacity import move_slots
+from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Corrupt
+
+
+def _migrated_job(_tx: Tx, migration: Migration) -> list[Ref]:
+    key = job_key(migration.spec.job)
+    return [] if key is None else [Ref("job", key.wire, migration.project)]
+
+
+def _proxies(tx: Tx, _changed: Route | Edge) -> Sequence[Ref]:
+    return listing.list_refs(tx, "job", (PROXY_LABEL, "true"))
+
+
+def _route_changed(before: Route, after: Route) -> bool:
+    is_same = (before.generation, before.deleting) == (after.generation, after.deleting)
+    return not is_same or (before.status.certificate, before.status.users) != (
+        after.status.certificate,
+        after.status.users,
+    )
+
+
+def _drop_rows(tx: Tx, job: Job) -> None:
+    nodes.drop_instances(tx, job.uid)
+    move_slots.free(tx, job.uid)
+    if job.spec.tasks is not None:
+        tasks.drop_array(tx, job.uid)
+
+
+def _frozen_status(tx: Tx, job: Job) -> JobStatus:
+    """Follow the node's reports, so that a job that is not being reconciled keeps its traffic while it is ready."""
+    status = job.status
+    row = nodes.find_instance(tx, job.uid, status.instance_id or "") if status.phase == "running" else None
+    is_ready = row is not None and row.state == "ready" and row.ready and not _is_silent(tx, row.node)
+    may_be_held = status.move is not None and status.move.phase != "done"  # a handover holds back the output
+    if may_be_held and not is_serving(job):
+        is_ready = False
+    return updated(status, kept=is_ready)
+
+
+def _is_silent(tx: Tx, name: str) -> bool:
+    try:
+        node = resources.by_name(tx, Node, name)
+    except Corrupt:  # which may be why the job's reconciles fail
+        return False
+    return node is None or node_state(node, nodes.facts(tx, name)).silent
+
+
+def _yield_move_slot(tx: Tx, _before: Job, job: Job) -> None:
+    """A move makes no progress while its job is paused, so it would block the pool's other moves."""
+    if job.status.move is not None and was_paused(job):
+        move_slots.exempt(tx, job.uid)
+
+
+WATCHES = (
+    Watches(Migration, _migrated_job, on=("spec", "metadata")),
+    *after.WATCHES,
+    *permits.PROTECTION_WATCHES,
+    volumes.WATCH,
+    Watches(Route, _proxies, when=_route_changed),
+    Watches(Edge, _proxies),
+)
+HOOKS = Hooks(status=_yield_move_slot, removal=_drop_rows, frozen_status=_frozen_status)
