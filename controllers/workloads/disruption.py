@@ -191,7 +191,7 @@ def check_rules(
     group = co_located(job, siblings) if request.stored_as == "move" else together
     stopping = {job.uid, *(member.uid for member in group)}
     others = [sibling for sibling in siblings if sibling.uid not in stopping]
-    members = (Subject.of(member) for member in group if not _is_ahead(member, subject))
+    members = [Subject.of(member) for member in group if not _is_ahead(member, subject)]
     verdicts = [_evaluate(member, others, request, budget) for member in (subject, *members)]
     return first_wait(verdicts) or verdicts[0]
 

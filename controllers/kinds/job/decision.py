@@ -9,7 +9,7 @@ from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.instance_fields import without_instance
 from rmctl.controllers.kinds.job.instances import InstanceState
-from rmctl.controllers.kinds.job.life import Life, life_of
+from rmctl.controllers.kinds.job.life import HEARD, Life, life_of
 from rmctl.controllers.kinds.job.restart_policy import (
     after_clock_change,
     recent_restarts,
@@ -74,7 +74,9 @@ class DecisionBuilder(Builder[JobStatus]):
     view: JobView
     facts: Facts
     states: Mapping[str, InstanceState]
-    """The state of each instance that has an allocation, keyed by instance ID."""
+    """The evidence about each instance that has an allocation, keyed by instance ID."""
+    lives: Mapping[str, Life]
+    """What follows from that evidence. Read it through `life`, which also knows whether the instance is desired."""
     ended_allocations: tuple[Allocation, ...] = ()
     """Allocations of ended instances, which are either reused for the next start or released."""
     needs_capacity: bool = False
@@ -91,6 +93,10 @@ class DecisionBuilder(Builder[JobStatus]):
         states = {
             allocation.instance: instances.state_of(allocation, job.spec, view, now) for allocation in view.allocations
         }
+        lives = {
+            allocation.instance: life_of(states[allocation.instance], is_silent=view.node(allocation.node).silent)
+            for allocation in view.allocations
+        }
         status = after_clock_change(job.status, facts.clock_set_at, now)
         if status.wait or status.deferred or status.blocker or status.queue:  # recomputed by every reconcile
             status = updated(status, wait=None, deferred=None, blocker=None, queue=None)
@@ -98,12 +104,13 @@ class DecisionBuilder(Builder[JobStatus]):
         if protection != status.protection:
             status = updated(status, protection=protection)
         ends_at = None if protection is None else protection.until
-        return cls(job, view, facts, states, now=now, status=status, next_reconcile=ends_at)
+        return cls(job, view, facts, states, lives, now=now, status=status, next_reconcile=ends_at)
 
     @property
     def wanted(self) -> str:
         """The ID of the desired instance. It includes the attempt number, so a new attempt replaces the instance."""
-        return instances.wanted(self.job.uid, self.status)
+        # A reconcile reads this too often to build an InstanceId.
+        return f"{self.job.uid}.{self.status.run_generation}.{self.status.attempt}"
 
     @property
     def wanted_state(self) -> InstanceState | None:
@@ -111,21 +118,20 @@ class DecisionBuilder(Builder[JobStatus]):
 
     @property
     def wanted_life(self) -> Life | None:
-        return self.life(self.wanted) if self.states else None
+        return self.lives.get(self.wanted) if self.lives else None
 
     def life(self, instance: str | None) -> Life | None:
         """Return the life state of an instance, or None if it has no allocation."""
-        for allocation in self.view.allocations:
-            if allocation.instance == instance:
-                is_silent = self.view.node(allocation.node).silent
-                is_desired = instance in (self.wanted, self.move_target)
-                return life_of(self.states[instance], is_silent=is_silent, is_desired=is_desired)
-        return None
+        life = self.lives.get(instance or "")
+        if life in HEARD and instance not in (self.wanted, self.move_target):
+            return "ending"
+        return life
 
     @property
     def wanted_allocation(self) -> Allocation | None:
+        wanted = self.wanted if self.view.allocations else None
         for allocation in self.view.allocations:
-            if allocation.instance == self.wanted:
+            if allocation.instance == wanted:
                 return allocation
         return None
 

@@ -56,7 +56,7 @@ def parse_id(text: str) -> InstanceId:
 
 def wanted(uid: str, status: JobStatus) -> str:
     """Return the ID of the job's desired instance."""
-    return f"{uid}.{status.run_generation}.{status.attempt}"  # a reconcile calls this too often to build an InstanceId
+    return str(InstanceId(uid, status.run_generation, status.attempt))
 
 
 class NotStarted(NamedTuple):

@@ -22,11 +22,12 @@ ENDED: frozenset[Life] = frozenset({"ended", "presumedLost"})
 """The job recovers from these. That includes an instance on a lost node, although its process may be alive."""
 RELEASABLE: frozenset[Life] = ENDED | {"allocated"}
 """No process and no start command is expected to use the instance's capacity."""
-MAY_BE_RUNNING: frozenset[Life] = frozenset({"starting", "serving", "faltering", "unheard", "ending"})
+HEARD: frozenset[Life] = frozenset({"starting", "serving", "faltering", "ending"})
+MAY_BE_RUNNING: frozenset[Life] = HEARD | {"unheard"}
 """A start has been attempted, and the instance does not count as ended."""
 
 
-def life_of(state: InstanceState, *, is_silent: bool, is_desired: bool) -> Life:
+def life_of(state: InstanceState, *, is_silent: bool) -> Life:
     """`is_silent` is True if the instance's node is not responding, so that its last report may be out of date."""
     match state:
         case NotStarted():
@@ -34,16 +35,14 @@ def life_of(state: InstanceState, *, is_silent: bool, is_desired: bool) -> Life:
         case StartSent() if state.record.attempts == 0:
             return "unsent"
         case Running() | StartSent() | StartUnknown():
-            return "unheard" if is_silent else _on_responsive_node(state, is_desired=is_desired)
+            return "unheard" if is_silent else _on_responsive_node(state)
         case NodeLost():
             return "presumedLost"
         case StartRefused() | Exited() | Missing():
             return "ended"
 
 
-def _on_responsive_node(state: Running | StartSent | StartUnknown, *, is_desired: bool) -> Life:
-    if not is_desired:
-        return "ending"
+def _on_responsive_node(state: Running | StartSent | StartUnknown) -> Life:
     match state:
         case Running(row=row) if row.state == "stopping":
             return "ending"

@@ -11,9 +11,9 @@ from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.decision import is_draining_node
 from rmctl.controllers.kinds.job.effects import SET_LIMIT, SIGNAL
-from rmctl.controllers.kinds.job.eviction import KILL_GRACE_SECONDS
 from rmctl.controllers.kinds.job.instances import is_lost_with_node
 from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS, SlotRefusal
+from rmctl.controllers.kinds.job.stopping import KILL_GRACE_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.slot_commands import START_SLOTS, instances_of, is_stop, slot_number
 from rmctl.controllers.runtime.decision import ForgetEffects
