@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from benchmarks.results import Result
 from benchmarks.served import JOB_VCPU, run_in_subprocess, served
-from rmctl.controllers.kinds.job.decision import LARGE_BACKLOG, RETRY_SECONDS
+from rmctl.controllers.kinds.job.core.decision import LARGE_BACKLOG, RETRY_SECONDS
 
 JOBS_PER_NODE = 200
 

@@ -17,7 +17,7 @@ from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, chec
 from rmctl.controllers.kinds.drain.targets import MoveTarget
 from rmctl.controllers.kinds.drain.view import observe_jobs
 from rmctl.controllers.kinds.drain.volumes import read_volume_moves
-from rmctl.controllers.kinds.job.stopping import KILL_GRACE_SECONDS
+from rmctl.controllers.kinds.job.stop.stopping import KILL_GRACE_SECONDS
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
 from rmctl.controllers.planning.traffic_preview import EdgeDrainPreview
 from rmctl.controllers.scheduling.placement_requests import owner_of

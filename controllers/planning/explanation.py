@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.job.conversions import placement_request
-from rmctl.controllers.kinds.job.view import JobView, Sibling
+from rmctl.controllers.kinds.job.core.conversions import placement_request
+from rmctl.controllers.kinds.job.core.view import JobView, Sibling
 from rmctl.controllers.kinds.node.schedulable import is_drained
 from rmctl.controllers.planning.queue_position import describe_holds, describe_position, suggest_backfill
 from rmctl.controllers.scheduling.backlog import is_unschedulable

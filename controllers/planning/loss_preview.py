@@ -8,7 +8,7 @@ from functools import partial
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.job.restart_policy import restart_limit
+from rmctl.controllers.kinds.job.core.restart_policy import restart_limit
 from rmctl.controllers.planning.explanation import advice_of, explain
 from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.controllers.planning.survival import describe_brake

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 from rmctl.controllers.fleet.changes import Reserve
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.job.reloading import changed_files
-from rmctl.controllers.kinds.job.scheduling import seed_of
+from rmctl.controllers.kinds.job.place.scheduling import seed_of
+from rmctl.controllers.kinds.job.replace.reloading import changed_files
 from rmctl.controllers.kinds.node_service import NodeServiceController, planned_documents
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.planning.bundle_change import read_change

@@ -8,8 +8,8 @@ from typing import Any
 
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.view import Fleet, service_of
-from rmctl.controllers.kinds.job.conversions import RECORDED_FIELDS, placement_request
-from rmctl.controllers.kinds.job.view import JobView, Sibling
+from rmctl.controllers.kinds.job.core.conversions import RECORDED_FIELDS, placement_request
+from rmctl.controllers.kinds.job.core.view import JobView, Sibling
 from rmctl.controllers.scheduling.conversions import claim_of, node_devices_of, spare_of
 from rmctl.controllers.scheduling.current_catalogs import replayed_catalogs
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec

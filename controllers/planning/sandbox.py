@@ -13,8 +13,8 @@ from rmctl.controllers.fleet.changes import AddNode
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.kinds.job.instance_fields import without_instance
-from rmctl.controllers.kinds.job.transitions import to_completed
+from rmctl.controllers.kinds.job.core.instance_fields import without_instance
+from rmctl.controllers.kinds.job.core.transitions import to_completed
 from rmctl.controllers.planning.assumptions import Assumptions
 from rmctl.controllers.planning.job_history import JobHistories
 from rmctl.controllers.planning.launch_preview import Launches

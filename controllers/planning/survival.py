@@ -14,8 +14,8 @@ from typing import Literal, NamedTuple
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.kinds.job.restart_policy import recent_restarts, restart_limit
-from rmctl.controllers.kinds.job.scheduling import seed_of
+from rmctl.controllers.kinds.job.core.restart_policy import recent_restarts, restart_limit
+from rmctl.controllers.kinds.job.place.scheduling import seed_of
 from rmctl.controllers.planning.explanation import members_of, request_of
 from rmctl.controllers.scheduling.preemption import schedule_preempting
 from rmctl.controllers.scheduling.provisioner import Provisioner

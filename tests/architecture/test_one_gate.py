@@ -17,11 +17,11 @@ IDENTITY = {"attempt", "run_generation"}
 """The status fields that name the desired instance."""
 COPYING_CALLS = {"with_status", "updated", "changed", "replace", "model_copy", "end_instance"}
 GUARDED_CALLS = {
-    "recover": {f"{JOB}/gate.py", f"{JOB}/exits.py"},
-    "restart_policy.after_end": {f"{JOB}/exits.py"},
-    "restart_policy.after_refusal": {f"{JOB}/exits.py", f"{JOB}/array/endings.py"},
-    "effects.stop": {f"{JOB}/stopping.py"},
-    "acquire": {f"{JOB}/gate.py", f"{JOB}/reloading.py", f"{JOB}/moves/start.py"},
+    "recover": {f"{JOB}/gate/gate.py", f"{JOB}/core/exits.py"},
+    "restart_policy.after_end": {f"{JOB}/core/exits.py"},
+    "restart_policy.after_refusal": {f"{JOB}/core/exits.py", f"{JOB}/array/endings.py"},
+    "effects.stop": {f"{JOB}/stop/stopping.py"},
+    "acquire": {f"{JOB}/gate/gate.py", f"{JOB}/replace/reloading.py", f"{JOB}/moves/start.py"},
     "stop_abandoned": {f"{JOB}/array/endings.py"},
 }
 """Functions that advance the attempt, send a stop or take a permit, each with the modules that may call it."""
@@ -47,7 +47,7 @@ def test_only_the_gate_and_the_restart_policy_choose_another_instance():
         if not (call.args and ast.unparse(call.args[0]).endswith(".gang"))  # the gang's record of the attempt
     }
     arrays = {path for path in writers if path.startswith(f"{JOB}/array/")}  # they number slots with these fields
-    assert writers - arrays == {f"{JOB}/gate.py", f"{JOB}/restart_policy.py"}
+    assert writers - arrays == {f"{JOB}/gate/gate.py", f"{JOB}/core/restart_policy.py"}
 
 
 def test_nothing_reaches_around_the_gate():

@@ -21,14 +21,14 @@ ALLOWED = {
     "controllers/kinds/node_service.py": {"NoFit NodeSilent"},
     # The rules of the gate, which have their own table.
     "controllers/workloads/disruption_causes.py": None,
-    "controllers/kinds/job/cron.py": {"PROTECTED NodeSilent"},
-    "controllers/kinds/job/permits.py": {"Busy LastReady Active RunningToCompletion"},
-    "controllers/kinds/job/sibling_claims.py": {"PROTECTED NodeSilent"},
+    "controllers/kinds/job/replace/cron.py": {"PROTECTED NodeSilent"},
+    "controllers/kinds/job/gate/permits.py": {"Busy LastReady Active RunningToCompletion"},
+    "controllers/kinds/job/place/sibling_claims.py": {"PROTECTED NodeSilent"},
     # Other vocabularies that share some words: volume states, verdicts, waits and the causes of a switch.
     "api/http/pages/volume_actions.py": {"InUse Unused"},
     "cli/slurm/jobs.py": {"Cancelled cancelled DependencyFailed stopped"},
     "controllers/kinds/bundle/failover.py": {"Exited NotReady Overdue"},
-    "controllers/kinds/job/causes.py": {"WaitingForJob DependencyFailed"},
+    "controllers/kinds/job/core/causes.py": {"WaitingForJob DependencyFailed"},
     "controllers/workloads/one_offs.py": {"DependencyFailed InvalidSpec"},
     "resources/kinds/job.py": {"Capacity NoFit NoImage NoProgram"},
     # Steps of one controller.

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from rmctl.controllers.fleet.changes import Release, Reserve
 from rmctl.controllers.fleet.node_loss import fenced
-from rmctl.controllers.kinds.job import instances
+from rmctl.controllers.kinds.job.core import instances
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.records.effect import EffectRecord

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rmctl.controllers.kinds.job.instances import parse_id
+from rmctl.controllers.kinds.job.core.instances import parse_id
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.controllers.workloads.expansion import RUN_KEEP_MIB
 from rmctl.resources.kinds.job import Job

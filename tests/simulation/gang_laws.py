@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.kinds.job.instances import parse_id
+from rmctl.controllers.kinds.job.core.instances import parse_id
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job

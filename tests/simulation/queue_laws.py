@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS
+from rmctl.controllers.kinds.job.core.restart_policy import RESTART_BACKOFF_SECONDS
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import Nomination, QueuePolicy

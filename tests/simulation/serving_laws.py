@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.kinds.bundle.failover import HELD_UNFIT_SECONDS
-from rmctl.controllers.kinds.job.instances import wanted
+from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.route import Route

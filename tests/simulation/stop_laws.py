@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.kinds.job.instances import wanted
+from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_protection import protection_of

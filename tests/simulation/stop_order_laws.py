@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.kinds.job.instances import wanted
+from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.store.notifications import ResourceWritten

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from rmctl.controllers.kinds.bundle import controller as bundle_controller
-from rmctl.controllers.kinds.job import volumes as job_volumes
+from rmctl.controllers.kinds.job.start import volumes as job_volumes
 from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.controllers.kinds.volume import report as volume_report
 from rmctl.resources.canonical_json import Document

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.kinds.job.instances import wanted
+from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.store.notifications import Reserved, ResourceWritten
 from tests.simulation.laws import Laws

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import select
 
 from rmctl.controllers.fleet.node_loss import is_reclaimed
-from rmctl.controllers.kinds.job.instances import wanted
+from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources import conditions

@@ -9,7 +9,7 @@ from typing import Any
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.changes import FreeSlot, Release, Reserve, TakeSlot
 from rmctl.controllers.kinds.job.controller import JobController
-from rmctl.controllers.kinds.job.view import JobView, NodeState, Sibling, _summarize
+from rmctl.controllers.kinds.job.core.view import JobView, NodeState, Sibling, _summarize
 from rmctl.controllers.kinds.migration import MigrationController, MigrationView
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.scheduling.conversions import claim_of, node_devices_of, node_of

@@ -13,7 +13,7 @@ from rmctl.api.http.problems import bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.resources.tasks import get_array
 from rmctl.api.http.roles import action_paths
-from rmctl.controllers.kinds.job.instances import wanted
+from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.runtime.pausing import describe_pause
 from rmctl.controllers.runtime.reader import Reader

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.api.http.presenters.report import Fact, Link, Section
-from rmctl.controllers.kinds.job.after import is_bound
+from rmctl.controllers.kinds.job.start.after import is_bound
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import Dependency, awaits_dependencies, find_blocking, read_dependencies
 from rmctl.resources.commands import Name, command

@@ -10,7 +10,7 @@ from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
 from rmctl.api.http.presenters.usage import usage_section
 from rmctl.api.http.services import Explanation
 from rmctl.controllers.fleet import image_volumes
-from rmctl.controllers.kinds.job.retries import is_proven
+from rmctl.controllers.kinds.job.core.retries import is_proven
 from rmctl.controllers.messages import despite_protection, retry_command
 from rmctl.controllers.planning.improvement.survey import needs_gpus
 from rmctl.controllers.runtime.reader import Reader

@@ -9,43 +9,30 @@ from collections.abc import Callable, Iterable
 
 from rmctl.controllers.fleet.changes import AwaitOffer
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.job import (
-    addresses,
-    after,
-    causes,
-    control,
-    cron,
-    cron_report,
-    delisting,
-    demotion,
-    end_time,
-    eviction,
-    launches,
-    member_turns,
-    open_requests,
-    permits,
-    preemption,
-    queueing,
-    ready_lists,
-    reloading,
-    request_hold,
-    retries,
-    shared_node,
-    stop_order,
-    switching,
-    time_limit,
-    updates,
-    volumes,
-)
 from rmctl.controllers.kinds.job.array import controller as array_controller
 from rmctl.controllers.kinds.job.array import view as array_view
 from rmctl.controllers.kinds.job.array.view import ArrayView
 from rmctl.controllers.kinds.job.convergence import end_if_deleted, run_wanted, stop_unwanted
-from rmctl.controllers.kinds.job.decision import RETRY_SECONDS, DecisionBuilder
+from rmctl.controllers.kinds.job.core import causes, ready_lists, retries
+from rmctl.controllers.kinds.job.core.decision import RETRY_SECONDS, DecisionBuilder
+from rmctl.controllers.kinds.job.core.view import JobView, observe
 from rmctl.controllers.kinds.job.gang import attempts as gang
+from rmctl.controllers.kinds.job.gate import permits
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import progress as moves
-from rmctl.controllers.kinds.job.view import JobView, observe
+from rmctl.controllers.kinds.job.place import launches, member_turns, queueing
+from rmctl.controllers.kinds.job.replace import (
+    control,
+    cron,
+    end_time,
+    eviction,
+    preemption,
+    reloading,
+    switching,
+    updates,
+)
+from rmctl.controllers.kinds.job.start import addresses, after, cron_report, demotion, shared_node, time_limit, volumes
+from rmctl.controllers.kinds.job.stop import delisting, open_requests, request_hold, stop_order
 from rmctl.controllers.kinds.job.watches import HOOKS, WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.kinds.job import Job

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import (
-    cron,
-    eviction,
-    exits,
-    gate,
-    placement,
-    running,
-    stopping,
-)
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core import exits
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.life import ENDED, RELEASABLE
 from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.gang import placement as gang_placement
-from rmctl.controllers.kinds.job.life import ENDED, RELEASABLE
+from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.moves import progress as moves
+from rmctl.controllers.kinds.job.place import placement
+from rmctl.controllers.kinds.job.replace import cron, eviction
+from rmctl.controllers.kinds.job.start import running
+from rmctl.controllers.kinds.job.stop import stopping
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources.values import changed
 

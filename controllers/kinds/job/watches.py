@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.kinds.job import (
-    after,
-    permits,
-    volumes,
-)
-from rmctl.controllers.kinds.job.view import node_state
+from rmctl.controllers.kinds.job.core.view import node_state
+from rmctl.controllers.kinds.job.gate import permits
+from rmctl.controllers.kinds.job.start import after, volumes
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.controllers.workloads.disruption import is_serving

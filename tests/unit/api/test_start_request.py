@@ -10,8 +10,8 @@ import pytest
 
 from rmctl.agent.start_request import from_wire
 from rmctl.api.agents.messages import command_to_wire
-from rmctl.controllers.kinds.job import effects
-from rmctl.controllers.kinds.job.instances import InstanceId
+from rmctl.controllers.kinds.job.core import effects
+from rmctl.controllers.kinds.job.core.instances import InstanceId
 from rmctl.controllers.providers.agent_driver import AgentDriver, Connections, Stream
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.job import Clock, JobStatus, Run

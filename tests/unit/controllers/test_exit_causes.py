@@ -6,7 +6,7 @@ from typing import get_args
 
 import pytest
 
-from rmctl.controllers.kinds.job.restart_policy import RULES
+from rmctl.controllers.kinds.job.core.restart_policy import RULES
 from rmctl.resources.kinds.job import LastExit
 from rmctl.resources.records.exits import ExitCause
 from tests.support.job_stage import START, JobStage, complete_start, crash, stage

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.kinds.bundle.watches import endpoint_changed
-from rmctl.controllers.kinds.job.delisting import RELOAD_SECONDS, SIGNAL_TIMEOUT_SECONDS
+from rmctl.controllers.kinds.job.stop.delisting import RELOAD_SECONDS, SIGNAL_TIMEOUT_SECONDS
 from rmctl.controllers.providers.agent_commands import File
 from rmctl.controllers.providers.job_files import files_of
 from rmctl.resources.kinds.job import Job

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.controllers.kinds.job.view import JobView, NodeState, _sibling, node_state
+from rmctl.controllers.kinds.job.core.view import JobView, NodeState, _sibling, node_state
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.node import Node, NodePhase, NodeSpec, NodeStatus

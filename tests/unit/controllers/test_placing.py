@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.kinds.job.conversions import placement_request
-from rmctl.controllers.kinds.job.view import JobView
+from rmctl.controllers.kinds.job.core.conversions import placement_request
+from rmctl.controllers.kinds.job.core.view import JobView
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, policy_of, request_for
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING
 from rmctl.controllers.workloads.expansion import expand

@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.kinds.job.messages import RECOVERING
+from rmctl.controllers.kinds.job.core.messages import RECOVERING
 from rmctl.controllers.planning.explanation import explain
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.scheduling.settings import Scheduling

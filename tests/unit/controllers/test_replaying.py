@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.kinds.job import scheduling
 from rmctl.controllers.kinds.job.controller import JobController
-from rmctl.controllers.kinds.job.view import JobView
+from rmctl.controllers.kinds.job.core.view import JobView
+from rmctl.controllers.kinds.job.place import scheduling
 from rmctl.controllers.planning.replay import Replay, replay
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Facts

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.agent.errors import PORT_TAKEN
-from rmctl.controllers.kinds.job import restart_policy
+from rmctl.controllers.kinds.job.core import restart_policy
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.records.effect import NO_PATH, NO_PROGRAM, Rejected
 from rmctl.resources.validation import Invalid

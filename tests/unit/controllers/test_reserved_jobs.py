@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.controllers.kinds.job.conversions import placement_request
+from rmctl.controllers.kinds.job.core.conversions import placement_request
 from rmctl.controllers.kinds.reservation.bookings import holder_of
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.placement_requests import policy_of

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from benchmarks.one_thread import SingleThreadedServer
-from rmctl.controllers.kinds.job import decision
+from rmctl.controllers.kinds.job.core import decision
 from rmctl.controllers.scheduling import backlog
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -254,7 +254,7 @@ def test_offers_stop_when_no_job_fits(pool):
 
 @pytest.mark.parametrize(("jobs", "seconds"), [(5, 30), (10, 30), (25, 75)])
 def test_jobs_in_a_long_backlog_retry_less_often(pool, monkeypatch, jobs, seconds):
-    monkeypatch.setattr("rmctl.controllers.kinds.job.decision.LARGE_BACKLOG", 10)
+    monkeypatch.setattr("rmctl.controllers.kinds.job.core.decision.LARGE_BACKLOG", 10)
     pool.store.write(lambda tx: [submit(tx, f"b{number}") for number in range(jobs)])
     pool.wait(2)
     with pool.store.read() as tx:

@@ -19,7 +19,7 @@ import pytest
 from sqlalchemy import select
 
 from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
-from rmctl.controllers.kinds.job.view import RECONNECT_SECONDS
+from rmctl.controllers.kinds.job.core.view import RECONNECT_SECONDS
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.resources.names import Ref

@@ -6,10 +6,10 @@ import math
 from collections import deque
 
 from rmctl.controllers.fleet.changes import Prolong
-from rmctl.controllers.kinds.job import addresses
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_BATCH_TASKS
-from rmctl.controllers.kinds.job.conversions import gpu_index_on
+from rmctl.controllers.kinds.job.core.conversions import gpu_index_on
+from rmctl.controllers.kinds.job.start import addresses
 from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.controllers.scheduling import placement_requests
 from rmctl.resources.instants import is_new

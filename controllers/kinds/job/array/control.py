@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import effects, time_limit
 from rmctl.controllers.kinds.job.array import gate
 from rmctl.controllers.kinds.job.array.state import ArrayState
+from rmctl.controllers.kinds.job.core import effects
+from rmctl.controllers.kinds.job.start import time_limit
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources.kinds.job_control import Control
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 
-from rmctl.controllers.kinds.job import causes, end_time
 from rmctl.controllers.kinds.job.array import batches, control, endings, failing_nodes, report
 from rmctl.controllers.kinds.job.array import placement as slot_placement
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import ArrayView
-from rmctl.controllers.kinds.job.control import follow_cancellation
-from rmctl.controllers.kinds.job.restart_policy import with_new_run, without_failures
-from rmctl.controllers.kinds.job.transitions import to_pending_without_verdict
+from rmctl.controllers.kinds.job.core import causes
+from rmctl.controllers.kinds.job.core.restart_policy import with_new_run, without_failures
+from rmctl.controllers.kinds.job.core.transitions import to_pending_without_verdict
+from rmctl.controllers.kinds.job.replace import end_time
+from rmctl.controllers.kinds.job.replace.control import follow_cancellation
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.workloads.task_ledger import DropTasks
 from rmctl.resources.instants import is_new

@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections import Counter
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import launches, member_turns, preemption, restart_policy
 from rmctl.controllers.kinds.job.array import gate
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
-from rmctl.controllers.kinds.job.decision import is_draining_node
-from rmctl.controllers.kinds.job.effects import SET_LIMIT, SIGNAL
-from rmctl.controllers.kinds.job.instances import is_lost_with_node
-from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS, SlotRefusal
-from rmctl.controllers.kinds.job.stopping import KILL_GRACE_SECONDS
+from rmctl.controllers.kinds.job.core import restart_policy
+from rmctl.controllers.kinds.job.core.decision import is_draining_node
+from rmctl.controllers.kinds.job.core.effects import SET_LIMIT, SIGNAL
+from rmctl.controllers.kinds.job.core.instances import is_lost_with_node
+from rmctl.controllers.kinds.job.core.restart_policy import RESTART_BACKOFF_SECONDS, SlotRefusal
+from rmctl.controllers.kinds.job.place import launches, member_turns
+from rmctl.controllers.kinds.job.replace import preemption
+from rmctl.controllers.kinds.job.stop.stopping import KILL_GRACE_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.slot_commands import START_SLOTS, instances_of, is_stop, slot_number
 from rmctl.controllers.runtime.decision import ForgetEffects

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections import Counter
 
-from rmctl.controllers.kinds.job import queueing
 from rmctl.controllers.kinds.job.array.placement import excluding, further_slot_request
 from rmctl.controllers.kinds.job.array.state import ArrayState
-from rmctl.controllers.kinds.job.conversions import placement_request
+from rmctl.controllers.kinds.job.core.conversions import placement_request
+from rmctl.controllers.kinds.job.place import queueing
 from rmctl.placement import Placed, place
 from rmctl.resources.model import updated
 

@@ -6,8 +6,8 @@ An array has no desired instance to replace, so each slot is stopped by a comman
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import permits
 from rmctl.controllers.kinds.job.array.state import ArrayState
+from rmctl.controllers.kinds.job.gate import permits
 from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.controllers.workloads.disruption import Request, Wait
 from rmctl.resources.names import Ref

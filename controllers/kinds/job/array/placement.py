@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rmctl.controllers.fleet.changes import AddNode, AwaitOffer, Reserve
-from rmctl.controllers.kinds.job import after, launches, placement, queueing
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
-from rmctl.controllers.kinds.job.conversions import allocation_for, placement_request
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION
-from rmctl.controllers.kinds.job.scheduling import seed_of
+from rmctl.controllers.kinds.job.core.conversions import allocation_for, placement_request
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION
+from rmctl.controllers.kinds.job.place import launches, placement, queueing
+from rmctl.controllers.kinds.job.place.scheduling import seed_of
+from rmctl.controllers.kinds.job.start import after
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.schedule import Ask, NoFit, Trial, schedule
 from rmctl.placement import Request

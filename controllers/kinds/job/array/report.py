@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import addresses, preemption, queueing, stopping
 from rmctl.controllers.kinds.job.array.state import ArrayState
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.idle import decide_if_idle, ended
-from rmctl.controllers.kinds.job.messages import delayed_start
-from rmctl.controllers.kinds.job.restart_policy import mark_failed
-from rmctl.controllers.kinds.job.running import trust_image
-from rmctl.controllers.kinds.job.transitions import (
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.messages import delayed_start
+from rmctl.controllers.kinds.job.core.restart_policy import mark_failed
+from rmctl.controllers.kinds.job.core.transitions import (
     Transition,
     to_completed,
     to_pending,
@@ -18,6 +15,12 @@ from rmctl.controllers.kinds.job.transitions import (
     to_starting,
     to_stopping,
 )
+from rmctl.controllers.kinds.job.place import queueing
+from rmctl.controllers.kinds.job.place.idle import decide_if_idle, ended
+from rmctl.controllers.kinds.job.replace import preemption
+from rmctl.controllers.kinds.job.start import addresses
+from rmctl.controllers.kinds.job.start.running import trust_image
+from rmctl.controllers.kinds.job.stop import stopping
 from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.controllers.providers.slot_commands import START_SLOTS
 from rmctl.controllers.scheduling.queue_messages import describe_victims

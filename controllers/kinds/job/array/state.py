@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from rmctl.controllers.kinds.job import effects
 from rmctl.controllers.kinds.job.array.view import NO_PROGRESS, ArrayView
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import InstanceId
+from rmctl.controllers.kinds.job.core import effects
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.instances import InstanceId
 from rmctl.controllers.providers.slot_commands import RUN_TASKS, START_SLOTS, SlotCommand
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.controllers.workloads.stop_chain import dependency_names

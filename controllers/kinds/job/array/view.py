@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.job import view as job_view
-from rmctl.controllers.kinds.job.view import JobView
+from rmctl.controllers.kinds.job.core import view as job_view
+from rmctl.controllers.kinds.job.core.view import JobView
 from rmctl.controllers.scheduling.slot_order import Allowance
 from rmctl.controllers.scheduling.turn import queues_every_attempt
 from rmctl.resources.instants import is_new

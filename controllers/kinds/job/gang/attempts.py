@@ -7,19 +7,21 @@ once every member has joined it (see placement.py), and the processes start once
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import effects, exits, gate, instances, launches, messages
-from rmctl.controllers.kinds.job.conversions import with_placement
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import Exited, Missing, NodeLost, Running, StartRefused
-from rmctl.controllers.kinds.job.ranks import (
+from rmctl.controllers.kinds.job.core import effects, exits, instances, messages
+from rmctl.controllers.kinds.job.core.conversions import with_placement
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.instances import Exited, Missing, NodeLost, Running, StartRefused
+from rmctl.controllers.kinds.job.core.restart_policy import mark_failed, recent_restarts, restart_limit, without_verdict
+from rmctl.controllers.kinds.job.core.transitions import to_pending
+from rmctl.controllers.kinds.job.gate import gate
+from rmctl.controllers.kinds.job.place import launches
+from rmctl.controllers.kinds.job.start.ranks import (
     PLACED_STAGES,
     is_member,
     other_members,
     others_in_run,
     stage_of,
 )
-from rmctl.controllers.kinds.job.restart_policy import mark_failed, recent_restarts, restart_limit, without_verdict
-from rmctl.controllers.kinds.job.transitions import to_pending
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import NodeView

@@ -6,14 +6,17 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
-from rmctl.controllers.kinds.job import gate, instances, member_turns, placement, ranks, running, scheduling
-from rmctl.controllers.kinds.job.conversions import allocation_for, placement_event
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core import instances
+from rmctl.controllers.kinds.job.core.conversions import allocation_for, placement_event
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.messages import with_never_fits
+from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, known_refusals
+from rmctl.controllers.kinds.job.core.transitions import to_pending
+from rmctl.controllers.kinds.job.core.view import Sibling
 from rmctl.controllers.kinds.job.gang import attempts as gang
-from rmctl.controllers.kinds.job.messages import with_never_fits
-from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, known_refusals
-from rmctl.controllers.kinds.job.transitions import to_pending
-from rmctl.controllers.kinds.job.view import Sibling
+from rmctl.controllers.kinds.job.gate import gate
+from rmctl.controllers.kinds.job.place import member_turns, placement, scheduling
+from rmctl.controllers.kinds.job.start import ranks, running
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, owner_of
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import NoFit

@@ -10,10 +10,11 @@ handover can fail, the other jobs stop their old instances only after it complet
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import gate, shared_node
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import Running
-from rmctl.controllers.kinds.job.view import Sibling
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.instances import Running
+from rmctl.controllers.kinds.job.core.view import Sibling
+from rmctl.controllers.kinds.job.gate import gate
+from rmctl.controllers.kinds.job.start import shared_node
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources.kinds.job import Move, MovePhase
 from rmctl.resources.names import job_display_name

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import gate, instances, shared_node
-from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
+from rmctl.controllers.kinds.job.core import instances
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder, is_draining_node
+from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.moves import record as move_record
-from rmctl.controllers.kinds.job.replica_restart import find_awaited
+from rmctl.controllers.kinds.job.start import shared_node
+from rmctl.controllers.kinds.job.start.replica_restart import find_awaited
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources.kinds.job import Job

@@ -10,34 +10,26 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.controllers.fleet.changes import FreeSlot
-from rmctl.controllers.kinds.job import (
-    checks,
-    delisting,
-    effects,
-    gate,
-    instance_fields,
-    instances,
-    messages,
-    permits,
-    replica_restart,
-    shared_node,
-)
-from rmctl.controllers.kinds.job.command import build_start, target_key
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instance_fields import Placement
-from rmctl.controllers.kinds.job.instances import Exited, InstanceState, Running, StartRefused, StartSent
-from rmctl.controllers.kinds.job.life import ENDED, RELEASABLE
-from rmctl.controllers.kinds.job.moves import colocation, dependency_wait
-from rmctl.controllers.kinds.job.moves import record as move_record
-from rmctl.controllers.kinds.job.moves import start as move_start
-from rmctl.controllers.kinds.job.restart_policy import (
+from rmctl.controllers.kinds.job.core import effects, instance_fields, instances, messages
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.instance_fields import Placement
+from rmctl.controllers.kinds.job.core.instances import Exited, InstanceState, Running, StartRefused, StartSent
+from rmctl.controllers.kinds.job.core.life import ENDED, RELEASABLE
+from rmctl.controllers.kinds.job.core.restart_policy import (
     FAILURE,
     RULES,
     refusal_event,
     with_new_run,
     with_refusal,
 )
-from rmctl.controllers.kinds.job.transitions import to_starting, to_stopping
+from rmctl.controllers.kinds.job.core.transitions import to_starting, to_stopping
+from rmctl.controllers.kinds.job.gate import gate, permits
+from rmctl.controllers.kinds.job.moves import colocation, dependency_wait
+from rmctl.controllers.kinds.job.moves import record as move_record
+from rmctl.controllers.kinds.job.moves import start as move_start
+from rmctl.controllers.kinds.job.start import checks, replica_restart, shared_node
+from rmctl.controllers.kinds.job.start.command import build_start, target_key
+from rmctl.controllers.kinds.job.stop import delisting
 from rmctl.controllers.workloads import move_phases
 from rmctl.controllers.workloads.disruption import Wait, explain
 from rmctl.controllers.workloads.move_phases import MoveState, TargetState

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import exits, gate, shared_node
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core import exits
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.gate import gate
+from rmctl.controllers.kinds.job.start import shared_node
 from rmctl.controllers.workloads.disruption import Request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.move_phases import has_had_turn

@@ -5,19 +5,21 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.changes import PassTurn, Release, Reserve, TakeSlot
-from rmctl.controllers.kinds.job import exits, gate, instances, launches, permits, queueing, scheduling
-from rmctl.controllers.kinds.job.conversions import (
+from rmctl.controllers.kinds.job.core import exits, instances
+from rmctl.controllers.kinds.job.core.conversions import (
     allocation_for,
     gpu_index,
     placement_event,
     placement_request,
     reservation_of,
 )
-from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
-from rmctl.controllers.kinds.job.instances import Running
-from rmctl.controllers.kinds.job.life import ENDED
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder, is_draining_node
+from rmctl.controllers.kinds.job.core.instances import Running
+from rmctl.controllers.kinds.job.core.life import ENDED
+from rmctl.controllers.kinds.job.gate import gate, permits
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import record as move_record
+from rmctl.controllers.kinds.job.place import launches, queueing, scheduling
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.scheduling.schedule import NoFit
 from rmctl.controllers.workloads.disruption import Proceed, Request, Wait, explain, move_request

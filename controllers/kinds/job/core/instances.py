@@ -1,0 +1,193 @@
+"""Instance IDs, and the state of each of a job's instances."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import NamedTuple
+
+from rmctl.controllers.fleet import node_loss
+from rmctl.controllers.fleet.node_loss import may_replace_lost_instance
+from rmctl.controllers.kinds.job.core.view import START, JobView, NodeState
+from rmctl.resources.kinds.job import JobSpec, JobStatus
+from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.effect import EffectRecord
+
+REPORT_TIMEOUT_SECONDS = 60.0
+"""How long to wait for an agent to report an instance that it has started, before treating the instance as missing."""
+
+
+class InstanceId(NamedTuple):
+    uid: str
+    generation: int
+    attempt: int
+
+    def __str__(self) -> str:
+        return f"{self.uid}.{self.generation}.{self.attempt}"
+
+    @property
+    def start_key(self) -> str:
+        return f"start/{self.generation}/{self.attempt}"
+
+    @property
+    def prepare_key(self) -> str:
+        return f"prepare/{self.generation}/{self.attempt}"
+
+    @property
+    def begin_key(self) -> str:
+        return f"begin/{self.generation}/{self.attempt}"
+
+    @property
+    def files_key_prefix(self) -> str:
+        """The key prefix of this instance's WriteFiles effects."""
+        return f"files/{self.generation}/{self.attempt}/"
+
+    @property
+    def stop_key(self) -> str:
+        return f"stop/{self.generation}/{self.attempt}"
+
+
+@lru_cache(64)  # a reconcile parses the same few IDs many times
+def parse_id(text: str) -> InstanceId:
+    """Parse an instance ID. Raises ValueError if it is malformed."""
+    uid, generation, attempt = text.rsplit(".", 2)
+    return InstanceId(uid, int(generation), int(attempt))
+
+
+def wanted(uid: str, status: JobStatus) -> str:
+    """Return the ID of the job's desired instance."""
+    return str(InstanceId(uid, status.run_generation, status.attempt))
+
+
+class NotStarted(NamedTuple):
+    """Capacity is allocated, but no start command has been issued."""
+
+
+class StartSent(NamedTuple):
+    """The start command has been issued, but the agent has not reported the instance yet."""
+
+    record: EffectRecord
+
+
+class StartUnknown(NamedTuple):
+    """The outcome of the start is unknown."""
+
+    record: EffectRecord
+
+
+class Running(NamedTuple):
+    row: Instance
+
+
+class StartRefused(NamedTuple):
+    """The agent rejected the start command."""
+
+    record: EffectRecord
+
+
+class Exited(NamedTuple):
+    row: Instance
+
+
+class Missing(NamedTuple):
+    """The instance was started, but its agent has no record of it."""
+
+
+class NodeLost(NamedTuple):
+    """The node is lost, and the job's `onDisconnect` policy treats the instance as ended."""
+
+
+InstanceState = NotStarted | StartSent | StartUnknown | Running | StartRefused | Exited | Missing | NodeLost
+
+
+def state_of(allocation: Allocation, spec: JobSpec, view: JobView, now: float) -> InstanceState:
+    """Return the instance's state. The agent's report takes precedence over the effect's outcome."""
+    row = view.instance(allocation.instance)
+    if row is not None and not row.alive:
+        return Exited(row) if spec.gang_size is None else _state_of_exited_member(row, view)
+    key = parse_id(allocation.instance)
+    start = start_of(view, allocation.instance)
+    if start is None and row is None:
+        return NotStarted()
+    if row is None and start is not None and start.state == "rejected":
+        return StartRefused(start)
+    if is_lost_with_node(view.node(allocation.node), spec, start):
+        return NodeLost()
+    if row is not None:
+        return Running(row)
+    assert start is not None
+    if start.state == "indeterminate":
+        return StartUnknown(start)
+    return Missing() if _is_missing(start, key, view, now) else StartSent(start)
+
+
+def _state_of_exited_member(row: Instance, view: JobView) -> InstanceState:
+    """Tell a gang member's exit from a rejected start.
+
+    An agent that cannot launch a prepared instance reports it as exited, possibly before it rejects the command.
+    """
+    begin = view.effects.get(parse_id(row.id).begin_key)
+    if begin is None or begin.cancelled or row.started_at is not None:
+        return Exited(row)
+    if begin.state == "rejected":
+        return StartRefused(begin)
+    return StartSent(begin) if not begin.final and view.node(row.node).connected else Exited(row)
+
+
+def stops_of(view: JobView, instance: str) -> list[EffectRecord]:
+    key = parse_id(instance).stop_key
+    return [record for record in view.effects.values() if record.key == key or record.key.startswith(f"{key}/")]
+
+
+def start_of(view: JobView, instance: str) -> EffectRecord | None:
+    """Return the start or prepare command that created an instance."""
+    key = parse_id(instance)
+    return view.effects.get(key.start_key) or view.effects.get(key.prepare_key)
+
+
+def is_lost_with_node(node: NodeState, spec: JobSpec, start: EffectRecord | None) -> bool:
+    """Return True if an instance on this node is considered ended because the node is lost.
+
+    With `onDisconnect: replace`, the instance is also considered ended as soon as its node disconnects while the
+    machine is being terminated, unless it was started with `stop`.
+    """
+    gone = node.terminating_since is not None and not (node.connected or node.may_reconnect)
+    if gone and spec.on_disconnect == "replace" and not spec.node_service and not node_loss.fenced(start):
+        return True
+    return node.lost and (node.abandoned or may_replace_lost_instance(spec.on_disconnect, start))
+
+
+def _is_missing(start: EffectRecord, key: InstanceId, view: JobView, now: float) -> bool:
+    """Return True if the instance is known not to exist, because its agent is connected but has not reported it."""
+    node = view.node(start.target)
+    if start.state != "applied" or node.silent or not node.connected:
+        return False
+    stop = view.effects.get(key.stop_key)
+    if stop is not None and stop.final:
+        return True
+    return now >= report_due(start)
+
+
+def report_due(start: EffectRecord) -> float:
+    return (start.completed_at or start.created_at) + REPORT_TIMEOUT_SECONDS
+
+
+def may_be_alive(node: NodeState, start: EffectRecord | None) -> bool:
+    """Return True if an instance may still be alive on a node that is not reporting it."""
+    return node_loss.may_be_alive(start, lost=node.lost, abandoned=node.abandoned)
+
+
+def unconfirmed_starts(view: JobView) -> list[EffectRecord]:
+    """Return the start commands whose nodes have not responded since they were sent. Each may have been executed."""
+    return [
+        start
+        for start in view.effects.values()
+        if start.kind == START and view.instance(start.request["instance"]) is None
+        if not (node := view.node(start.target)).connected and node_loss.is_unconfirmed(start, node.heard_at)
+        if not _cannot_have_arrived(node, start)
+    ]
+
+
+def _cannot_have_arrived(node: NodeState, start: EffectRecord) -> bool:
+    """Return True if the start command never reached the node: its agent never connected, and no retry will follow."""
+    return bool(node.machine) and start.final

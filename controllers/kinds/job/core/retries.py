@@ -1,0 +1,124 @@
+"""Tries a service again after it has reached the default restart limit.
+
+The job keeps its verdict until a try has succeeded, so its bundle, its rollout and the alerts see a single failure.
+"""
+
+from __future__ import annotations
+
+from rmctl.controllers.kinds.job.core import restart_policy
+from rmctl.controllers.kinds.job.core.decision import MAX_RECOVERY_SECONDS, RECOVERY_MARGIN_SECONDS, DecisionBuilder
+from rmctl.controllers.kinds.job.core.instances import Running
+from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, InstanceEnd, Recovery, without_failures
+from rmctl.controllers.kinds.job.core.transitions import to_pending
+from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.rollout_inputs import spec_version
+from rmctl.resources import conditions
+from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Job, JobSpec, JobStatus, Retry
+from rmctl.resources.model import updated
+from rmctl.resources.reasons import meaning_of
+from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
+
+PROOF_SECONDS = 60.0
+"""A version that was never ready for this long is more likely to be broken than to be missing a dependency."""
+
+
+def follow(builder: DecisionBuilder) -> DecisionBuilder:
+    """Begin a try that is due, or clear the failure once a try has succeeded."""
+    retry, status = builder.status.retry, builder.status
+    if retry is None:
+        return builder
+    if builder.wanted_allocation is not None:
+        return _follow_try(builder, retry)
+    if not builder.view.keeps_trying:
+        return builder.with_status(retry=None)
+    if status.phase != "dropped" or not builder.job.spec.active:
+        return builder
+    if builder.now < retry.at:
+        at = min(retry.at, builder.now + RETRY_INTERVAL_SECONDS)  # the clock may have been set back
+        return builder.with_status(retry=updated(retry, at=at))
+    # On the same node, the job keeps its address, so the jobs that refer to it are not restarted.
+    return builder.transition(to_pending).with_status(
+        next_node=status.last_exit and status.last_exit.node, **NO_EXCLUSION
+    )
+
+
+def _follow_try(builder: DecisionBuilder, retry: Retry) -> DecisionBuilder:
+    state = builder.wanted_state
+    is_ready = isinstance(state, Running) and state.row.state == "ready" and state.row.ready
+    if not is_ready or builder.view.node(builder.status.node or "").silent:
+        return builder.with_status(retry=updated(retry, ready_since=None))
+    since = min(retry.ready_since or builder.now, builder.now)
+    if builder.now < since + retry.min_ready_seconds:
+        return builder.with_status(retry=updated(retry, ready_since=since)).requeue_at(since + retry.min_ready_seconds)
+    return recovered(builder).adding(events=(Event("JobUpdated", "has recovered after reaching its restart limit"),))
+
+
+def recovered(builder: DecisionBuilder) -> DecisionBuilder:
+    """Clear the failure, which gives the job its restarts back. Its `after` stays met."""
+    status = updated(builder.status, verdict=None, terminal=None, retry=None)
+    return changed(builder, status=updated(without_failures(builder.job, status), launches=status.launches))
+
+
+def with_first_try(builder: DecisionBuilder, end: InstanceEnd, recovery: Recovery) -> Recovery:
+    """Schedule a try if `recovery` has just marked a service that keeps trying."""
+    verdict = recovery.status.verdict
+    if verdict is None or verdict.reason != "RestartCeiling" or not builder.view.keeps_trying:
+        return recovery
+    if (_find_proven_version(builder) or builder.status.proven_version) != _version(builder.job.spec):
+        return recovery
+    return changed(recovery, status=updated(recovery.status, retry=_next_try(builder, end)))
+
+
+def after_failed_try(builder: DecisionBuilder, end: InstanceEnd) -> Recovery:
+    """Wait for the next try, without an event."""
+    return Recovery(restart_policy.after_failed_try(builder.status, end, _next_try(builder, end)))
+
+
+def _next_try(builder: DecisionBuilder, end: InstanceEnd) -> Retry:
+    """A job without a probe is ready after a second, so a try has to outlive an instance that was ready and failed."""
+    row, seconds = builder.view.instance(builder.wanted), 0.0
+    if row is not None and row.ready_at is not None:
+        seconds = min(end.exit.ran_seconds + RECOVERY_MARGIN_SECONDS, MAX_RECOVERY_SECONDS[-1])
+    return Retry(at=builder.now + RETRY_INTERVAL_SECONDS, min_ready_seconds=seconds)
+
+
+def record_proof(builder: DecisionBuilder) -> DecisionBuilder:
+    """Record a version that has been ready for a minute when it stops being ready, which needs no extra write."""
+    if _ready_since(builder.status) is not None or (version := _find_proven_version(builder)) is None:
+        return builder
+    return builder.with_status(proven_version=version)
+
+
+def _find_proven_version(builder: DecisionBuilder) -> str | None:
+    """Return the current version if the stored status shows that it has been ready for a minute."""
+    job, before = builder.job, builder.job.status
+    since = _ready_since(before)
+    if since is None or builder.now - since < PROOF_SECONDS or job.spec.runs_to_completion:
+        return None
+    row = builder.view.instance(before.instance_id or "")
+    if row is not None and not row.alive and row.at - (before.ready_at or 0) < PROOF_SECONDS:
+        return None  # it exited while the server was down
+    if before.observed_generation != job.generation:
+        may_have_new_files = job.spec.reload_signal is not None and bool(job.spec.files)
+        same_run = updated(job.spec, restarted_at=before.restarted_at)
+        if may_have_new_files or run_fingerprint(same_run) != before.run_fingerprint:
+            return None
+    return _version(job.spec)
+
+
+def _ready_since(status: JobStatus) -> float | None:
+    ready = conditions.find(status.conditions, "Ready")
+    if ready is None or ready.status != "True" or not meaning_of("job", ready.reason).has_instance:
+        return None
+    return ready.last_transition_time
+
+
+def is_proven(job: Job) -> bool:
+    """Return True if the job's version was ready for a minute before its last failure."""
+    return job.status.proven_version == _version(job.spec)
+
+
+def _version(spec: JobSpec) -> str:
+    """A restart is no new version: it is what an operator tries first during an outage."""
+    return spec_version(spec if spec.restarted_at is None else updated(spec, restarted_at=None))

@@ -1,0 +1,125 @@
+"""Handles jobs that need no node right now: finished, dormant, scheduled for later, or backing off."""
+
+from __future__ import annotations
+
+from rmctl.controllers.kinds.job.core import messages
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.transitions import (
+    back_to_failed,
+    to_backoff,
+    to_completed,
+    to_dormant,
+    to_pending_without_backoff,
+    to_scheduled,
+)
+from rmctl.controllers.kinds.job.start import after, cron_report
+from rmctl.controllers.messages import dormant, fix_and_restart, next_try
+from rmctl.resources.commands import quoted
+from rmctl.resources.conditions import COMPLETED, condition
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.job import JobSpec, Verdict
+from rmctl.resources.reasons import JobReason
+from rmctl.resources.values import changed
+
+
+def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
+    """Return the decision for a job that should not be scheduled now, or None if it needs a node."""
+    idle = builder.releasing_allocations().without_instance().with_status(waiting_since=None)
+    spec, status = builder.job.spec, builder.status
+    is_due = status.retry is not None and status.retry.at <= builder.now
+    is_trying = is_due and spec.active and status.phase != "dropped"
+    if (verdict := status.verdict) is not None and not is_trying:
+        return _failed(idle, verdict)
+    if status.ended:
+        return ended(idle, "" if status.ever_ran else " without having run")
+    if status.phase == "completed":
+        return _completed(idle)
+    if not spec.active:
+        return _dormant(idle)
+    if spec.placing_stopped:
+        return _bundle_broken(idle)
+    if after.is_waiting(builder) and not builder.view.is_placed_early:
+        return after.wait(idle)
+    between_runs = None if spec.schedule is None else cron_report.decide_between_runs(idle)
+    if between_runs is not None:
+        return between_runs
+    start = cron_report.start_time(spec, status)
+    if start is not None:
+        lead_seconds = 0.0 if builder.view.pool is None else builder.view.pool.spec.lead_seconds
+        if builder.now < start - lead_seconds:
+            return _scheduled(idle, start, lead_seconds)
+    if status.next_start_at is not None and status.next_start_at > builder.now:
+        return _back_off(builder, status.next_start_at)
+    return None
+
+
+def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
+    if verdict.reason == "Cancelled":
+        ready = condition("Ready", False, "Cancelled", f"was {verdict.message}")
+        cancelled = builder.blocked_by("Cancelled", verdict.message).transition(back_to_failed)
+        return cancelled.report(ready, stalled=("Cancelled", f"it {ready.message}"))
+    retry = builder.status.retry if builder.job.spec.active else None
+    outlook = "will not be restarted" if retry is None else next_try(retry, "dropped")
+    ready = condition("Ready", False, "Dropped", f"has failed and {outlook}: {verdict.message}")
+    stalled = (verdict.reason, fix_and_restart(verdict.message, builder.job.belongs_to, is_retried=retry is not None))
+    if builder.status.ended:
+        stalled = (verdict.reason, f"{verdict.message}. To run it again, set a later endDateTime")
+    dropped = builder.blocked_by("Dropped", verdict.message).transition(back_to_failed)
+    return dropped.report(ready, stalled=stalled, next_reconcile=None if retry is None else retry.at)
+
+
+def ended(builder: DecisionBuilder, detail: str) -> DecisionBuilder:
+    message = f"completed: reached its endDateTime, {rfc3339(builder.status.ends_at or 0)}"
+    if detail:
+        message += f",{detail}"
+    return builder.transition(to_completed).report(condition("Ready", True, COMPLETED, message))
+
+
+def _completed(builder: DecisionBuilder) -> DecisionBuilder:
+    last, builder = builder.status.last_exit, builder.transition(to_completed)
+    exit_ = "exit 0" if last is None else messages.last_exit(last)
+    if not _is_server(builder.job.spec):
+        return builder.report(condition("Ready", True, COMPLETED, f"completed: {exit_}"))
+    problem = messages.server_exited(builder.job, exit_)
+    ready, advice = condition("Ready", False, "Exited", problem), f"{problem}. {messages.keep_running(builder.job)}"
+    return builder.blocked_by("Exited", problem).report(ready, stalled=("Exited", advice))
+
+
+def _is_server(spec: JobSpec) -> bool:
+    """Return True if clients depend on the job to keep running, in which case exit code 0 is no success."""
+    serves = spec.readiness is not None and bool(spec.requirements.required_host_ports)
+    return serves and spec.active and spec.schedule is None and not spec.runs_to_completion
+
+
+def _dormant(builder: DecisionBuilder) -> DecisionBuilder:
+    builder = builder.transition(to_dormant).with_status(next_start_at=None, owes_restart=False)
+    return builder.report(condition("Ready", True, "Dormant", dormant(builder.job.ref)))
+
+
+def _bundle_broken(builder: DecisionBuilder) -> DecisionBuilder:
+    bundle = builder.job.belongs_to
+    message = f"will not be scheduled: {bundle} is broken. Run {quoted('why', bundle)} for details"
+    pending = builder.transition(to_pending_without_backoff)
+    return pending.report(condition("Ready", False, "Broken", message))
+
+
+def _scheduled(builder: DecisionBuilder, start: float, lead_seconds: float) -> DecisionBuilder:
+    ready = condition("Ready", False, "Scheduled", f"is scheduled to start at {rfc3339(start)}")
+    return builder.transition(to_scheduled).report(ready, next_reconcile=start - lead_seconds)
+
+
+def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
+    """Report that the job is waiting to restart, and keep its allocation for the next start.
+
+    The allocation is released instead if its node is unresponsive, is draining or rejected the start, or if every
+    attempt has to queue.
+    """
+    refused = builder.status.excluded_cause == "refused"
+    waiting = builder.without_instance()
+    waiting = waiting.releasing_allocations() if refused else waiting.keeping_allocations()
+    looping = builder.status.consecutive_failures > 1
+    reason: JobReason = "Starting" if refused else "CrashLooping" if looping else "Recovering"
+    state, cause = messages.waiting_for_start(builder.job, builder.status)
+    waiting, ready = waiting.blocked_by(reason, cause), condition("Ready", False, reason, f"{state}: {cause}")
+    backoff = changed(waiting, status=to_backoff(waiting.status, start)).with_status(waiting_since=None)
+    return backoff.report(ready, placed_on=backoff.kept_on, next_reconcile=start)

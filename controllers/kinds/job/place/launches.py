@@ -1,0 +1,119 @@
+"""Tracks the cloud instances launched for a job, including their devices and the `machinesPerJobPerHour` limit.
+
+A job is scheduled using the devices that the instance type declares, but is started with the devices that the instance
+reports after booting.
+"""
+
+from __future__ import annotations
+
+from rmctl.controllers.fleet.changes import AddNode
+from rmctl.controllers.kinds.job.core.conversions import placement_request
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.restart_policy import FAILURE, LOSS, RULES
+from rmctl.controllers.kinds.job.gate import gate
+from rmctl.controllers.scheduling.provisioner import Assignment
+from rmctl.controllers.workloads.disruption import Request
+from rmctl.placement.context import context_of
+from rmctl.placement.filters import first_rejection
+from rmctl.resources.durations import HOUR
+from rmctl.resources.kinds.job import Launch
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.machine import are_planned
+
+
+def identity(builder: DecisionBuilder, attempt: int) -> str:
+    """Return the seed for a new node's name, so that a repeated reconcile does not launch a second instance."""
+    return f"{builder.job.uid} {builder.status.next_run_generation} {attempt}"
+
+
+def charge(builder: DecisionBuilder) -> DecisionBuilder:
+    """Update which launches count towards `machinesPerJobPerHour`, based on the last exit and rejected starts."""
+    charged = (_charged(builder, launch) for launch in builder.status.launches)
+    return _with_launches(builder, [launch for launch in charged if launch is not None])
+
+
+def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
+    """Record the cloud instance that the job was assigned to, and launch it if it is new.
+
+    If the job returns to an instance that was launched for it earlier, that launch no longer counts towards the limit.
+    """
+    if assignment.machine is not None:
+        builder = builder.adding(changes=(AddNode(assignment.machine),))
+    return record_node(builder, assignment.placed.node, is_new=assignment.machine is not None)
+
+
+def record_node(builder: DecisionBuilder, node: str, *, is_new: bool) -> DecisionBuilder:
+    """Record that the job was assigned to this node, if it is a cloud instance that was launched for the job."""
+    previous = builder.status.launches
+    if not is_new and all(launch.node != node for launch in previous):
+        return builder
+    used = [launch for launch in previous if launch.used_up_at is not None and launch.node != node]
+    return _with_launches(builder, [*used, Launch(node=node)])
+
+
+def use_up(builder: DecisionBuilder, node: str, *, lost: bool) -> DecisionBuilder:
+    """Count a cloud instance towards the hourly limit, because it was of no use to the job."""
+    others = [launch for launch in builder.status.launches if launch.node != node]
+    return _with_launches(builder, [*others, Launch(node=node, used_up_at=builder.now, lost=lost)])
+
+
+def _charged(builder: DecisionBuilder, launch: Launch) -> Launch | None:
+    """Return the launch with its outcome applied, or None if it no longer counts towards the hourly launch limit."""
+    if launch.used_up_at is None:
+        launch = _with_outcome(builder, launch)
+    expired = launch.used_up_at is not None and builder.now - launch.used_up_at >= HOUR
+    reclaimed = launch.lost and launch.node in builder.view.ended_launches  # a job can hang a VM, but not terminate it
+    return None if expired or reclaimed else launch
+
+
+def _with_outcome(builder: DecisionBuilder, launch: Launch) -> Launch:
+    status, last = builder.status, builder.status.last_exit
+    refused = status.excluded_cause == "refused" and status.excluded_node == launch.node
+    if refused or any(refusal.node == launch.node for refusal in status.refusals):
+        return Launch(node=launch.node, used_up_at=builder.now)
+    if last is None or last.node != launch.node:
+        return launch
+    rule, succeeded = RULES[last.cause], (last.cause, last.code) == ("exited", 0)
+    if rule is LOSS or (rule is FAILURE and (builder.job.spec.single_use or not succeeded)):
+        return Launch(node=launch.node, used_up_at=builder.now, lost=rule is LOSS)
+    return launch
+
+
+def _with_launches(builder: DecisionBuilder, launches: list[Launch]) -> DecisionBuilder:
+    if not launches and not builder.status.launches:
+        return builder
+    times = tuple(launch.used_up_at for launch in launches if launch.used_up_at is not None)
+    return builder.with_status(launches=tuple(launches), machines_at=times)
+
+
+def has_reported_devices(builder: DecisionBuilder, allocation: Allocation) -> bool:
+    """Return True if the allocation refers to planned devices that the node has since replaced with real ones."""
+    node = builder.view.fleet.node(allocation.node)
+    if node is None or not are_planned(booking.device for booking in allocation.devices):
+        return False
+    return node.board is None or not are_planned(node.board.ids)
+
+
+def allocate_reported_devices(builder: DecisionBuilder) -> DecisionBuilder:
+    """Reschedule the job once its new machine reports its actual devices. The job stays if they meet its needs."""
+    allocation = builder.wanted_allocation
+    if allocation is None or builder.wanted_life != "allocated" or not has_reported_devices(builder, allocation):
+        return builder
+    node, pool = builder.view.fleet.node(allocation.node), builder.view.pool
+    if node is None or pool is None:
+        return builder
+    policy = builder.view.provisioner(pool).policy
+    tier = next((tier for tier in policy.tiers if tier.name == node.tier), None)
+    with builder.view.fleet.without([allocation.id]) as fleet:
+        request = placement_request(builder.job, builder.status, builder.view, fleet, now=builder.now)
+        reported_node = fleet.node(allocation.node)
+        rejection = (
+            first_rejection(request, reported_node, context_of(request, fleet, tier))
+            if reported_node is not None and tier
+            else None
+        )
+    event = None
+    if rejection is not None:
+        event = Event("JobUpdated", f"is leaving {node.name}: it {rejection.text}", "Warning")
+    return gate.end_instance(builder, Request("notRunning"), event=event).builder

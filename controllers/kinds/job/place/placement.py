@@ -1,0 +1,500 @@
+"""Finds a node for a job that has no instance."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from rmctl.controllers.cloud.launch_limits import hourly_limit
+from rmctl.controllers.fleet.changes import Reserve
+from rmctl.controllers.kinds.job.core import instances, messages
+from rmctl.controllers.kinds.job.core.conversions import (
+    allocation_for,
+    placement_event,
+    reservation_of,
+    with_placement,
+)
+from rmctl.controllers.kinds.job.core.decision import LARGE_BACKLOG, DecisionBuilder
+from rmctl.controllers.kinds.job.core.exits import find_breaking_job, with_last_exit
+from rmctl.controllers.kinds.job.core.restart_policy import (
+    NO_EXCLUSION,
+    RESTART_BACKOFF_SECONDS,
+    fail_for_paths,
+    known_refusals,
+)
+from rmctl.controllers.kinds.job.core.transitions import to_pending
+from rmctl.controllers.kinds.job.core.view import RECONNECT_SECONDS, Sibling
+from rmctl.controllers.kinds.job.gate.gate import skip_restored_ids
+from rmctl.controllers.kinds.job.place import launches, member_turns, queueing, reservation_wait, scheduling
+from rmctl.controllers.kinds.job.place.departure import plan_departure
+from rmctl.controllers.kinds.job.place.idle import decide_if_idle
+from rmctl.controllers.kinds.job.start import running, shared_node, volumes
+from rmctl.controllers.kinds.job.stop.stopping import blocking_instances, wait_for_stop
+from rmctl.controllers.messages import missing_pool, starting_over
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.schedule import Granted, NoFit
+from rmctl.controllers.scheduling.turn import TooLarge
+from rmctl.placement import FleetView, PoolPolicy, Provision, Request, Unschedulable, place, plan
+from rmctl.placement.result import NO_CAPACITY, NOT_ADMITTED, after_lost_races
+from rmctl.resources.commands import Name, quoted
+from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.instants import earliest
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.pool_queue import QueueStatus
+from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.reasons import Reason
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.machine import SKIPPED
+from rmctl.resources.values import changed
+
+AFTER_RESERVATION_SECONDS = 1.0
+"""How long a job that has left a reservation waits, so that jobs already waiting for the capacity are placed first."""
+TRANSIENT_FILTERS = frozenset({"schedulable", "fits", "ports", "exclusive"})
+"""Placement filters that a rejected node may satisfy later, without any change to the job."""
+AFTER_PRIMARY_SECONDS = 1.0
+"""How long a backup leaves the capacity that it has found to its primary."""
+AWAITING_PRIMARY = "is waiting for the primary replica to be scheduled"
+NO_PROGRAM, OVER_LIMIT = "noProgram", "overProjectLimit"
+PLACEMENT_FAILURES = {
+    NO_CAPACITY: "is unschedulable: no node in its pool fits",
+    NOT_ADMITTED: "is unschedulable: a placement plugin rejected it",
+    NO_PROGRAM: "is unschedulable: every node that fits has rejected its start",
+    OVER_LIMIT: "is unschedulable: it needs more than its project's limit",
+}
+"""The PlacementFailed event message for each code. Details are omitted so that repeats can be deduplicated."""
+
+Scheduler = Callable[[DecisionBuilder, Pool], DecisionBuilder]
+
+
+class Failure(NamedTuple):
+    """Why a job is unschedulable. `code` is for the event, and `reason` for the condition."""
+
+    code: str
+    reason: Reason
+    problem: str
+    stuck: bool = False
+    """True if the failure will not resolve over time, or when other jobs finish."""
+    rejection: str = ""
+    """Why the node that the job is pinned to rejects it."""
+    needs_node: bool = False
+    """The pool has no nodes and cannot launch any."""
+
+
+def reconcile_unplaced(builder: DecisionBuilder, schedule: Scheduler | None = None) -> DecisionBuilder:
+    """Reconcile a job without an instance: leave it idle, wait for an older instance or another job, or schedule it.
+
+    `schedule` replaces the last step, for a job that is not placed on its own.
+    """
+    builder = with_last_exit(builder)
+    for gate in GATES:
+        if (waiting := gate(builder)) is not None:
+            return waiting
+    pool = builder.view.pool
+    assert pool is not None
+    if schedule is not None:
+        return schedule(_without_lost_data(builder), pool)
+    if member_turns.must_queue_first(builder):
+        return changed(join_backlog(builder), needs_capacity=True)
+    if builder.job.is_held_back and not builder.ended_allocations:
+        return join_backlog(builder)
+    placed = _schedule(builder, pool)
+    if placed.reserved and (primaries := _primaries_to_retry(builder)):
+        yielding = _pending(builder).with_status(planned_at=builder.now).adding(enqueue=primaries)
+        return yielding.holding("Primary", AWAITING_PRIMARY, *primaries, until=builder.now + AFTER_PRIMARY_SECONDS)
+    return placed
+
+
+def join_backlog(builder: DecisionBuilder) -> DecisionBuilder:
+    """Enter the backlog after waiting for something else, so that the next reconcile cannot overtake the jobs in it."""
+    return _pending(builder).holding("Turn", "is waiting for a node").requeue_at(builder.now)
+
+
+def may_return(builder: DecisionBuilder, allocation: Allocation) -> bool:
+    """Return True if the instance on a lost node may still be running, and could be kept if the node comes back.
+
+    This is False with `onDisconnect: stop`, because the instance has stopped by now. It is also False if an operator
+    has abandoned the node, if its machine is being terminated, or if the rest of its gang has to stop anyway.
+
+    A cloud instance is terminated only once its jobs have left, and may occupy the slot under `maxNodes` that its
+    replacement needs. So the job stops waiting for it when its termination is due.
+    """
+    node, spec = builder.view.node(allocation.node), builder.job.spec
+    return (
+        spec.on_disconnect == "replace"
+        and spec.gang_size is None
+        and not node.abandoned
+        and node.terminating_since is None
+        and (node.awaited_until is None or builder.now < node.awaited_until)
+    )
+
+
+def move_or_wait(
+    builder: DecisionBuilder, without_allocation: DecisionBuilder, allocation: Allocation
+) -> DecisionBuilder:
+    """Replace the instance on a lost node if another node fits. Otherwise keep it, since the node may come back.
+
+    `without_allocation` is the state that the builder would be in if that instance were abandoned.
+    """
+    unplaced = reconcile_unplaced(without_allocation)
+    if not unplaced.needs_capacity:
+        return unplaced
+    newly_pending, pending = builder.status.phase != "pending", unplaced.status
+    waiting = builder.transition(to_pending).with_status(
+        conditions=pending.conditions,
+        blocker=pending.blocker,
+        plans=pending.plans,
+        planned_at=pending.planned_at,
+        waiting_since=pending.waiting_since,
+        queue=pending.queue,
+        node=pending.node,
+        wait=pending.wait,
+        instance_id=allocation.instance,
+        observed_generation=pending.observed_generation,
+    )
+    events = tuple(event for event in unplaced.events if newly_pending or event.type == "PlacementFailed")
+    unplaced = unplaced.requeue_at(builder.view.node(allocation.node).awaited_until)
+    return changed(unplaced, status=waiting.status, ledger_changes=builder.ledger_changes, events=events)
+
+
+def _wait_for_bundle(builder: DecisionBuilder) -> DecisionBuilder | None:
+    """Wait until the bundle sets `placingStopped`, or the essential job recovers."""
+    if (breaking := find_breaking_job(builder)) is None:
+        return None
+    message = f"will not be scheduled: the failure of {job_display_name(breaking.name)} broke {builder.job.belongs_to}"
+    return _pending(builder).holding("BundleBroken", message, breaking.ref)
+
+
+def _wait_for_older_instance(builder: DecisionBuilder) -> DecisionBuilder | None:
+    older = blocking_instances(builder)
+    return wait_for_stop(builder, older) if older else None
+
+
+def _wait_for_pool(builder: DecisionBuilder) -> DecisionBuilder | None:
+    view, pool = builder.view, Ref("pool", builder.job.spec.pool)
+    if view.pool is None:
+        problem = missing_pool(pool.name, "bundle")
+        return _pending(builder).waiting("Pool", pool).report(_no_fit(problem), unschedulable=("NoPool", problem))
+    if not view.agents_expected:
+        return None
+    waiting = _pending(builder).with_status(queue=builder.job.status.queue)  # a nomination survives the restart
+    message = "is waiting for agents to connect after a server start"
+    return waiting.holding("Agents", message, pool, until=view.server_started_at + RECONNECT_SECONDS)
+
+
+def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> DecisionBuilder | None:
+    if not any(allocation.must_vacate(builder.now) for allocation in builder.ended_allocations):
+        return None
+    message = "is waiting for a node: it left its reservation, and jobs that were already waiting go first"
+    return _pending(builder).holding("Turn", message, until=builder.now + AFTER_RESERVATION_SECONDS)
+
+
+def _wait_for_primary(builder: DecisionBuilder) -> DecisionBuilder | None:
+    """A backup that has to be placed away from its primary waits for the primary's first placement attempt."""
+    untried = [primary.ref for primary in _primaries_to_avoid(builder) if primary.untried]
+    if not untried or builder.status.plans:
+        return None
+    return _pending(builder).holding("Primary", AWAITING_PRIMARY, untried[0])
+
+
+def _wait_for_volume(builder: DecisionBuilder) -> DecisionBuilder | None:
+    if (wait := volumes.find_placement_wait(builder)) is None:
+        return None
+    return volumes.hold(_pending(builder), wait)
+
+
+def _primaries_to_retry(builder: DecisionBuilder) -> tuple[Ref, ...]:
+    """Return the pending primaries that should retry placement before this backup takes the capacity that it found.
+
+    A backup yields once, and only capacity that is new since its last attempt. If it were placed first, the primary
+    could be scheduled next to it, because placement keeps a backup away from its primary but not the reverse.
+    """
+    before = builder.job.status.wait
+    if not builder.status.plans or (before is not None and before.reason == "Primary"):
+        return ()
+    return tuple(job.ref for job in _primaries_to_avoid(builder) if job.is_pending and not job.untried)
+
+
+def _primaries_to_avoid(builder: DecisionBuilder) -> list[Sibling]:
+    """Return the primary jobs that this backup must be placed away from. Empty for a primary, or once it has run."""
+    spec = builder.job.spec
+    if spec.role != "backup" or builder.status.ever_ran:
+        return []
+    if "forbid" not in (spec.forbid.same_node, spec.forbid.same_az, spec.forbid.same_cloud):
+        return []
+    return [sibling for sibling in builder.view.siblings if sibling.job.spec.role == "primary"]
+
+
+def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
+    """Schedule the job, treating the capacity that this decision releases as free."""
+    if builder.facts.conflicts:
+        return report_conflicts(builder)
+    builder = launches.charge(_without_lost_data(builder))
+    view, status = builder.view, builder.status
+    provisioner = view.provisioner(pool).for_job(builder.job, status, builder.now)
+    departure = plan_departure(builder, provisioner.policy)
+    left_behind = dict.fromkeys((*departure.allocation_ids, *shared_node.stale_allocations(builder)))
+    without = [*(allocation.id for allocation in builder.ended_allocations), *left_behind]
+    excluded = {**builder.facts.excluded, **departure.nodes}
+    with view.fleet.without(without) as fleet:
+        candidate = scheduling.Candidate(builder, _preferred_node(builder))
+        attempt = scheduling.attempt([candidate], provisioner, fleet, without, excluded)
+        if (
+            isinstance(attempt.result, NoFit)
+            and status.resuming
+            and status.next_node
+            and not attempt.result.request.pin
+        ):
+            candidate = candidate._replace(overrides={"pin": status.next_node, "resumes": True})
+            in_place = scheduling.attempt([candidate], provisioner, fleet, without, excluded)
+            attempt = in_place if isinstance(in_place.result, Granted) else attempt
+        result, _, payload, verdict = attempt
+        if verdict is not None:
+            return report_verdict(builder, verdict)
+        if isinstance(result, NoFit):
+            return report_failure(builder, payload, _diagnose(builder, result, fleet, provisioner))
+    return _placed(builder, result, payload)
+
+
+def _diagnose(builder: DecisionBuilder, no_fit: NoFit, fleet: FleetView, provisioner: Provisioner) -> Failure:
+    request, outcome, policy, pool = no_fit.request, no_fit.plan.outcome, provisioner.policy, provisioner.pool
+    assert isinstance(outcome, Unschedulable)
+    unlimited = builder.view.provisioner(pool).policy
+    limit = hourly_limit(builder.job, builder.status, pool, builder.now)
+    if limit and isinstance(place(request, fleet, unlimited).outcome, Provision):
+        return Failure(outcome.code, "ProvisionedTooOften", limit)
+    has_nodes, is_pinned = bool(no_fit.plan.nodes), fleet.node(request.pin or "") is not None
+    rejection = (no_fit.pin_rejection or "cannot fit it") if is_pinned else ""
+    reason = messages.with_never_fits(no_fit.reason) if has_nodes and _never_fits(builder, pool) else no_fit.reason
+    return Failure(
+        outcome.code,
+        "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
+        _describe_pin(builder, request, rejection) or no_fit.describe(fleet, policy, reason),
+        _needs_program(builder, request, fleet, unlimited),
+        rejection,
+        outcome.code == NO_CAPACITY and not (has_nodes or any(tier.elastic for tier in policy.tiers)),
+    )
+
+
+def _never_fits(builder: DecisionBuilder, pool: Pool) -> bool:
+    """Return True if an unschedulable job would not fit in an empty pool. A queue would otherwise have accepted it."""
+    view = builder.view
+    return (
+        view.turn is not None and pool.spec.elastic_tier is None and not (view.unconnected or builder.status.refusals)
+    )
+
+
+def report_conflicts(builder: DecisionBuilder) -> DecisionBuilder:
+    """Report that other jobs kept taking the capacity during this reconcile, and retry immediately."""
+    problem = after_lost_races(builder.facts.conflicts, list(builder.facts.excluded.values())[-1])
+    return _pending(builder).report(_no_fit(problem), unschedulable=("NoFit", problem), next_reconcile=builder.now)
+
+
+def report_verdict(builder: DecisionBuilder, verdict: QueueStatus | TooLarge) -> DecisionBuilder:
+    """Report that the pool's `queue` holds the job back. The backlog enqueues a queued job when its turn comes."""
+    if isinstance(verdict, TooLarge):
+        payload = {"outcome": "unschedulable", "sentence": verdict.message}
+        return report_failure(builder, payload, Failure(OVER_LIMIT, "ProjectLimit", verdict.message))
+    waiting = _pending(builder).adding(enqueue=_jobs_to_enqueue(builder, only_untried=True))
+    if _was_refused(builder):
+        waiting = waiting.with_status(**NO_EXCLUSION)
+    return queueing.report(waiting.waiting("Capacity", until=_next_plan_at(builder)), verdict)
+
+
+def _was_refused(builder: DecisionBuilder) -> bool:
+    return builder.status.excluded_cause == "refused" and builder.status.excluded_node is not None
+
+
+def _preferred_node(builder: DecisionBuilder) -> str | None:
+    """Return the node to try first, or None.
+
+    This is the node that was launched for the job and has just reported its GPUs or, failing that, the node that has
+    already pulled the job's image.
+    """
+    booted = (
+        allocation.node
+        for allocation in builder.ended_allocations
+        if launches.has_reported_devices(builder, allocation)
+    )
+    return next(booted, builder.status.next_node)
+
+
+def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
+    """Wait for an operator to allow empty volumes, after the node that held the job's data was deleted.
+
+    If the node was abandoned instead, a job that shares its replica's data waits for the bundle to unbind the replica.
+    """
+    spec = builder.job.spec
+    node = spec.data_node or builder.status.data_node
+    if node is not None and node not in builder.view.nodes:
+        target = builder.job.belongs_to if spec.data_node else builder.job.ref
+        remedy = f"run {quoted('restart', Name(target))} to start it without that data"
+        message = f"its data was on {node}, which no longer exists; {remedy}"
+        return _pending(builder).holding("DataLost", message, Ref("node", node), stalled=("DataLost", message))
+    if spec.data_node is None or not builder.view.node(spec.data_node).abandoned:
+        return None
+    message = f"is waiting for its replica to leave {node}, which was abandoned, and will then start without that data"
+    return _pending(builder).holding("DataLost", message, Ref("node", spec.data_node))
+
+
+GATES: tuple[Callable[[DecisionBuilder], DecisionBuilder | None], ...] = (
+    decide_if_idle,
+    _wait_for_bundle,
+    _wait_for_older_instance,
+    _wait_for_pool,
+    _let_waiting_jobs_go_first,
+    _wait_for_primary,
+    _wait_for_volume,
+    _wait_for_data,
+    reservation_wait.wait_for_reservation,
+)
+"""What may keep a job from being scheduled, in order. Each returns None if it does not apply."""
+
+
+def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:
+    """Unpin the job from the node that holds its volumes if an operator has abandoned that node."""
+    node = builder.status.data_node
+    if node is None or not builder.view.node(node).abandoned:
+        return builder
+    event = Event("JobUpdated", starting_over(node), "Warning")
+    return builder.with_status(data_node=None).adding(events=(event,))
+
+
+def _describe_pin(builder: DecisionBuilder, request: Request, rejection: str) -> str:
+    if request.pin is None:
+        return ""
+    holds_data = rejection and request.pin in (builder.status.data_node, builder.job.spec.data_node)
+    holds = f"holds {_describe_data(builder.job)} but " if holds_data else ""
+    return f"it is pinned to {request.pin}, which {holds}{rejection or 'does not exist'}"
+
+
+def _describe_data(job: Job) -> str:
+    container = job.spec.container
+    if container is None or not job.spec.keeps_data:
+        return "its replica's data"
+    names = [f'"{name}"' for name in container.data_sources]
+    return f"its {'volume' if len(names) == 1 else 'volumes'} {', '.join(names)}"
+
+
+def _is_too_expensive(request: Request, fleet: FleetView, policy: PoolPolicy) -> bool:
+    """Return True if the pool's spending limit is the only thing that prevents a launch."""
+    budgets = policy.budgets if policy.provisioning else ()
+    return bool(budgets) and not isinstance(
+        place(request, fleet, policy.with_budget(budgets[-1])).outcome, Unschedulable
+    )
+
+
+def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView, policy: PoolPolicy) -> bool:
+    """Return True if the job fits only on nodes that lack its program, so that waiting will not help."""
+    refused = {refusal.node for refusal in known_refusals(builder.status, builder.now)}
+    if not refused or builder.view.unconnected:
+        return False
+    excluded = {node: why for node, why in request.excluded.items() if node not in refused}
+    result = plan(changed(request, excluded=excluded), fleet, policy)
+    fits = not isinstance(result.outcome, Unschedulable)
+    return fits and not any(rejection.filter in TRANSIENT_FILTERS for rejection in result.rejections)
+
+
+def _placed(builder: DecisionBuilder, granted: Granted, payload: Mapping[str, object]) -> DecisionBuilder:
+    """Allocate the capacity and issue the start command in one decision."""
+    placement, request, builder = granted.placed, granted.request, launches.record(builder, granted.assignments[0])
+    builder = skip_restored_ids(builder)
+    job, status = builder.job, builder.status
+    instance = instances.InstanceId(job.uid, status.run_generation, status.attempt)
+    allocation, event = allocation_for(builder, placement, str(instance)), placement_event(placement, payload)
+    placed = with_placement(builder.releasing_allocations(), allocation, placement.tier, reservation_of(placement))
+    placed = placed.adding(
+        ledger_changes=(Reserve(allocation, request.labels, request.resumes),),
+        events=(event,),
+        enqueue=_jobs_to_enqueue(builder),
+    )
+    return running.issue_start(placed, allocation, status, cite=event)
+
+
+def report_failure(builder: DecisionBuilder, payload: Mapping[str, object], failure: Failure) -> DecisionBuilder:
+    """Report that the job is unschedulable, and schedule a retry.
+
+    A node that rejected the job's start is excluded from only one attempt, since it may be the only node that fits.
+    """
+    code, reason, problem, stuck, rejection, needs_node = failure
+    if stuck and _lacks_paths_everywhere(builder):
+        recovery = fail_for_paths(builder.job, _pending(builder).status, builder.now)
+        failed = changed(builder.releasing_allocations(), status=recovery.status).adding(events=recovery.events)
+        return decide_if_idle(failed) or failed
+    avoided_once = _was_refused(builder)
+    recorded = builder.status.planned_at == builder.now
+    waiting = _pending(builder).with_status(
+        plans=builder.status.plans + (not recorded),
+        planned_at=builder.now,
+        next_start_at=None,
+        **(NO_EXCLUSION if avoided_once else {}),
+    )
+    event = None
+    if not recorded:
+        code = NO_PROGRAM if stuck else code
+        event = Event("PlacementFailed", PLACEMENT_FAILURES[code], "Warning", {**payload, "code": code})
+        waiting = waiting.adding(events=(event,), enqueue=_jobs_to_enqueue(builder, only_untried=True))
+    refusals = known_refusals(builder.status, builder.now)
+    start_problem = messages.missing_program(builder.job, refusals) if stuck else ""
+    cause = messages.cause_of(refusals)
+    if stuck:
+        waiting = waiting.blocked_by(cause, messages.describe_refusals(refusals))
+    elif rejection:
+        waiting = waiting.blocked_by("NoFit", rejection)
+    elif needs_node:
+        waiting = waiting.blocked_by("NoNodes", problem)
+    return waiting.waiting("Capacity", until=_next_plan_at(builder)).report(
+        condition("Ready", False, cause, f"cannot start: {start_problem}") if stuck else _no_fit(problem),
+        unschedulable=(reason, problem),
+        stalled=(cause, start_problem) if stuck else None,
+        needs_capacity=True,
+        cite=event,
+    )
+
+
+def _lacks_paths_everywhere(builder: DecisionBuilder) -> bool:
+    """Return True if a node lacks the job's `requiredPaths`, and no node is being avoided only for now."""
+    refusals = known_refusals(builder.status, builder.now)
+    avoided = {builder.status.excluded_node, *builder.facts.excluded} - {None, *(each.node for each in refusals)}
+    return any(refusal.path for refusal in refusals) and not avoided
+
+
+def _next_plan_at(builder: DecisionBuilder) -> float | None:
+    """Return when a node that rejected the start, or a skipped tier, may be tried again.
+
+    A large backlog already retries often enough.
+    """
+    if _was_refused(builder):
+        return builder.now + RESTART_BACKOFF_SECONDS[0]
+    backoffs = builder.view.supply.launch_backoffs if builder.view.waiting_jobs <= LARGE_BACKLOG else ()
+    return earliest(entry.until for entry in backoffs if entry.code == SKIPPED)
+
+
+def _jobs_to_enqueue(builder: DecisionBuilder, *, only_untried: bool = False) -> tuple[Ref, ...]:
+    """Return the pending jobs that are waiting for this job to be placed.
+
+    These are its co-located jobs and, for a primary, the backups. `only_untried` excludes jobs that have already had a
+    placement attempt, since this job's failure cannot help them.
+    """
+    spec = builder.job.spec
+    return tuple(
+        other.ref
+        for other in builder.view.siblings
+        if spec.is_colocated_with(other.job.spec) or (spec.role, other.job.spec.role) == ("primary", "backup")
+        if other.is_pending and (other.untried or not only_untried)
+    )
+
+
+def _pending(builder: DecisionBuilder) -> DecisionBuilder:
+    since = builder.status.waiting_since
+    return (
+        builder.releasing_allocations()
+        .without_instance()
+        .transition(to_pending)
+        .with_status(waiting_since=builder.now if since is None else since)
+    )
+
+
+def _no_fit(problem: str) -> Condition:
+    return condition("Ready", False, "NoFit", f"is waiting for a node: {problem}")

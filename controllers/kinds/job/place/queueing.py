@@ -1,0 +1,241 @@
+"""Applies the pool's `queue` to a job that needs a node, and reports the job as queued."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cache, partial
+from typing import NamedTuple
+
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.messages import describe_refusals
+from rmctl.controllers.kinds.job.core.restart_policy import known_refusals
+from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.controllers.scheduling.preemption import nominate_bypassing, plan_preemption
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.queue_messages import (
+    describe_held,
+    describe_limit,
+    describe_queued,
+    describe_victims,
+    victims_of,
+)
+from rmctl.controllers.scheduling.schedule import Granted, NoFit
+from rmctl.controllers.scheduling.turn import TooLarge
+from rmctl.placement import Claim, FleetView, Request
+from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
+from rmctl.resources.kinds.pool_queue import Nomination, QueueStatus
+from rmctl.resources.names import Ref
+from rmctl.resources.reasons import QUEUED, nature_of
+from rmctl.resources.records.event import Event
+
+MAX_PREEMPTING_SLOTS = 16
+"""For how many further slots an array preempts at a time."""
+
+
+class Confinement(NamedTuple):
+    """What a job may use. `resource` is set for a preemptible job that is beyond that limit of its project."""
+
+    provisioner: Provisioner
+    excluded: dict[str, str]
+    resource: str | None = None
+
+
+def confine(
+    builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, provisioner: Provisioner
+) -> Confinement:
+    """Keep a preemptible job that is beyond its project's limit from launching instances and taking spares.
+
+    Keep any other job off the nodes on which it would cost more than the limit allows.
+    """
+    turn = builder.view.turn
+    if turn is None:
+        return Confinement(provisioner, {})
+    if not turn.contender.is_exempt:
+        return Confinement(provisioner, turn.charges(fleet).exclusions(requests))
+    with fleet.without(allocation.id for allocation in builder.view.allocations):
+        resource = turn.beyond_limit(requests, fleet)
+    spares = [node.name for node in fleet.pool(provisioner.pool.name) if node.unconsumed_spare] if resource else []
+    if resource is None or not (spares or provisioner.pool.spec.elastic_tier):
+        return Confinement(provisioner, {})
+    reason = f"the job is preemptible, and beyond the {resource} limit of project {turn.project}"
+    return Confinement(provisioner.without_launches(reason), dict.fromkeys(spares, reason), resource)
+
+
+def held_claims(builder: DecisionBuilder) -> list[Claim]:
+    """Return the claims of the nominations that the job must respect.
+
+    A job that is restarting bypasses them, and so does a job whose co-located group has already started. A preemptible
+    job never does, or it would take back the capacity that it was preempted for. Nor does a later attempt that has to
+    queue, or two co-located jobs could take turns keeping each other on their node.
+    """
+    turn = builder.view.turn
+    if turn is None or not turn.ahead:
+        return []
+    if builder.job.spec.preemptible or builder.status.preemption is not None:
+        return turn.held_claims()
+    if builder.queues_every_attempt and (builder.status.last_exit is not None or builder.status.attempt > 1):
+        return turn.held_claims()
+    is_restarting = bool(builder.ended_allocations) and builder.job.status.waiting_since is None
+    is_following = any(builder.view.fleet.nodes_of(sibling.job.owner) for sibling in builder.colocated)
+    return [] if is_restarting or is_following else turn.held_claims()
+
+
+def check(
+    builder: DecisionBuilder,
+    requests: Sequence[Request],
+    fleet: FleetView,
+    provisioner: Provisioner,
+    result: Granted | NoFit,
+) -> QueueStatus | TooLarge | None:
+    """Return None if the placer's result stands, and otherwise why the job waits."""
+    turn = builder.view.turn
+    if turn is None:
+        return None
+    charges, placed = turn.charges(fleet), result.placed
+    charge = charges.of_placement(result.assignments) if isinstance(result, Granted) else None
+    replaced = charges.of_claims(map(claim_of, builder.ended_allocations))
+    inside = None if placed is None else placed.reservation
+    if (start := builder.job.spec.start_date_time) is not None and start > builder.now:
+        # Leave out the wait for the start time. It shrinks continuously, and the nomination would never settle.
+        requests = [replace(request, start=start) for request in requests]
+    policy, preempt = provisioner.policy, partial(plan_preemption, requests, fleet, provisioner, turn)
+    return turn.check(
+        requests,
+        fleet,
+        policy,
+        fits=placed is not None,
+        inside=inside,
+        charge=charge,
+        replaced=replaced,
+        preempt=preempt,
+    )
+
+
+def preempt_for_slots(
+    builder: DecisionBuilder, request: Request, wanted: int, fleet: FleetView, provisioner: Provisioner
+) -> DecisionBuilder:
+    """Nominate a running array for as many further slots as it can get by preemption. `fleet` has `held_claims`."""
+    turn = builder.view.turn
+    if turn is None or not turn.preemptible or _has_outgrown_its_terms(builder):
+        return builder
+    charges = turn.charges(fleet)
+
+    @cache
+    def nominate(slots: int) -> Nomination | None:
+        requests = [replace(request, owner=f"{request.owner}{number}") for number in range(slots)]
+        demand, preempt = charges.expected(requests), partial(plan_preemption, requests, fleet, provisioner, turn)
+        if charges.is_whole and charges.exceeds(request, demand):
+            return None
+        return turn.nominate(requests, demand, fleet, preempt)
+
+    if nominate(1) is None:
+        return builder
+    slots = min(wanted, MAX_PREEMPTING_SLOTS)
+    if nominate(slots) is None:
+        slots = bisect_left(range(1, slots), True, key=lambda count: nominate(count) is None)
+    return _with_queue(builder, QueueStatus(nomination=nominate(slots)))
+
+
+def _has_outgrown_its_terms(builder: DecisionBuilder) -> bool:
+    """Return True if the job is still preemptible at an earlier priority, so that its victims would preempt it."""
+    terms = builder.status.preemption
+    return terms is not None and terms.exempt and builder.job.spec.priority > PREEMPTIBLE_PRIORITY
+
+
+def find_victims(
+    builder: DecisionBuilder, request: Request, fleet: FleetView, provisioner: Provisioner
+) -> Nomination | None:
+    """Return how a running job's next instance, which fits nowhere, could get a node by preemption.
+
+    `fleet` must exclude the running instance.
+    """
+    if _has_outgrown_its_terms(builder) or limit_problem(builder, request, fleet, None):
+        return None
+    if builder.queues_every_attempt and builder.active_move is None:
+        return None  # it would give up the victims' capacity together with its own
+    return nominate_bypassing([request], fleet, provisioner, builder.view.turn)
+
+
+def preempt_for_next_instance(builder: DecisionBuilder, nomination: Nomination) -> tuple[DecisionBuilder, str]:
+    """Preempt the victims while the job keeps running. Also return a description of the wait."""
+    status = QueueStatus(nomination=nomination)
+    waiting = builder.waiting("Capacity", Ref("pool", builder.job.spec.pool))
+    description = describe_held(nomination) + describe_victims(status)
+    return _with_queue(waiting, status, "needs capacity for its next instance"), description
+
+
+def keep_nomination(builder: DecisionBuilder) -> DecisionBuilder:
+    """Hold the capacity that an update has freed until the new instance claims it, or the victims would return."""
+    before, status = builder.job.status, builder.status
+    if status.queue is not None or before.phase not in ("running", "stopping") or not victims_of(before.queue):
+        return builder
+    is_stopping = status.phase == "stopping" and builder.job.spec.active and not (status.verdict or status.ended)
+    is_close = status.deferred is not None and nature_of("job", status.deferred.reason) == "changing"
+    if builder.active_move is not None or builder.job.deleting or not (is_stopping or is_close):
+        return builder
+    return builder.with_status(queue=before.queue)
+
+
+def if_preempting(status: QueueStatus | None) -> QueueStatus | None:
+    """Return what remains of the queue status of an array that has slots."""
+    return status if victims_of(status) else None
+
+
+def limit_problem(builder: DecisionBuilder, request: Request, fleet: FleetView, result: Granted | NoFit | None) -> str:
+    """Return why a running job's next instance would exceed a limit of its project, or an empty string.
+
+    `fleet` must exclude the running instance.
+    """
+    turn, allocation = builder.view.turn, builder.wanted_allocation
+    if turn is None or allocation is None:
+        return ""
+    charges, inside = turn.charges(fleet), result.placed.reservation if isinstance(result, Granted) else None
+    charge = charges.of_placement(result.assignments) if isinstance(result, Granted) else charges.expected([request])
+    replaced = charges.of_claims([claim_of(allocation)])
+    resource = turn.exceeded_limit(request, charge, fleet, inside=inside, replaced=replaced)
+    return "" if resource is None else describe_limit(turn.project, resource, turn.limits[resource])
+
+
+def is_slot_over_limit(builder: DecisionBuilder, granted: Granted, fleet: FleetView) -> bool:
+    """Return True if a further slot of a personal project's array costs too much where it was placed."""
+    turn = builder.view.turn
+    if turn is None or not turn.contender.is_charged_whole:
+        return False
+    charges = turn.charges(fleet)
+    return charges.exceeds(granted.request, charges.of_placement(granted.assignments))
+
+
+def report(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:
+    """Report that the pending job is queued. A retry that finds nothing new writes nothing."""
+    turn = builder.view.turn
+    assert turn is not None
+    if builder.job.status.queue is None or builder.status.planned_at is None:
+        event = Event("JobUpdated", f"is queued in pool {builder.job.spec.pool}")
+        builder = builder.with_status(plans=builder.status.plans + 1, planned_at=builder.now).adding(events=(event,))
+    ready = _ready_in_queue(builder, status, describe_queued(status, turn.project, turn.limits))
+    return _with_queue(builder, status).with_status(next_start_at=None).report(ready, needs_capacity=True)
+
+
+def _ready_in_queue(builder: DecisionBuilder, status: QueueStatus, wait: str) -> Condition:
+    """A job that nodes have rejected keeps its place, but is a problem unless another node is known to become free."""
+    refusals = describe_refusals(known_refusals(builder.status, builder.now))
+    if not refusals:
+        return condition("Ready", False, QUEUED, f"is queued: {wait}")
+    has_expected_start = status.nomination is not None and status.nomination.start is not None
+    if has_expected_start or status.limit is not None or victims_of(status):
+        return condition("Ready", False, QUEUED, f"is queued: {wait}; rejected: {refusals}")
+    return condition("Ready", False, "NoFit", f"is waiting for a node: {refusals}; it is queued for the others: {wait}")
+
+
+def _with_queue(builder: DecisionBuilder, status: QueueStatus, state: str = "is queued") -> DecisionBuilder:
+    """Store the queue status, and enqueue its victims. New victims get an event."""
+    turn, builder = builder.view.turn, builder.with_status(queue=status)
+    if turn is None or not (victims := victims_of(status)):
+        return builder
+    claims = filter(None, map(builder.view.fleet.claim, victims))
+    is_new = not victims.keys() <= turn.contender.victims.keys()
+    events = [Event("JobUpdated", state + describe_victims(status))] if is_new else []
+    return builder.adding(enqueue=(turn.preemptible[claim.owner].ref for claim in claims), events=events)

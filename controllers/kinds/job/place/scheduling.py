@@ -1,0 +1,147 @@
+"""Schedules a job's next instance, and records what is needed to replay the decision."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from rmctl.controllers.kinds.job.core.conversions import RECORDED_FIELDS, placement_request
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.place import launches, queueing
+from rmctl.controllers.scheduling import current_catalogs
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, schedule
+from rmctl.controllers.scheduling.turn import TooLarge
+from rmctl.placement import Claim, FleetView, Request
+from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, random_candidates, summary
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.pool_queue import QueueStatus
+from rmctl.resources.model import updated
+from rmctl.resources.names import Ref
+from rmctl.resources.values import changed
+from rmctl.resources.version import VERSION
+
+FOR_PLANNED_MOVES = "it was launched for the jobs of another node"
+
+
+class Candidate(NamedTuple):
+    """A job, or a member of its gang. `overrides` holds fields of its request, and must be JSON."""
+
+    builder: DecisionBuilder
+    prefer: str | None = None
+    overrides: Document = {}  # noqa: RUF012 - never modified
+
+
+class Attempt(NamedTuple):
+    result: Granted | NoFit
+    requests: Sequence[Request]
+    payload: Document
+    """The payload of the decision's event."""
+    verdict: QueueStatus | TooLarge | None = None
+    """Why the queue holds the job back, or None if `result` stands."""
+
+
+def attempt(
+    candidates: Sequence[Candidate],
+    provisioner: Provisioner,
+    fleet: FleetView,
+    without: Sequence[str],
+    excluded: Mapping[str, str],
+    *,
+    is_move: bool = False,
+) -> Attempt:
+    """Schedule the candidates on `fleet`, which lacks the allocations in `without`. A move bypasses the queue."""
+    builder, policy, unconfined = candidates[0].builder, provisioner.policy, provisioner
+    asks = [_ask(candidate, fleet, excluded, is_move=is_move) for candidate in candidates]
+    provisioner, avoided, beyond_limit = queueing.confine(builder, [ask.request for ask in asks], fleet, provisioner)
+    if avoided:
+        excluded = {**avoided, **excluded}
+        asks = [_ask(candidate, fleet, excluded, is_move=is_move) for candidate in candidates]
+    held = [] if is_move else queueing.held_claims(builder)
+    seed = seed_of(builder.job.ref, builder.status.attempt)
+    with fleet.with_claims(held):
+        result = schedule(asks, fleet, provisioner, seed=seed, ranked=MAX_RANKED_IN_SUMMARY)
+    if isinstance(result, Granted) and (replacement := _find_taken_replacement(provisioner.pool, result)):
+        sparing = {**excluded, replacement: FOR_PLANNED_MOVES}
+        other_asks = [_ask(candidate, fleet, sparing, is_move=is_move) for candidate in candidates]
+        with fleet.with_claims(held):
+            other = schedule(other_asks, fleet, provisioner, seed=seed, ranked=MAX_RANKED_IN_SUMMARY)
+        if isinstance(other, Granted) and _is_no_worse(other, result):
+            asks, excluded, result = other_asks, sparing, other
+    requests = [ask.request for ask in asks]
+    verdict = None if is_move else queueing.check(builder, requests, fleet, unconfined, result)
+    if beyond_limit and isinstance(verdict, QueueStatus):
+        verdict = updated(verdict, beyond_limit=beyond_limit)
+    if verdict is None and held and isinstance(result, NoFit):
+        unheld = schedule(asks, fleet, provisioner, seed=seed, ranked=MAX_RANKED_IN_SUMMARY)
+        if isinstance(unheld, NoFit):  # it never fits, so do not blame capacity that is held for others
+            result, held = unheld, []
+    first, *members = map(_member_inputs, candidates, asks)
+    replay = _fleet_inputs(builder, provisioner, held, seed) | first
+    replay |= {"without": list(without), "excluded": dict(excluded)}
+    payload = summary(result.plan, policy.ranking)
+    payload["drawn"] = list(random_candidates(result.plan, policy.ranking))
+    if members:
+        replay["members"] = {
+            other.builder.job.name: inputs for other, inputs in zip(candidates[1:], members, strict=True)
+        }
+    return Attempt(result, requests, {**payload, "replay": replay}, verdict)
+
+
+def seed_of(job: Ref, attempt: int) -> int:
+    """Return the seed that picks among a ranking's `topN` nodes. A plan can predict it, unlike a random one."""
+    return zlib.crc32(f"{job.project}/{job.name} {attempt}".encode())
+
+
+def _ask(candidate: Candidate, fleet: FleetView, excluded: Mapping[str, str], *, is_move: bool) -> Ask:
+    builder, status = candidate.builder, candidate.builder.status
+    request = placement_request(builder.job, status, builder.view, fleet, excluded, now=builder.now)
+    identity = launches.identity(builder, status.next_attempt if is_move else status.attempt)
+    return Ask(changed(request, **candidate.overrides) if candidate.overrides else request, identity, candidate.prefer)
+
+
+def _find_taken_replacement(pool: Pool, granted: Granted) -> str | None:
+    """Return the instance that the planner has launched for its action if the placement would use it."""
+    action = pool.status.improvement.current if pool.status.improvement else None
+    if action is None or action.launch is None:
+        return None
+    unpinned = (each.placed.node for each in granted.assignments if each.request.pin is None)
+    return action.launch.node if action.launch.node in unpinned else None
+
+
+def _is_no_worse(other: Granted, granted: Granted) -> bool:
+    """A job does not launch an instance, or break a rule, for the planner's sake."""
+    return all(
+        (new.machine is None or old.machine is not None) and len(new.placed.violated) <= len(old.placed.violated)
+        for new, old in zip(other.assignments, granted.assignments, strict=True)
+    )
+
+
+def _member_inputs(candidate: Candidate, ask: Ask) -> Document:
+    """Return what `controllers/planning/replay.py` needs, besides the logs, to rebuild the ask."""
+    status = candidate.builder.status
+    recorded = status.model_dump(
+        mode="json", include=RECORDED_FIELDS, exclude=None if status.resuming else {"resuming"}
+    )
+    optional = {"pin": ask.request.pin, "prefer": ask.prefer, "overrides": candidate.overrides}
+    return {"status": {name: value for name, value in recorded.items() if value != []}, **_nonempty(optional)}
+
+
+def _fleet_inputs(builder: DecisionBuilder, provisioner: Provisioner, held: Sequence[Claim], seed: int) -> Document:
+    view = builder.view
+    optional = {
+        "scheduling": view.scheduling.to_document(),
+        "unheard": len(view.unconnected),
+        "soldOut": [entry.__dict__ for entry in view.supply.launch_backoffs],
+        "spent": view.supply.spent,
+        "closedTiers": provisioner.closed,
+        "ahead": [{**claim._asdict(), "amounts": [*claim.amounts, *claim.amounts.counted]} for claim in held],
+    }
+    required = {"version": VERSION, "seed": seed, "now": builder.now, **builder.facts.seen}
+    return {**required, **_nonempty(optional), **current_catalogs.replay_inputs(view.supply.catalogs)}
+
+
+def _nonempty(fields: Document) -> Document:
+    return {name: value for name, value in fields.items() if value}

@@ -1,0 +1,1 @@
+"""The causes for which a job gives up or reloads its instance."""

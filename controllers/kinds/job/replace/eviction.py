@@ -1,0 +1,79 @@
+"""Moves a job off its node without a migration, after a drain, an ended reservation or a failed boot."""
+
+from __future__ import annotations
+
+from rmctl.controllers.kinds.job.core import exits
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder, is_draining_node
+from rmctl.controllers.kinds.job.core.instances import NotStarted, StartSent, StartUnknown
+from rmctl.controllers.kinds.job.core.life import ENDED
+from rmctl.controllers.kinds.job.gate import gate
+from rmctl.controllers.kinds.job.stop.stopping import KILL_GRACE_SECONDS
+from rmctl.controllers.workloads.disruption import Request
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.event import Event
+
+
+def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
+    """Replace the desired instance with a new attempt once its reservation has ended."""
+    allocation = live_allocation(builder)
+    if allocation is None or not allocation.must_vacate(builder.now):
+        return builder
+    reservation = builder.status.reservation
+    end = "has ended" if reservation is None or reservation.until == allocation.ends_at else "was preempted"
+    reason = f"its reservation {end}, so it is leaving {allocation.node}"
+    preempted = exits.unreported(builder, allocation.node, "preempted", reason)
+    return gate.end_instance(builder, Request("eviction"), successor=preempted).builder
+
+
+def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:
+    """Reschedule the job, without counting a restart, if the machine it is waiting for will not be ready in time."""
+    allocation = live_allocation(builder)
+    problem = "" if allocation is None else builder.view.node(allocation.node).failed_machine
+    if allocation is None or not problem or not isinstance(builder.wanted_state, NotStarted | StartSent | StartUnknown):
+        return builder
+    event = Event("JobUpdated", f"is leaving {allocation.node}: {problem}", "Warning")
+    return gate.end_instance(builder, Request("notRunning"), event=event).builder
+
+
+def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
+    """Move the job off a draining node without a migration.
+
+    A running job is evicted when a forced drain times out. Before that, a job leaves only if it is stopped or has not
+    started yet. Leaving does not count as a restart. A node service stays until its machine is terminated.
+    """
+    allocation = live_allocation(builder)
+    if allocation is None or allocation.service:
+        return builder
+    if allocation.node in builder.view.evicting:
+        evicted = exits.eviction(builder, allocation.node)
+        return gate.end_instance(builder, Request("eviction"), successor=evicted, deferred=None).builder
+    if not is_draining_node(builder, allocation.node):
+        return builder
+    if not builder.job.spec.active:
+        event = Event("JobUpdated", f"is stopped and is leaving {allocation.node}, which is draining")
+        return gate.end_instance(builder, Request("stoppedJob"), event=event).builder
+    is_booting = bool(builder.view.node(allocation.node).machine)  # start attempts cannot have reached it
+    if builder.wanted_life == "unsent" or (is_booting and isinstance(builder.wanted_state, StartSent)):
+        event = Event("JobUpdated", f"has not started and is leaving {allocation.node}, which is draining")
+        return gate.end_instance(builder, Request("notRunning"), event=event).builder
+    return builder
+
+
+def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
+    """Return the instances to kill because they have not stopped within the grace period after a forced drain."""
+    if not builder.view.evicting:
+        return frozenset()
+    overdue_nodes = {node for node, ended in builder.view.evicting.items() if builder.now >= ended + KILL_GRACE_SECONDS}
+    remaining = (
+        allocation
+        for allocation in builder.view.allocations
+        if allocation.node in overdue_nodes and not allocation.service
+    )
+    return frozenset(allocation.instance for allocation in remaining)
+
+
+def live_allocation(builder: DecisionBuilder) -> Allocation | None:
+    allocation = builder.wanted_allocation
+    if allocation is None or builder.job.deleting or builder.wanted_life in ENDED:
+        return None
+    return allocation

@@ -1,0 +1,465 @@
+"""Replaces a job's running instance when its spec changes.
+
+The old instance keeps running until the new one can start and `may_disrupt` allows it. A slow registry, a wrong tag, a
+missing program or secret, or an unschedulable request therefore causes no downtime.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from rmctl.controllers.kinds.job.core import exits, messages
+from rmctl.controllers.kinds.job.core.conversions import placement_request
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.effects import CHECK, HANDOVER, PULL, check_program, pull, pull_key_prefix
+from rmctl.controllers.kinds.job.core.instances import InstanceId, Running
+from rmctl.controllers.kinds.job.core.life import ENDED
+from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, with_new_run, without_failures
+from rmctl.controllers.kinds.job.core.transitions import to_pending
+from rmctl.controllers.kinds.job.gate import gate, permits
+from rmctl.controllers.kinds.job.gate.permits import Deferred
+from rmctl.controllers.kinds.job.moves import progress as moves
+from rmctl.controllers.kinds.job.moves import start as move_start
+from rmctl.controllers.kinds.job.place import queueing, sibling_claims
+from rmctl.controllers.kinds.job.place.scheduling import seed_of
+from rmctl.controllers.kinds.job.replace import cron
+from rmctl.controllers.kinds.job.start import after
+from rmctl.controllers.kinds.job.stop import stopping
+from rmctl.controllers.messages import refused_start
+from rmctl.controllers.scheduling.placement_requests import runner_of
+from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
+from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
+from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.placement import driver_label
+from rmctl.placement.explain.trace import describe_plan
+from rmctl.resources.commands import Name, quoted
+from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Job, JobSpec, Refusal
+from rmctl.resources.kinds.job_gang import GangProgress
+from rmctl.resources.kinds.migration import Strategy
+from rmctl.resources.kinds.pool_queue import Nomination
+from rmctl.resources.model import updated
+from rmctl.resources.names import Ref
+from rmctl.resources.reasons import JobReason, nature_of
+from rmctl.resources.records.effect import CANCELLED, NO_PROGRAM, NOT_CONNECTED, PULL_REFUSED, UNSUPPORTED, EffectRecord
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.images import short_reference
+from rmctl.resources.values import changed
+from rmctl.resources.version import is_older
+
+FIRST_VERSION_WITH_CHECK = "0.3.0"
+READY_REASON: dict[DeferralReason, JobReason] = {"Pulling": "Starting", "Moving": "Stopping"}
+REPLACEMENT_GOALS: dict[Strategy, str] = {
+    "stopThenStart": "be prepared",
+    "overlap": "be ready",
+    "handover": "take over",
+}
+OUTDATED_PART: dict[DisruptionCause, str] = {"reload": "files", "addresses": "addresses"}
+
+
+class Fit(NamedTuple):
+    """Where the new instance could run. With a `nomination`, that is only once its victims have stopped."""
+
+    node: str | None
+    problem: str = ""
+    nomination: Nomination | None = None
+
+
+def advance(builder: DecisionBuilder) -> DecisionBuilder:
+    """Begin a new run if the spec has changed in a way that restarts the job."""
+    job, spec = builder.job, builder.job.spec
+    if spec.history_generation > builder.status.history_generation:
+        builder = changed(builder, status=without_failures(job, builder.status))
+    if not builder.outdated or _is_stopped_midway(builder):
+        return builder
+    request, node = _request(builder), None
+    verdict = permits.check(builder, request)
+    if isinstance(verdict, Wait) and verdict.reason == "RunningToCompletion":
+        return permits.wait(builder, request.stored_as, verdict)
+    if (deferred := after.defer_update(builder, request.stored_as)) is not None:
+        return deferred
+    if builder.active_move is not None and builder.active_move.is_replacement:
+        return _await_replacement(builder, request.stored_as)
+    if _has_instance_to_keep(builder):
+        if (held := permits.defer_for_rollout(builder, request)) is not None:
+            return held
+        if (problem := builder.view.missing_secret) is not None:
+            secrets = (Ref("secret", key.secret, job.project) for _, key in spec.secret_keys())
+            return builder.deferring(request.stored_as, "NoSecret", problem, *secrets)
+        if (replacing := _replace_by_move(builder, request)) is not None:
+            return replacing
+        if (blocked := stopping.defer_for_older_instance(builder, request.stored_as)) is not None:
+            return blocked
+        builder, node = _prepare_node(builder, request.stored_as, verdict)
+        if builder.status.deferred is not None:
+            return builder
+    if isinstance(verdict, Wait):
+        return permits.wait(builder, request.stored_as, verdict)
+    return _begin_run(builder, request, node)
+
+
+def _is_stopped_midway(builder: DecisionBuilder) -> bool:
+    """Return True if a plain `rmctl stop` has overtaken the pending change, which would now only end the process.
+
+    `stop --now` and any later change give the spec another fingerprint.
+    """
+    job = builder.job
+    is_pending = job.outlasts_stop and builder.status.pending_fingerprint == run_fingerprint(job.spec)
+    return is_pending and isinstance(builder.wanted_state, Running)
+
+
+def _request(builder: DecisionBuilder) -> Request:
+    """Build the disruption request for applying the job's changed spec.
+
+    If the job's `restartedAt` is later than its owner's, the change came from `rmctl restart JOB` or `stop --now`.
+    """
+    spec, owner_restarted_at = builder.job.spec, builder.view.owner_restarted_at
+    restarted = spec.restarted_at is not None and spec.restarted_at != builder.status.restarted_at
+    if restarted and (spec.restarted_at or 0) > (-math.inf if owner_restarted_at is None else owner_restarted_at):
+        return Request("jobRestart" if spec.active else "stop")
+    if spec.schedule is not None:
+        return Request("newSchedule")
+    return Request("ownerRestart" if restarted else "update")
+
+
+def _has_instance_to_keep(builder: DecisionBuilder) -> bool:
+    """Return True if the old instance should keep running until its replacement is able to start.
+
+    This requires that the old instance is running, and that the new spec is meant to run immediately.
+    """
+    spec, view, old = builder.job.spec, builder.view, builder.wanted_state
+    if not isinstance(old, Running) or old.row.state not in ("running", "ready") or view.node(old.row.node).silent:
+        return False
+    if not spec.active or spec.placing_stopped or spec.schedule is not None or view.pool is None:
+        return False
+    return spec.start_date_time is None or spec.start_date_time <= builder.now
+
+
+def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuilder | None:
+    """Update the job by moving it, so that the old instance keeps running until the new one is ready or prepared.
+
+    This applies with the strategies `overlap` and `handover`, or if the new instance has to wait for a node to boot.
+    Return None if the old instance should stop before the new one is scheduled.
+    """
+    spec, move, strategy = builder.job.spec, builder.status.move, _strategy(builder)
+    if move is None or move.is_finished:
+        if spec.co_locate_with or spec.node_service or request.cause == "jobRestart":
+            return None
+        if strategy == "stopThenStart" and not _needs_launch(builder):
+            return None
+        failed = builder.status.failed_replacement
+        if failed is not None and failed.fingerprint == run_fingerprint(spec):
+            return builder.deferring(request.stored_as, "ReplacementFailed", failed.reason + _forcing_hint(builder))
+        if builder.wanted_life != "serving":
+            return None
+        verdict = permits.check(builder, changed(request, overlap=strategy != "stopThenStart"))
+        if isinstance(verdict, Wait) and move_start.may_wait_indefinitely(verdict):
+            return permits.wait(builder, request.stored_as, verdict)
+    if move is None:
+        excluded = {**builder.facts.excluded, **_exclusions(_program_refusals(builder))}
+        begun = move_start.begin_replacement(
+            changed(builder, facts=changed(builder.facts, excluded=excluded)), strategy
+        )
+        if begun is None:
+            return None
+        builder = moves.advance(begun)
+    return _await_replacement(builder, request.stored_as)
+
+
+def _strategy(builder: DecisionBuilder) -> Strategy:
+    """Return the strategy for the update. An instance that does not use its socket has no position to hand over."""
+    is_mute = any(pause.code in (NOT_CONNECTED, UNSUPPORTED) for pause in _rejected_pauses(builder))
+    strategy = builder.job.spec.migration_strategy
+    return "stopThenStart" if strategy == "handover" and is_mute else strategy
+
+
+def _rejected_pauses(builder: DecisionBuilder) -> list[EffectRecord]:
+    pauses = (record for record in builder.view.effects.values() if record.kind == HANDOVER["pause"])
+    return [pause for pause in pauses if pause.state == "rejected" and pause.request["instance"] == builder.wanted]
+
+
+def _forcing_hint(builder: DecisionBuilder) -> str:
+    """Return the way out if the old instance fails to pause, which no other version of the spec would fix."""
+    restart = quoted("restart", Name(builder.job.ref))
+    return f". To update it without its position, run {restart}" if _rejected_pauses(builder) else ""
+
+
+def _await_replacement(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilder:
+    if builder.status.deferred is not None or not builder.outdated:
+        return builder
+    goal = REPLACEMENT_GOALS[_strategy(builder)]
+    return builder.deferring(cause, "Replacing", f"waiting for the new instance to {goal}")
+
+
+def _lost_position_warning(builder: DecisionBuilder) -> Event | None:
+    if _strategy(builder) != "handover" or not _has_instance_to_keep(builder):
+        return None
+    warning = "is restarting without a handover, so its output will pause and its position will be lost"
+    return Event("JobUpdated", warning, "Warning")
+
+
+def _needs_launch(builder: DecisionBuilder) -> bool:
+    """Return True if the new instance fits only on a node that has yet to be launched or to finish booting."""
+    assert builder.view.pool is not None
+    if builder.view.pool.spec.elastic_tier is None:
+        return False
+    name, problem, _ = _find_node(builder, None, _program_refusals(builder), may_launch=True)
+    node = None if name is None else builder.view.fleet.node(name)
+    return not problem and (node is None or not node.booted)
+
+
+def _prepare_node(
+    builder: DecisionBuilder, cause: DisruptionCause, verdict: Proceed | Wait
+) -> tuple[DecisionBuilder, str | None]:
+    """Defer the update until a node can run the new instance. Return that node if the instance should prefer it."""
+    pulls, lacking = _current_records(builder, PULL), _program_refusals(builder)
+    image = short_reference(builder.job.spec.image or "")
+    applied = (record for record in (*_current_records(builder, CHECK), *pulls) if record.state == "applied")
+    pulled = next((record.target for record in applied if record.target not in _exclusions(lacking)), None)
+    pulling = next((record for record in pulls if not record.final and record.code != PULL_REFUSED), None)
+    if pulled is None and pulling is not None:
+        if pulling.error:
+            builder = builder.blocked_by("StartFailed" if pulling.code else "StartDelayed", pulling.error)
+        progress = pulling.error or _describe_pull(builder.job.spec)
+        return builder.deferring(cause, "Pulling", progress, Ref("node", pulling.target)), None
+    refusals = _refusals(pulls, image, builder.now)
+    node, problem, nomination = _find_node(builder, pulled, [*refusals, *lacking], may_launch=not (refusals or lacking))
+    if problem and lacking:
+        cause_text = messages.describe_refusals(lacking)
+        message = f"{cause_text}. Correct the command, or install the program"
+        return builder.blocked_by("NoProgram", cause_text).deferring(cause, "NoProgram", message), None
+    if problem and refusals:
+        builder = builder.blocked_by("NoImage", messages.describe_refusals(refusals))
+        return builder.deferring(cause, "NoImage", messages.missing_program(builder.job, refusals)), None
+    if problem:
+        releasing = (job.ref for job in builder.view.sibling_jobs if job.status.phase == "stopping")
+        return builder.deferring(cause, "NoFit", f"the new instance is unschedulable: {problem}", *releasing), None
+    has_pulled = any(record.target == node and record.state == "applied" for record in pulls)
+    builder, preferred = _ensure_image(builder, cause, node, has_pulled=has_pulled)
+    if node is not None and builder.status.deferred is None:
+        builder = _ensure_program(builder, cause, node)
+    if isinstance(verdict, Proceed) and builder.status.deferred is None and nomination is not None:
+        builder, description = queueing.preempt_for_next_instance(builder, nomination)
+        return builder.deferring(cause, "Replacing", f"the new instance is waiting for a node: {description}"), None
+    if builder.status.deferred is None and nomination is None and (isinstance(verdict, Proceed) or verdict.is_brief):
+        builder = _await_siblings(builder, cause, verdict, [*refusals, *lacking], may_launch=node is None)
+    return builder, node if lacking else preferred
+
+
+def _await_siblings(
+    builder: DecisionBuilder,
+    cause: DisruptionCause,
+    verdict: Proceed | Wait,
+    refusals: list[Refusal],
+    *,
+    may_launch: bool,
+) -> DecisionBuilder:
+    """Defer the update until its turn, and while it fits only in the place of siblings that are not certain to stop."""
+    replaced = sibling_claims.list_replaced(builder)
+    found = (sibling_claims.find_holdup(builder, sibling) for sibling in replaced)
+    holdups = {holdup.sibling.uid: holdup for holdup in found if holdup is not None}
+    if not holdups and isinstance(verdict, Proceed):
+        return builder
+
+    def fits_beside(staying: Sequence[Job]) -> bool:
+        fit = _find_node(builder, None, refusals, may_launch=may_launch, staying={job.uid for job in staying})
+        return not fit.problem and fit.nomination is None
+
+    def certainty(job: Job) -> tuple[bool, bool]:
+        holdup = holdups.get(job.uid)
+        return holdup is None, holdup is None or holdup.reason == "Busy"
+
+    needed = sibling_claims.list_needed(sorted(replaced, key=certainty), fits_beside)
+    first = next((holdups[job.uid] for job in needed if job.uid in holdups), None)
+    if isinstance(verdict, Wait):
+        builder = permits.wait(builder, cause, verdict)
+    elif first is not None:
+        awaited = (job.ref for holdup in holdups.values() for job in (holdup.sibling, holdup.culprit))
+        builder = builder.deferring(cause, first.reason, first.message, *awaited)
+    if builder.status.deferred is None or not needed:
+        return builder
+    return builder.with_status(deferred=updated(builder.status.deferred, needs=tuple(job.name for job in needed)))
+
+
+def _refusals(pulls: list[EffectRecord], image: str, now: float) -> list[Refusal]:
+    return [
+        Refusal(node=record.target, reason=record.error or f"{image}: no reason given", at=now, image=True)
+        for record in pulls
+        if record.code != CANCELLED and record.state != "applied"
+    ]
+
+
+def _program_refusals(builder: DecisionBuilder) -> list[Refusal]:
+    """Return the nodes that cannot execute the program. Each repeats its check, so installing it resumes the update."""
+    return [
+        Refusal(node=record.target, reason=record.error or NO_PROGRAM, at=builder.now)
+        for record in _current_records(builder, CHECK)
+        if record.code == NO_PROGRAM and not record.final
+    ]
+
+
+def _exclusions(refusals: list[Refusal]) -> dict[str, str]:
+    return {refusal.node: refused_start(refusal.reason) for refusal in refusals}
+
+
+def _ensure_program(builder: DecisionBuilder, cause: DisruptionCause, node: str) -> DecisionBuilder:
+    """Defer the update until the node has found the program, provided that its agent is able to look for it."""
+    node_view = builder.view.fleet.node(node)
+    label = driver_label(runner_of(builder.job.spec))
+    version = (node_view and node_view.label(label)) or ""  # "1" until an agent reports its version
+    if builder.job.spec.image is not None or "." not in version or is_older(version, FIRST_VERSION_WITH_CHECK):
+        return builder
+    check = check_program(builder.job, node)
+    record = builder.view.effects.get(check.key)
+    if record is not None and record.final:
+        return builder
+    progress = (record and record.error) or f"looking for its program on {node}"
+    checking = builder.deferring(cause, "Pulling", progress, Ref("node", node))
+    return checking.adding(effects=(check,) if record is None else ())
+
+
+def _ensure_image(
+    builder: DecisionBuilder, cause: DisruptionCause, node: str | None, *, has_pulled: bool
+) -> tuple[DecisionBuilder, str | None]:
+    node_view = None if node is None else builder.view.fleet.node(node)
+    spec = builder.job.spec
+    has_blobs = any(file.blob for file in spec.files.values())
+    if node_view is None or (spec.image is None and not has_blobs):
+        return builder, None
+    always_pulls = spec.container is not None and spec.container.pull == "always"
+    if has_pulled or (not has_blobs and not always_pulls and short_reference(spec.image or "") in node_view.images):
+        return builder, node
+    pull_effect = pull(builder.job, node_view.name)
+    pulling_now = builder.deferring(cause, "Pulling", _describe_pull(spec), Ref("node", node_view.name))
+    return pulling_now.adding(effects=() if pull_effect.key in builder.view.effects else (pull_effect,)), None
+
+
+def _describe_pull(spec: JobSpec) -> str:
+    return "downloading its files" if spec.image is None else f"pulling {short_reference(spec.image)}"
+
+
+def _current_records(builder: DecisionBuilder, kind: str) -> list[EffectRecord]:
+    """Return the current spec's pulls or program checks on the nodes that can still run the job."""
+    return [
+        record
+        for record in builder.view.effects.values()
+        if record.kind == kind and record.key.startswith(pull_key_prefix(builder.job))
+        if (node := builder.view.fleet.node(record.target)) is not None
+        if builder.job.spec.node_service or not node.no_schedule
+    ]
+
+
+def _find_node(
+    builder: DecisionBuilder,
+    preferred: str | None,
+    refusals: list[Refusal],
+    *,
+    may_launch: bool,
+    staying: Collection[str] = (),
+) -> Fit:
+    """Find a node for the new instance, preferably the current node.
+
+    If a cloud instance has to be launched first and `may_launch` is set, there is neither a node nor a problem.
+    The siblings that the same change replaces count as gone, except for those whose UIDs are in `staying`.
+    """
+    job, view, facts, allocation = builder.job, builder.view, builder.facts, builder.wanted_allocation
+    assert view.pool is not None
+    assert allocation is not None
+    lacking = _exclusions(refusals)
+    status = updated(builder.status, refusals=(), **NO_EXCLUSION)
+    provisioner = view.provisioner(view.pool)
+    lacks_program = any(refusal.node == allocation.node and not refusal.image for refusal in refusals)
+    followers = sibling_claims.list_followers(builder, allocation.node, lacks_program=lacks_program)
+    replaced = (sibling for sibling in sibling_claims.list_replaced(builder) if sibling.uid not in staying)
+    leaving = sibling_claims.allocations_of((*replaced, *followers))
+    with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:
+        request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
+        result = schedule(
+            [Ask(request, job.uid, preferred or allocation.node)],
+            fleet,
+            provisioner,
+            seed=seed_of(builder.job.ref, builder.status.attempt),
+        )
+        if over_limit := queueing.limit_problem(builder, request, fleet, result):
+            return Fit(None, over_limit)
+        if isinstance(result, NoFit):
+            if (nomination := queueing.find_victims(builder, request, fleet, provisioner)) is not None:
+                return Fit(nomination.nodes[0].node, nomination=nomination)
+            return Fit(None, result.describe(fleet, provisioner.policy))
+    if result.assignments[0].machine is None:
+        return Fit(result.placed.node)
+    return Fit(None, "" if may_launch else describe_plan(result.plan))
+
+
+def _begin_run(builder: DecisionBuilder, request: Request, node: str | None) -> DecisionBuilder:
+    """Begin a run of the new spec, which the rules allow. `node` is preferred because it has the image."""
+    job, allocation = builder.job, builder.wanted_allocation
+    if job.spec.runs_to_completion and allocation is not None and builder.wanted_life in ENDED:
+        state = builder.states[allocation.instance]
+        builder = cron.after_end(exits.after_end(builder, allocation, state))  # so the finished run is not repeated
+    size = job.spec.gang_size
+    attempt = 1 if size is None else builder.status.next_attempt  # a gang's members tell its attempts apart by number
+    first = InstanceId(job.uid, job.generation, attempt)
+    outcome = gate.end_instance(builder, request, successor=first, event=_lost_position_warning(builder))
+    builder = outcome.builder
+    if isinstance(outcome, Deferred):
+        return builder
+    status = builder.status
+    new_run = updated(
+        to_pending(with_new_run(job, status)),
+        gang=None if size is None else GangProgress(size=size, queued_at=builder.now),
+        issued=0,
+        next_node=node,
+        data_node=status.data_node if job.spec.keeps_data and status.data_node in builder.view.nodes else None,
+    )
+    return changed(builder, status=new_run)
+
+
+def cancel_pulls(builder: DecisionBuilder) -> DecisionBuilder:
+    """Cancel the pulls and program checks that no update is waiting for."""
+    wanted = None if builder.status.deferred is None else pull_key_prefix(builder.job)
+    obsolete = tuple(
+        record.key
+        for record in builder.view.effects.values()
+        if record.kind in (PULL, CHECK) and not (record.final or record.cancelled)
+        if wanted is None or not record.key.startswith(wanted)
+    )
+    return builder.adding(cancel=obsolete) if obsolete else builder
+
+
+def report(builder: DecisionBuilder) -> DecisionBuilder:
+    """Mark a job with a deferred change as not Ready, even if its old instance is still ready."""
+    is_outdated, is_stopped_midway = builder.outdated, _is_stopped_midway(builder)
+    is_pending = is_outdated and (builder.job.spec.active or is_stopped_midway)
+    if (pending := run_fingerprint(builder.job.spec) if is_pending else "") != builder.status.pending_fingerprint:
+        builder = builder.with_status(pending_fingerprint=pending)
+    if builder.status.deferred is None and is_outdated and not (builder.job.deleting or is_stopped_midway):
+        builder = builder.deferring("update", "Moving", "it will restart after its move")
+    status, deferred = builder.status, builder.status.deferred
+    if not is_outdated and status.restarted_at != builder.job.spec.restarted_at:
+        builder = builder.with_status(restarted_at=builder.job.spec.restarted_at)
+    if deferred is None or not _is_behind(builder, deferred):
+        return builder.with_status(kept=False) if status.kept else builder
+    is_serving = any((existing.type, existing.status) == ("Ready", "True") for existing in status.conditions)
+    conditions = tuple(_as_deferred(existing, deferred) for existing in status.conditions)
+    needs_operator = nature_of("job", deferred.reason) == "needsOperator"
+    if needs_operator and all(existing.type != "Stalled" for existing in conditions):
+        conditions = (*conditions, condition("Stalled", True, deferred.reason, deferred.message))
+    return builder.with_status(conditions=conditions, kept=is_serving)
+
+
+def _is_behind(builder: DecisionBuilder, deferred: Deferral) -> bool:
+    """Return False if the instance is the one that the spec asks for, or is a run that may finish as it is."""
+    if deferred.cause in ("move", "eviction") or deferred.reason == "RunningToCompletion":
+        return False
+    return deferred.cause != "restart" or builder.outdated
+
+
+def _as_deferred(ready: Condition, deferred: Deferral) -> Condition:
+    if (ready.type, ready.status) != ("Ready", "True"):
+        return ready
+    reason = READY_REASON.get(deferred.reason, deferred.reason)
+    part = OUTDATED_PART.get(deferred.cause, "spec")
+    return condition("Ready", False, reason, f"{ready.message} with its old {part}: {deferred.message}")

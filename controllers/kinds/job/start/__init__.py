@@ -1,0 +1,1 @@
+"""Starts an instance that has an allocation, and tracks it."""

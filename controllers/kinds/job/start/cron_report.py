@@ -1,0 +1,143 @@
+"""Says when a cron job runs next, and reports its runs in the status."""
+
+from __future__ import annotations
+
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.transitions import to_dormant, to_scheduled
+from rmctl.controllers.messages import counted
+from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.cron import next_time
+from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.job import Clock, JobSpec, JobStatus, Run
+from rmctl.resources.reasons import JobReason, meaning_of
+from rmctl.resources.records.event import Event
+
+
+def open_run(status: JobStatus) -> Run | None:
+    return None if status.schedule is None else status.schedule.run
+
+
+def start_time(spec: JobSpec, status: JobStatus) -> float | None:
+    """Return the earliest Unix time at which the next instance may start, or None for immediately."""
+    run = open_run(status)
+    return run.time if run is not None else spec.start_date_time if spec.schedule is None else None
+
+
+def last_handled(spec: JobSpec, cron_status: Clock) -> float:
+    """Return the Unix time after which the next run must be scheduled.
+
+    This prevents duplicate runs, and runs before `startDateTime`.
+    """
+    return cron_status.since if spec.start_date_time is None else max(cron_status.since, spec.start_date_time - 1)
+
+
+def decide_between_runs(builder: DecisionBuilder) -> DecisionBuilder | None:
+    """Return the decision for a cron job that is waiting for its next run, or None if a run is in progress."""
+    if not builder.job.spec.is_cron:
+        message = "is stopped: only the primary replica runs on the schedule"
+        return builder.transition(to_dormant).report(condition("Ready", True, "Dormant", message))
+    cron_status = builder.status.schedule or Clock(since=builder.now)
+    if cron_status.run is not None:
+        return None
+    upcoming = _next_time(builder.job.spec, cron_status, builder.now)
+    next_run = "no more runs before its endDateTime" if upcoming is None else f"next run at {rfc3339(upcoming)}"
+    return builder.transition(to_scheduled).report(_between_runs(cron_status, next_run), next_reconcile=upcoming)
+
+
+def report(builder: DecisionBuilder) -> DecisionBuilder:
+    """Add the run's start time, the next run time and the run's Ready condition to the status."""
+    job, status, schedule, now = builder.job, builder.status, builder.job.spec.schedule, builder.now
+    if status.schedule is None or schedule is None or job.deleting or status.ended:
+        return builder
+    cron_status, events = _with_start(status.schedule, status)
+    upcoming = None if status.verdict or not job.spec.active else _next_time(job.spec, cron_status, now)
+    cron_status = cron_status.model_copy(update={"next_run_time": upcoming})
+    run_conditions = tuple(
+        _ready_during_run(existing, status, cron_status) if existing.type == "Ready" else existing
+        for existing in status.conditions
+    )
+    if upcoming is not None and (overdue := _overdue(cron_status)) is not None:
+        run_conditions = (*(existing for existing in run_conditions if existing.type != overdue.type), overdue)
+    lead = 0.0 if builder.view.pool is None or cron_status.run is not None else builder.view.pool.spec.lead_seconds
+    due_at = [] if upcoming is None else [upcoming - lead]
+    if cron_status.run is not None and cron_status.run.started_at is None:
+        due_at.append(cron_status.run.time + schedule.start_within_seconds)
+    reported = builder.with_status(schedule=cron_status, conditions=run_conditions).adding(events=events)
+    return reported.requeue_at(*(at for at in due_at if at > now))
+
+
+def _next_time(spec: JobSpec, cron_status: Clock, now: float) -> float | None:
+    """Return the next scheduled time before the job's end, reusing the one in the status if it is in the future."""
+    after, stored = max(now, last_handled(spec, cron_status)), cron_status.next_run_time
+    assert spec.schedule is not None
+    if stored is None or stored <= after:
+        stored = next_time(spec.schedule.cron, spec.schedule.time_zone, after)
+    return None if spec.is_over(stored) else stored
+
+
+def _with_start(cron_status: Clock, status: JobStatus) -> tuple[Clock, tuple[Event, ...]]:
+    """Record that the run's instance is running, with a RunStarted event the first time."""
+    run = cron_status.run
+    if run is None or status.phase != "running" or status.started_at is None:
+        return cron_status, ()
+    started_at = status.started_at if run.started_at is None else run.started_at
+    events = () if run.started_at is not None else (Event("RunStarted", f"run started on {status.node}"),)
+    running = run.model_copy(update={"started_at": started_at, "ended_at": None, "node": status.node or run.node})
+    return cron_status.model_copy(update={"run": running, "last_run_time": run.time}), events
+
+
+def _ready_during_run(ready: Condition, status: JobStatus, cron_status: Clock) -> Condition:
+    """Adjust the Ready condition during a run.
+
+    A run that is starting or running counts as healthy, unless an earlier run failed and none has succeeded since.
+    """
+    run, problem, in_backoff = cron_status.run, cron_status.problem, status.phase == "backoff"
+    is_on_course = ready.reason == "Scheduled" or meaning_of("job", ready.reason).is_routine
+    if run is None or not (in_backoff or is_on_course):
+        return ready
+    if problem is not None:
+        return condition("Ready", False, _reason(problem), f"{ready.message.rstrip('.')}; {_describe_failure(problem)}")
+    if in_backoff:
+        return ready
+    if run.failures:
+        message = f"{ready.message}; earlier attempts of this run failed, most recently: {run.detail}"
+        return condition("Ready", False, "Recovering", message)
+    return condition("Ready", True, "Scheduled" if ready.reason == "Scheduled" else "Running", ready.message)
+
+
+def _overdue(cron_status: Clock) -> Condition | None:
+    """Return the RunOverdue condition if runs are failing to start or to finish.
+
+    Unlike Ready, this condition does not change each time a new run begins.
+    """
+    run = cron_status.run
+    if run is not None and run.skipped:
+        message = f"run scheduled for {rfc3339(run.time)} has not finished; {counted(run.skipped, 'later run')} skipped"
+        return condition("RunOverdue", True, "NotFinished", message)
+    last = next((run for run in cron_status.runs if run.outcome != "stopped" or run.replaced), None)
+    if last is not None and last.outcome == "stopped":
+        message = f"run scheduled for {rfc3339(last.time)} had not finished when the next run replaced it"
+        return condition("RunOverdue", True, "NotFinished", message)
+    if last is not None and last.outcome == "missed":
+        return condition("RunOverdue", True, "NotStarted", _describe_failure(last))
+    return None
+
+
+def _between_runs(cron_status: Clock, next_run: str) -> Condition:
+    if cron_status.problem is not None:
+        return condition(
+            "Ready", False, _reason(cron_status.problem), f"{_describe_failure(cron_status.problem)}; {next_run}"
+        )
+    last = next((run for run in cron_status.runs if run.outcome == "succeeded"), None)
+    took = "" if last is None else f"; last run took {format_duration(last.ran_seconds)}"
+    return condition("Ready", True, "Scheduled", f"{next_run}{took}")
+
+
+def _reason(run: Run) -> JobReason:
+    return "RunMissed" if run.outcome == "missed" else "RunFailed"
+
+
+def _describe_failure(run: Run) -> str:
+    outcome = "did not start" if run.outcome == "missed" else "failed"
+    return f"run scheduled for {rfc3339(run.time)} {outcome}: {run.detail}"

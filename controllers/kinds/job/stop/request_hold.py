@@ -1,0 +1,77 @@
+"""Has the edge hold an entry's requests while its last ready job is being updated, restarted or moved.
+
+The job sets `status.holdUntil`, which its bundle copies to the entry's routes. The stop then waits for the edge to
+confirm, as it does for any other backend: see `delisting`.
+"""
+
+from __future__ import annotations
+
+from rmctl.controllers.kinds.job.core import instances
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.instances import Running
+from rmctl.controllers.kinds.job.core.life import ENDED
+from rmctl.controllers.kinds.job.stop import open_requests
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.peers import is_listed_as_ready
+from rmctl.resources import conditions
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.route import Route
+from rmctl.resources.names import job_display_name
+from rmctl.resources.values import changed
+
+RESTARTING_PHASES = ("stopping", "pending", "starting", "running")
+
+
+def follow(builder: DecisionBuilder) -> DecisionBuilder:
+    """Begin a hold if this reconcile has ended the entry's last ready instance, or call one off."""
+    job, hold_until = builder.job, builder.status.hold_until
+    if hold_until is None and not (job.spec.routed and builder.draining):
+        return builder
+    seconds = max((route.spec.max_hold_seconds for route in open_requests.own_routes(builder)), default=0)
+    previous = instances.wanted(job.uid, job.status)
+    state = builder.states.get(previous)
+    if not seconds or not _will_restart(builder) or builder.life(previous) in ENDED:
+        return builder.with_status(hold_until=None)
+    was_ready = isinstance(state, Running) and state.row.state == "ready" and state.row.ready
+    if was_ready and previous in builder.draining and _is_last_backend(builder):
+        return builder.with_status(hold_until=builder.now + seconds)
+    if hold_until is None or builder.now >= hold_until:
+        return builder.with_status(hold_until=None)
+    return builder.with_status(hold_until=min(hold_until, builder.now + seconds))  # the clock may have been set back
+
+
+def _will_restart(builder: DecisionBuilder) -> bool:
+    job = builder.job
+    return job.spec.active and not (job.deleting or job.spec.placing_stopped or builder.is_urgent)
+
+
+def _is_last_backend(builder: DecisionBuilder) -> bool:
+    """A route that is still holding has not seen yet that this job's previous restart is over."""
+    name = job_display_name(builder.job.name)
+    routes = [route.spec for route in open_requests.own_routes(builder)]
+    is_routed = any(route.hold_until or name in (place.job for place in route.backends) for route in routes)
+    return is_routed and builder.wanted_life != "serving" and not any(map(is_listed_as_ready, _fellows(builder)))
+
+
+def _fellows(builder: DecisionBuilder) -> list[Job]:
+    """Return the entry's other jobs in the same replica."""
+    spec = builder.job.spec
+    return [job for job in builder.view.sibling_jobs if (job.spec.entry, job.spec.role) == (spec.entry, spec.role)]
+
+
+def covers(builder: DecisionBuilder, route: Route) -> bool:
+    """Return True if the route holds requests, or is about to, for this job or another one of its entry."""
+    statuses = (builder.status, *(job.status for job in _fellows(builder)))
+    return bool(route.spec.max_hold_seconds) and any(status.hold_until is not None for status in statuses)
+
+
+def settle(builder: DecisionBuilder) -> DecisionBuilder:
+    """End the hold once the job is ready, or is no longer on its way there."""
+    status = builder.status
+    if status.hold_until is None:
+        return builder
+    unschedulable = conditions.find(status.conditions, "Unschedulable")
+    is_stuck = status.phase not in RESTARTING_PHASES or (unschedulable is not None and unschedulable.status == "True")
+    if is_stuck or is_serving(changed(builder.job, status=status)):
+        return builder.with_status(hold_until=None)
+    return builder.requeue_at(status.hold_until)
