@@ -9,6 +9,8 @@ import ast
 import runpy
 from typing import get_args
 
+import pytest
+
 from rmctl.controllers.workloads.disruption_causes import ALL_RULES, CAUSES, CIRCUMSTANCES, Cause, Circumstance
 from tests.architecture.tree import ROOT, modules, parsed, relative_path
 
@@ -48,6 +50,20 @@ def test_only_the_gate_and_the_restart_policy_choose_another_instance():
     }
     arrays = {path for path in writers if path.startswith(f"{JOB}/array/")}  # they number slots with these fields
     assert writers - arrays == {f"{JOB}/gate/gate.py", f"{JOB}/core/restart_policy.py"}
+
+
+@pytest.mark.parametrize(
+    ("field", "owners"), [("phase", {f"{JOB}/core/transitions.py"}), ("devices", set()), ("gpu_index", set())]
+)
+def test_a_status_field_is_written_only_by_its_owner(field, owners):
+    """The devices are written only as a part of a `Placement`."""
+    copies = ((path, call) for path, name, call in calls(JOB) if name.rpartition(".")[2] in COPYING_CALLS)
+    assert {path for path, call in copies if field in written_fields(call)} == owners
+
+
+def test_the_manual_has_the_current_picture_of_the_phases():
+    generator = runpy.run_path(str(ROOT / "docs" / "phase_picture.py"))
+    assert generator["PICTURE"].read_text(encoding="utf-8") == generator["picture"](), "python docs/phase_picture.py"
 
 
 def test_nothing_reaches_around_the_gate():

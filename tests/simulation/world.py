@@ -44,6 +44,7 @@ from tests.simulation.lab_mix import LAB_LAWS, LabMix
 from tests.simulation.machine import Process
 from tests.simulation.machines import Machines
 from tests.simulation.mix import Mix
+from tests.simulation.phase_laws import PhaseLaws
 from tests.simulation.planner_mix import PlannerMix
 from tests.simulation.prediction_laws import PredictionLaws
 from tests.simulation.profiles import PROFILES, Profile
@@ -134,6 +135,7 @@ class World:
         feature_laws = groups.laws_of(self.groups) if self.groups else feature_laws
         self.readiness = ReadinessLaws(self)
         self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws, DrillLaws(self), self.readiness]
+        self.feature_laws.append(PhaseLaws(self))
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
 
