@@ -70,7 +70,10 @@ class ObservedJob:
     @property
     def active_migration(self) -> Migration | None:
         """The job's active migration, regardless of who requested it."""
-        return next((migration for migration in self.migrations if not migration.status.is_finished), None)
+        for migration in self.migrations:
+            if not migration.status.is_finished:
+                return migration
+        return None
 
     def is_incoming(self, node: str) -> bool:
         """Return True if the job holds capacity on the node only for a move from another node."""
