@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 from rmctl.controllers.fleet.changes import FreeSlot
 from rmctl.controllers.kinds.job.core import effects, instance_fields, instances, messages
+from rmctl.controllers.kinds.job.core.conversions import placement_of
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instance_fields import Placement
 from rmctl.controllers.kinds.job.core.instances import Exited, InstanceState, Running, StartRefused, StartSent
@@ -41,6 +42,7 @@ from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.reasons import PROTECTED, Reason
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 from rmctl.resources.records.machine import are_planned
 from rmctl.resources.values import changed
@@ -300,10 +302,15 @@ def _is_booting(builder: DecisionBuilder, move: Move) -> bool:
 
 
 def _target_devices(builder: DecisionBuilder, move: Move) -> tuple[str, ...]:
-    allocations = (
-        allocation for allocation in (*builder.view.allocations, *builder.reserved) if allocation.id == move.target
-    )
-    return next((tuple(booking.device for booking in allocation.devices) for allocation in allocations), ())
+    allocation = _find_target_allocation(builder, move)
+    return () if allocation is None else tuple(booking.device for booking in allocation.devices)
+
+
+def _find_target_allocation(builder: DecisionBuilder, move: Move) -> Allocation | None:
+    for allocation in (*builder.view.allocations, *builder.reserved):
+        if allocation.id == move.target:
+            return allocation
+    return None
 
 
 def _abort_reason(builder: DecisionBuilder, move: Move) -> str:
@@ -423,17 +430,15 @@ def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
         builder = changed(builder, status=started)
     else:
         builder = builder.with_status(restarts=restarts.model_copy(update={"moved": restarts.moved + 1}))
-    placement = Placement(
-        instance_id=move.target,
-        instance_key=target_key(builder.job, move),
-        node=move.target_node,
-        zone=None,
-        tier=builder.status.tier,
-        devices=builder.status.devices,
-        gpu_index=move.gpu_index,
-        reservation=move.reservation,
-    )
-    return changed(builder, status=instance_fields.moved(builder.status, placement))
+    return changed(builder, status=instance_fields.moved(builder.status, _target_placement(builder, move)))
+
+
+def _target_placement(builder: DecisionBuilder, move: Move) -> Placement:
+    allocation = _find_target_allocation(builder, move)
+    assert allocation is not None  # without one, the target is over and the move is aborted
+    node = builder.view.fleet.node(allocation.node)
+    placement = placement_of(builder, allocation, None if node is None else node.tier, move.reservation)
+    return placement._replace(instance_key=target_key(builder.job, move), gpu_index=move.gpu_index)
 
 
 def _is_settled(builder: DecisionBuilder, move: Move) -> bool:
