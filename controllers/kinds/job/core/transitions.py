@@ -1,4 +1,4 @@
-"""The only writer of a job's phase, with the fields that change together with it."""
+"""The only writer of a job's phase, and the table of its allowed transitions."""
 
 from __future__ import annotations
 
