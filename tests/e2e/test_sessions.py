@@ -250,7 +250,7 @@ def test_an_idle_tunnel_outlasts_a_proxy_timeout() -> None:
 
 @pytest.mark.needs("ssh", "sshd", "root")
 def test_ssh_reaches_the_job_from_the_manual(fleet: Fleet, cwd: Path) -> None:
-    manual, port = (Path(__file__).parents[2] / "docs/logs-and-access.md").read_text(), str(free_port())
+    manual, port = (Path(__file__).parents[2] / "docs/batch.md").read_text(), str(free_port())
     script = textwrap.dedent(next(block for block in manual.split("\n\n") if "ssh-keygen" in block))
     (cwd / "devbox").mkdir()
     (cwd / "devbox/start.sh").write_text(script.replace("-p 2222", f"-p {port} -o 'ListenAddress 127.0.0.1'"))
