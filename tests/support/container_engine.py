@@ -9,10 +9,10 @@ import base64
 import io
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
-import socket
 import subprocess
 import tarfile
 import time
@@ -230,13 +230,10 @@ def running_engine(
 @contextmanager
 def _registry(directory: Path, *, login: bool = False) -> Iterator[Registry]:
     directory.mkdir()
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        host, port = free.getsockname()
     settings: dict[str, Any] = {
         "version": 0.1,
         "storage": {"filesystem": {"rootdirectory": str(directory / "images")}},
-        "http": {"addr": f"{host}:{port}"},
+        "http": {"addr": "127.0.0.1:0"},  # another worker could take a port that was chosen in advance
     }
     if login:
         (directory / "users").write_text(HTPASSWD)
@@ -244,8 +241,13 @@ def _registry(directory: Path, *, login: bool = False) -> Iterator[Registry]:
     (directory / "settings.yml").write_text(json.dumps(settings))
     command, log = ["docker-registry", "serve", str(directory / "settings.yml")], directory / "log"
     with running_process(command, dict(os.environ), log) as process:
-        _wait_for(process, lambda: socket.create_connection((host, port)).close(), OSError)
-        yield Registry(f"{host}:{port}", process, log, directory / "images")
+        _wait_for(process, lambda: _logged_address(log), IndexError)
+        yield Registry(_logged_address(log), process, log, directory / "images")
+
+
+def _logged_address(log: Path) -> str:
+    """Raises IndexError until the registry is listening."""
+    return re.findall(r'listening on (127\.0\.0\.1:\d+)"', log.read_text())[0]
 
 
 @contextmanager
@@ -271,14 +273,16 @@ def _list_images(path: Path) -> None:
         engine.list_images()
 
 
-def _wait_for(process: subprocess.Popen[bytes], probe: Callable[[], None], retry_on: type[Exception]) -> None:
+def _wait_for(process: subprocess.Popen[bytes], probe: Callable[[], object], retry_on: type[Exception]) -> None:
     """Poll until the call succeeds. Fail if the process exits first."""
     while True:
         try:
-            return probe()
+            probe()
         except retry_on:
             assert process.poll() is None, f"{process.args!r} has exited"
             time.sleep(POLL_SECONDS)
+        else:
+            return
 
 
 @pytest.fixture
