@@ -30,13 +30,14 @@ from rmctl.agent.hardware.device_list import DeviceList
 from rmctl.agent.hardware.gpu_devices import GPU
 from rmctl.agent.hardware.gpus import GpuMonitor
 from rmctl.agent.hardware.inventory import DEVICE_LIMITS
-from rmctl.agent.jobs import log_space, owners, scopes
+from rmctl.agent.jobs import owners, scopes
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.cgroup_source import check_cgroups
 from rmctl.agent.jobs.cleanup import shut_down
 from rmctl.agent.jobs.permissions import Permissions
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.supervisor import Supervisor
+from rmctl.agent.logs import space as log_space
 from rmctl.agent.notices import MetadataService, NoticeWatcher, parse_address
 from rmctl.agent.published_ports import PublishedPorts
 from rmctl.agent.ranks import Ranks

@@ -13,7 +13,7 @@ from benchmarks.cost_prices import InstanceType, Rental
 from benchmarks.cost_workloads import DAY, GPU_NODES, GPUS_PER_NODE, HOUR, Job
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import Welcomed
-from rmctl.controllers.fleet import silence
+from rmctl.controllers.fleet.liveness import silence
 from rmctl.controllers.kinds.drain import controller as drain_controller
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper

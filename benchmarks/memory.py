@@ -8,8 +8,8 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.results import Result
-from rmctl.cli.client.address import Address
-from rmctl.cli.client.http import Client
+from rmctl.cli.client.transport.address import Address
+from rmctl.cli.client.transport.http import Client
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from statistics import median
 
 from benchmarks.results import Result, percentile
-from rmctl.cli.client.address import Address
-from rmctl.cli.client.http import MERGE_PATCH, Client
+from rmctl.cli.client.transport.address import Address
+from rmctl.cli.client.transport.http import MERGE_PATCH, Client
 from rmctl.cli.errors import ApiStatusError
 from rmctl.resources.canonical_json import Document
 from tests.support.builders import a_bundle, a_job_entry

@@ -30,7 +30,7 @@ from benchmarks.schedulers.sandbox import prepare_namespaces, run_isolated
 from benchmarks.schedulers.scheduler import SLEEP, Scheduler
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
-from rmctl.cli.client.http import MERGE_PATCH
+from rmctl.cli.client.transport.http import MERGE_PATCH
 from tests.support.fake_agents import a_hello, prepare_directory
 
 MB = 1_000_000

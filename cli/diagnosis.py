@@ -10,9 +10,9 @@ from pathlib import Path
 from shlex import quote
 from typing import Any, NamedTuple
 
-from rmctl.cli.client.address import data_directory
-from rmctl.cli.client.contexts import contexts_file
 from rmctl.cli.client.session import Session
+from rmctl.cli.client.transport.address import data_directory
+from rmctl.cli.client.transport.contexts import contexts_file
 from rmctl.cli.messages import LOOPBACK_ONLY
 from rmctl.cli.views.wire import parse_timestamp
 from rmctl.resources.commands import quoted

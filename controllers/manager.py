@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any
 
 from rmctl.controllers.fleet.domain import FleetDomain
-from rmctl.controllers.fleet.overdue import OverdueDetector
+from rmctl.controllers.fleet.liveness.overdue import OverdueDetector
+from rmctl.controllers.fleet.liveness.silence import SilenceDetector
 from rmctl.controllers.fleet.retention import CHORES
-from rmctl.controllers.fleet.silence import SilenceDetector
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.runtime.controller import Controller
 from rmctl.controllers.runtime.driver import EffectDriver

@@ -1,6 +1,6 @@
 """Generates the table of causes and rules in reference/fleet-rules.md.
 
-Run it after changing `controllers/workloads/disruption_causes.py`.
+Run it after changing `controllers/workloads/disruption/causes.py`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import get_args
 
-from rmctl.controllers.workloads.disruption_causes import (
+from rmctl.controllers.workloads.disruption.causes import (
     ALL_RULES,
     CAUSES,
     CIRCUMSTANCES,

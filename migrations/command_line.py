@@ -19,7 +19,7 @@ from alembic.operations.ops import MigrationScript
 from sqlalchemy import Connection, NullPool, create_engine
 from sqlalchemy.exc import DatabaseError
 
-from rmctl.cli.client.address import data_directory
+from rmctl.cli.client.transport.address import data_directory
 from rmctl.cli.server import logging as server_log
 from rmctl.cli.server import settings as server_settings
 from rmctl.cli.server.store_url import SCHEMES, store_problem

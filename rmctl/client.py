@@ -17,9 +17,9 @@ from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.stream import open_stream
 from rmctl.cli.client.targets import Target, target_named
 from rmctl.cli.client.tasks import describe_result
+from rmctl.cli.client.transport.stream import open_stream
 from rmctl.cli.client.uploads import Sent
 from rmctl.cli.errors import CliError as Error
 from rmctl.cli.errors import UsageError
@@ -28,8 +28,8 @@ from rmctl.cli.manifests.documents import MAX_SPEC_BYTES
 from rmctl.cli.manifests.one_off import JOB_NAME, Array, OneOff, parse_gpus
 from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.wire import Document, ready, spec, status, uid_of
-from rmctl.resources.endings import has_completed
 from rmctl.resources.quantities import format_bytes
+from rmctl.resources.status.endings import has_completed
 from rmctl.resources.streams import Channel, Exec
 
 __all__ = ["Client", "Error", "Failure", "Job", "Parameter", "Result"]

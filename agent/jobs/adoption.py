@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 import structlog
 
-from rmctl.agent.jobs.directories import ExitFile, InstanceDirectory, JobProcessRecord
+from rmctl.agent.files.directories import ExitFile, InstanceDirectory, JobProcessRecord
 from rmctl.agent.jobs.interactive import with_command_exit
 from rmctl.agent.jobs.launch import last_shim_error
 from rmctl.agent.shim.files import read_json, replace_json

@@ -12,8 +12,8 @@ from pathlib import Path
 from rmctl.agent.container_options import ContainerOptions
 from rmctl.agent.containers.addresses import Endpoint, mac_address_of
 from rmctl.agent.containers.runner import LOG_BYTES, MIB
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.hardware.local_device import NO_ACCESS, DeviceAccess
-from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.environment import gpus_of
 from rmctl.agent.jobs.fork_client import ISOLATED_PYTHON, ROOT
 from rmctl.agent.shim.processes import SELF_CONTAINED

@@ -30,8 +30,8 @@ from rmctl.agent.errors import (
     NOT_READY,
     NOT_RUNNING,
 )
-from rmctl.agent.jobs.directories import InstanceDirectory
-from rmctl.agent.jobs.secret_memory import SEARCHABLE_DIRECTORY
+from rmctl.agent.files.directories import InstanceDirectory
+from rmctl.agent.files.secret_memory import SEARCHABLE_DIRECTORY
 from rmctl.agent.shim.accounts import Account
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE
 from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected

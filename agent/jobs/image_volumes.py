@@ -14,7 +14,7 @@ from functools import partial
 
 from rmctl.agent.containers.engine import Engine
 from rmctl.agent.containers.images import ImageManager
-from rmctl.agent.jobs.copies import Copies
+from rmctl.agent.jobs.volume_copies import Copies
 from rmctl.agent.start_request import StartRequest
 from rmctl.resources.records.copies import CopyRef, CopyReport, Mount, legacy_name
 from rmctl.resources.records.image_volumes import MOUNT_PREFIX, find_job, mount_name, stored_name

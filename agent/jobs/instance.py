@@ -18,12 +18,12 @@ from anyio.abc import TaskGroup
 
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager
-from rmctl.agent.jobs import probes, proxies, scopes
+from rmctl.agent.edge import proxies
+from rmctl.agent.files.directories import ExitFile, InstanceDirectory
+from rmctl.agent.jobs import probes, scopes
 from rmctl.agent.jobs.adoption import determine_exit, exited, needs_container_removal, save_readiness
-from rmctl.agent.jobs.directories import ExitFile, InstanceDirectory
 from rmctl.agent.jobs.handover import Handover
 from rmctl.agent.jobs.interactive import Attachment, with_command_exit
-from rmctl.agent.jobs.masking import EMPTY_MASK, Mask
 from rmctl.agent.jobs.pinning import Pinning
 from rmctl.agent.jobs.probes import (
     DEFAULT_READY_DELAY_SECONDS,
@@ -34,6 +34,7 @@ from rmctl.agent.jobs.probes import (
     ProbeTarget,
     run_probe,
 )
+from rmctl.agent.logs.masking import EMPTY_MASK, Mask
 from rmctl.agent.shim.connections import Drain
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import (

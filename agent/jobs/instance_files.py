@@ -9,16 +9,17 @@ from pathlib import Path
 from anyio import CapacityLimiter, to_thread
 
 from rmctl.agent.containers.images import ImageManager
-from rmctl.agent.jobs import job_files, proxies, unpacking
-from rmctl.agent.jobs.blob_cache import BlobCache
-from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.edge import proxies
+from rmctl.agent.files import job_files, unpacking
+from rmctl.agent.files.blob_cache import BlobCache
+from rmctl.agent.files.directories import InstanceDirectory
+from rmctl.agent.files.job_files import UNPACKED_SUFFIX, FileLocations
+from rmctl.agent.files.secret_memory import SecretMemory
 from rmctl.agent.jobs.environment import resolve_files
 from rmctl.agent.jobs.instance import JobInstance
-from rmctl.agent.jobs.job_files import UNPACKED_SUFFIX, FileLocations
 from rmctl.agent.jobs.owners import jobs_directory
 from rmctl.agent.jobs.prepared import PreparedFiles
 from rmctl.agent.jobs.program_check import Layout
-from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.jobs.shared_files import SharedFiles
 from rmctl.agent.shim.files import read_json
 from rmctl.agent.start_request import JobFile, StartRequest

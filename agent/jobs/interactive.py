@@ -10,7 +10,7 @@ from dataclasses import replace
 import anyio
 from anyio import to_thread
 
-from rmctl.agent.jobs.directories import ExitFile, InstanceDirectory
+from rmctl.agent.files.directories import ExitFile, InstanceDirectory
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.start_request import StartRequest
 

@@ -18,8 +18,9 @@ from anyio import to_thread
 from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.purge import purge
-from rmctl.agent.jobs import directories, image_volumes, owners
-from rmctl.agent.jobs.copies import Copies
+from rmctl.agent.files import directories
+from rmctl.agent.jobs import image_volumes, owners
+from rmctl.agent.jobs.volume_copies import Copies
 from rmctl.agent.start_request import StartRequest, job_of
 from rmctl.agent.tasks import wait_in_thread
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rmctl.agent.errors import AGENT_FAULT
+from rmctl.agent.files.directories import SHIM_ERRORS, InstanceDirectory
 from rmctl.agent.jobs.cgroup_source import CgroupSource, shim_unit
-from rmctl.agent.jobs.directories import SHIM_ERRORS, InstanceDirectory
 from rmctl.agent.jobs.fork_client import ForkClient, last_line
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.accounts import Account

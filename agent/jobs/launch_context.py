@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from rmctl.agent.jobs import masking
-from rmctl.agent.jobs.directories import InstanceDirectory
-from rmctl.agent.jobs.masking import Mask
+from rmctl.agent.files.directories import InstanceDirectory
+from rmctl.agent.logs import masking
+from rmctl.agent.logs.masking import Mask
 from rmctl.agent.shim.files import read_json
 from rmctl.agent.shim.processes import find_job_processes, is_running, marker
 from rmctl.resources.canonical_json import Document

@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from rmctl.agent.errors import InvalidSettings, InvalidSpec, JobRejected
-from rmctl.agent.jobs.directories import remove_tree
+from rmctl.agent.files.directories import remove_tree
 from rmctl.agent.jobs.fork_client import ISOLATED_PYTHON, ROOT
 from rmctl.agent.jobs.handover import socket_directory
 from rmctl.agent.shim import cgroups

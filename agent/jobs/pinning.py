@@ -8,8 +8,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from operator import attrgetter
 
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.hardware.cpus import Cpu, format_cpu_list
-from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.shim.files import read_json, replace_json
 
 FILE = "pinning.json"

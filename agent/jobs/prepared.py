@@ -9,8 +9,8 @@ import structlog
 from anyio import to_thread
 
 from rmctl.agent.errors import JobRejected
-from rmctl.agent.jobs.job_files import secrets_to_mask
-from rmctl.agent.jobs.secret_memory import SecretMemory
+from rmctl.agent.files.job_files import secrets_to_mask
+from rmctl.agent.files.secret_memory import SecretMemory
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.start_request import JobFile, StartRequest, from_document
 from rmctl.resources.records.task_report import TaskBatch

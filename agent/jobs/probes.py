@@ -26,9 +26,9 @@ from rmctl.agent.containers.runner import EXEC_ID
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.http_client import Connection, Deadline, TlsConnection
 from rmctl.agent.jobs.environment import resolve_probe, url_host
-from rmctl.agent.jobs.masking import EMPTY_MASK, Mask
 from rmctl.agent.jobs.pinning import inherited_affinity
 from rmctl.agent.jobs.watchdog import KILL_MARKED
+from rmctl.agent.logs.masking import EMPTY_MASK, Mask
 from rmctl.agent.shim.processes import find_job_processes, never_ready, not_alive, signal_each
 from rmctl.agent.start_request import LOOPBACK, Probe
 from rmctl.agent.tasks import wait_in_thread

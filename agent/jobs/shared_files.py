@@ -17,10 +17,10 @@ from weakref import WeakValueDictionary
 
 from anyio import Lock
 
-from rmctl.agent.jobs.job_files import FileLocations
-from rmctl.agent.jobs.masking import digest_of
+from rmctl.agent.files.job_files import FileLocations
+from rmctl.agent.files.secret_memory import SecretMemory
 from rmctl.agent.jobs.owners import jobs_directory
-from rmctl.agent.jobs.secret_memory import SecretMemory
+from rmctl.agent.logs.masking import digest_of
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, encode_json, read_json, replace_json
 from rmctl.agent.start_request import JobFile, StartRequest
 

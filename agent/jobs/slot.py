@@ -14,10 +14,10 @@ from anyio import to_thread
 from anyio.abc import TaskGroup
 
 from rmctl.agent.errors import InvalidSpec
-from rmctl.agent.jobs import logs
-from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.jobs.environment import CUDA_ORDER, NodeGpus, cuda_selection, gpus_of, resolve_task, selection_notice
 from rmctl.agent.jobs.instance import JobInstance
+from rmctl.agent.logs import reading as logs
 from rmctl.agent.shim.files import PRIVATE_FILE, replace_json
 from rmctl.agent.shim.processes import SHIM_LOST, boot_id
 from rmctl.agent.shim.task_record import BATCH_FILE, DOORBELL_FILE, BatchRecord, open_doorbell, read_peaks, read_record

@@ -27,18 +27,18 @@ from rmctl.agent.errors import (
     InvalidSettings,
     JobRejected,
 )
+from rmctl.agent.files import directories
+from rmctl.agent.files.directories import InstanceDirectory
+from rmctl.agent.files.secret_memory import OWNERS_ROOT, SecretMemory, default_roots
 from rmctl.agent.hardware.cpus import format_cpu_list, list_allowed_cpus
 from rmctl.agent.hardware.device_list import Holder
 from rmctl.agent.hardware.local_device import NO_ACCESS, DeviceAccess
 from rmctl.agent.jobs import (
     admission,
     containers,
-    directories,
     environment,
     image_volumes,
     launch_context,
-    logs,
-    masking,
     owners,
     pinning,
     required_paths,
@@ -46,11 +46,9 @@ from rmctl.agent.jobs import (
 )
 from rmctl.agent.jobs.admission import NodeResources, admit
 from rmctl.agent.jobs.adoption import initial_facts, is_copy, read_instance
-from rmctl.agent.jobs.backends import BackendMonitor
 from rmctl.agent.jobs.cgroup_source import shim_unit
-from rmctl.agent.jobs.copies import Copies
 from rmctl.agent.jobs.core_isolation import CoreIsolation
-from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.jobs.edge_backends import BackendMonitor
 from rmctl.agent.jobs.fork_client import LAUNCHER_VARIABLE, ForkClient
 from rmctl.agent.jobs.handover import SOCKET, remove_sockets, socket_path, trim_handover_payloads
 from rmctl.agent.jobs.instance import JobInstance
@@ -60,7 +58,6 @@ from rmctl.agent.jobs.interactive import as_launched
 from rmctl.agent.jobs.job_data import JobData
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.jobs.launch_context import LaunchContext
-from rmctl.agent.jobs.masking import Mask
 from rmctl.agent.jobs.networks import PrivateNetworks
 from rmctl.agent.jobs.orphans import find_instances, find_on_owner_node, kill_leftover_probes, stop_orphans
 from rmctl.agent.jobs.permissions import NO_PERMISSIONS, Permissions, authorize, resolve_path
@@ -68,10 +65,13 @@ from rmctl.agent.jobs.pinning import NO_CPUSET, Pinning
 from rmctl.agent.jobs.prepared import Prepared
 from rmctl.agent.jobs.probes import ProbeTarget
 from rmctl.agent.jobs.program_check import check_as_owner
-from rmctl.agent.jobs.secret_memory import OWNERS_ROOT, SecretMemory, default_roots
 from rmctl.agent.jobs.shared_files import version_of
 from rmctl.agent.jobs.slot import Send, SlotInstance
 from rmctl.agent.jobs.usage import UsageSampler
+from rmctl.agent.jobs.volume_copies import Copies
+from rmctl.agent.logs import masking
+from rmctl.agent.logs import reading as logs
+from rmctl.agent.logs.masking import Mask
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.accounts import acting_as
 from rmctl.agent.shim.connections import Drain

@@ -14,11 +14,11 @@ import anyio
 
 from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager
+from rmctl.agent.edge.request_log import RequestCounter
 from rmctl.agent.hardware.gpu_usage import GpuMeter
 from rmctl.agent.jobs.environment import gpus_of
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.process_usage import ProcessTable, Reading, find_own_cgroup, is_container_init, read_cgroup
-from rmctl.agent.jobs.requests import RequestCounter
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.processes import boottime
 from rmctl.agent.tasks import wait_in_thread

@@ -16,12 +16,12 @@ from anyio import to_thread
 
 from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager, ImageRequest
+from rmctl.agent.edge.request_log import read_route
 from rmctl.agent.errors import AGENT_FAULT, FINGERPRINT_MISMATCH, NOT_RUNNING, JobRejected
-from rmctl.agent.jobs import control, logs
-from rmctl.agent.jobs.exec import execute
-from rmctl.agent.jobs.requests import read_route
+from rmctl.agent.jobs import control
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
+from rmctl.agent.logs import reading as logs
 from rmctl.agent.ranks import Ranks
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
@@ -38,6 +38,7 @@ from rmctl.agent.start_request import (
     files_from_wire,
     from_wire,
 )
+from rmctl.agent.streams.exec import execute
 from rmctl.agent.volumes.operations import CopyOperations
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import rank_from_wire

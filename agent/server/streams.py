@@ -14,11 +14,11 @@ from anyio.abc import TaskStatus
 from grpc import aio
 
 from rmctl.agent.errors import JoinRejected, root_cause
-from rmctl.agent.jobs import copying, tunnel
-from rmctl.agent.jobs.exec import run_command
-from rmctl.agent.jobs.streams import Stream
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.start_request import Applied, Outcome, Rejected
+from rmctl.agent.streams import copying, tunnel
+from rmctl.agent.streams.exec import run_command
+from rmctl.agent.streams.stream import Stream
 from rmctl.agent.tasks import supervised
 from rmctl.agent.volumes.operations import CopyOperations
 from rmctl.api.proto import agent_pb2 as wire

@@ -13,8 +13,8 @@ from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.volumes import has_files
 from rmctl.agent.jobs import image_volumes
 from rmctl.agent.jobs.containers import mount_points
-from rmctl.agent.jobs.copies import Copies
 from rmctl.agent.jobs.instance import JobInstance
+from rmctl.agent.jobs.volume_copies import Copies
 from rmctl.agent.volumes.helper import Failed, Helper, Helpers
 from rmctl.resources.records.image_volumes import MOUNT_PREFIX, is_below, mount_name, stored_name
 from rmctl.resources.records.messages import abridged

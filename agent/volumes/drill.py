@@ -5,9 +5,9 @@ from __future__ import annotations
 import anyio
 from anyio import to_thread
 
-from rmctl.agent.jobs import exec as commands
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.shim.output import read_tail
+from rmctl.agent.streams import exec as commands
 from rmctl.agent.volumes.helper import Failed, Helper
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.copies import MAX_CHECK_OUTPUT_BYTES, CheckResult

@@ -22,7 +22,7 @@ from anyio import to_thread
 from rmctl.agent.containers.engine import CHUNK_BYTES, Engine, EngineError, EngineNotFound
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import JobRejected, root_cause
-from rmctl.agent.jobs.copies import Copies
+from rmctl.agent.jobs.volume_copies import Copies
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import format_duration

@@ -18,9 +18,9 @@ from rmctl.agent.containers.engine import EngineError, EngineUnreachable
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import CopyBusy, JobRejected, JoinRejected
 from rmctl.agent.jobs.containers import mount_points
-from rmctl.agent.jobs.streams import Stream
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
 from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
+from rmctl.agent.streams.stream import Stream
 from rmctl.agent.tasks import supervised
 from rmctl.agent.volumes import archives, drill, restic, rsync
 from rmctl.agent.volumes.completeness import Omissions

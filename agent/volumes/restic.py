@@ -16,8 +16,8 @@ from urllib.parse import quote, unquote
 import structlog
 
 from rmctl.agent.errors import JobRejected
-from rmctl.agent.jobs import exec as commands
 from rmctl.agent.jobs.instance import JobInstance
+from rmctl.agent.streams import exec as commands
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.agent.volumes import archives, completeness, lost_config
 from rmctl.agent.volumes.helper import MAX_ERROR_BYTES, Failed, Helper, Helpers, Write, summarize

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import anyio
 
 from rmctl.agent.errors import CopyBusy, root_cause
-from rmctl.agent.jobs.streams import Stream
+from rmctl.agent.streams.stream import Stream
 from rmctl.agent.volumes.helper import Failed, Helper, Write
 from rmctl.api.stream_calls import AgentCall
 from rmctl.resources import streams

@@ -53,7 +53,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant, rfc3339
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import Container, Probe, container_port, host_port
-from rmctl.resources.kinds.job_gang import gang_variables
+from rmctl.resources.kinds.job_fields.gang import gang_variables
 from rmctl.resources.kinds.route import MAX_HOSTS
 from rmctl.resources.labels import pair_problem
 from rmctl.resources.names import MAX_SUBDOMAIN, JobKey, capability_problem, label_problem

@@ -14,7 +14,7 @@ from rmctl.api.agents.hello import HelloResult, Welcomed, accept_hello, find_sta
 from rmctl.api.agents.messages import Hello, JobDirectory, stop_stray
 from rmctl.api.agents.volumes import store_copies
 from rmctl.controllers.fleet import interruptions
-from rmctl.controllers.fleet.overdue import WatchedNodes, note_gaps
+from rmctl.controllers.fleet.liveness.overdue import WatchedNodes, note_gaps
 from rmctl.controllers.fleet.traffic import enqueue_addresses, enqueue_routes
 from rmctl.controllers.providers import slot_reports
 from rmctl.controllers.providers.agent_commands import StopJob

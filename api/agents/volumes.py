@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from rmctl.controllers.fleet.volume_requests import ensure
+from rmctl.controllers.fleet.volumes.requests import ensure
 from rmctl.placement import CONTAINER
 from rmctl.resources.names import Ref, label_problem, volume_name
 from rmctl.resources.records.agent_report import Inventory

@@ -11,15 +11,15 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from rmctl.api.http import messages
-from rmctl.api.http.audit import DeniedRequestLog
+from rmctl.api.http.access.audit import DeniedRequestLog
+from rmctl.api.http.access.guard import guarded
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.explain.incidents import IncidentRoutes
 from rmctl.api.http.explain.why import Why
-from rmctl.api.http.guard import guarded
 from rmctl.api.http.kubernetes import access_reviews
 from rmctl.api.http.kubernetes.events import CoreEventRoutes
 from rmctl.api.http.kubernetes.nodes import CoreNodeRoutes
-from rmctl.api.http.metrics import Metrics
+from rmctl.api.http.metrics.endpoint import Metrics
 from rmctl.api.http.middleware import AuthMiddleware, ShadowedKindsMiddleware
 from rmctl.api.http.operations.backups import BackupRoutes
 from rmctl.api.http.operations.blobs import BlobRoutes

@@ -18,10 +18,11 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from rmctl.api.http import messages, old_clients, roles
-from rmctl.api.http.audit import DeniedRequestLog
+from rmctl.api.http import messages, old_clients
+from rmctl.api.http.access import roles
+from rmctl.api.http.access.audit import DeniedRequestLog
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.metrics import Metrics
+from rmctl.api.http.metrics.endpoint import Metrics
 from rmctl.api.http.pages import session
 from rmctl.api.http.pages.display_names import canonical_page_path
 from rmctl.api.http.pages.render import HOME

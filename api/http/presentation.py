@@ -6,13 +6,13 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from rmctl.resources import health
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.status import health
 from rmctl.resources.wire import to_wire
 from rmctl.store import nodes, resources
 from rmctl.store.capacity import unheard

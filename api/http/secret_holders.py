@@ -12,8 +12,8 @@ from typing import NamedTuple
 from rmctl.api.http.presenters.report import Advice, Link, Section
 from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.providers.agent_driver import PREPARE, START, WRITE
-from rmctl.controllers.workloads.disruption import is_running_to_completion, is_serving
-from rmctl.controllers.workloads.traffic_fields import is_service
+from rmctl.controllers.workloads.disruption.policy import is_running_to_completion, is_serving
+from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
 from rmctl.resources.instants import rfc3339

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.services import Caller
-from rmctl.controllers.workloads.spec_fields import ONE_SHOT_FIELDS
+from rmctl.controllers.workloads.rollout.spec_fields import ONE_SHOT_FIELDS
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService

@@ -15,7 +15,7 @@ from typing import Any
 
 from benchmarks.schedulers.meter import until
 from benchmarks.schedulers.scheduler import JOB_VCPU, NODE_VCPU, SLEEP, JobState, Request, Scheduler
-from rmctl.cli.client.http import UnixConnection
+from rmctl.cli.client.transport.http import UnixConnection
 
 API = "/apis/rmctl/v1"
 PROJECT = f"{API}/namespaces/default"

@@ -10,19 +10,19 @@ from contextlib import closing, suppress
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch
-from rmctl.cli.client.http import STRATEGIC_PATCH
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.outages import ActionDeadline
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.transport.http import STRATEGIC_PATCH
 from rmctl.cli.client.watching import Gone, Topic, follow
 from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.views.wire import Document, is_status_stale, spec, status
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_duration
-from rmctl.resources.endings import ending_of
 from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import entry_name
+from rmctl.resources.status.endings import ending_of
 
 CONFIRM_SECONDS = 10.0
 TASKS_PER_REQUEST = 10_000

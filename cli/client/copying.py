@@ -12,9 +12,9 @@ from typing import Literal
 from rmctl.agent import trees
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.stream import Stream, open_stream, print_warning
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.tasks import task_pages
+from rmctl.cli.client.transport.stream import Stream, open_stream, print_warning
 from rmctl.cli.errors import FAILED, REFUSED, BadEnvironment, CliError
 from rmctl.cli.output.progress import Progress, open_progress, transfer_bar
 from rmctl.cli.output.terminal import warn

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.http import error_from_status
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.transport.http import error_from_status
 from rmctl.cli.errors import CORRUPT, ApiStatusError
 from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.wire import uid_of

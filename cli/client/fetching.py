@@ -9,10 +9,10 @@ from http.client import HTTPConnection
 from typing import Any, NamedTuple
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.http import Client
 from rmctl.cli.client.kinds import BUNDLE, JOB, RESERVATION, KindName, discover_kinds, find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs, parse_bundle_name
+from rmctl.cli.client.transport.http import Client
 from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.terminal import print_info
 from rmctl.cli.views.summary import Summary, read_table

@@ -11,7 +11,7 @@ from rmctl.resources.names import KindName as KindName  # noqa: PLC0414 - re-exp
 from rmctl.resources.version import is_older
 
 if TYPE_CHECKING:
-    from rmctl.cli.client.http import Client
+    from rmctl.cli.client.transport.http import Client
 
 TYPO_SIMILARITY = 0.7
 """Minimum similarity for an argument to be treated as a misspelled kind rather than a bundle name."""

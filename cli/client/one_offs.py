@@ -25,9 +25,9 @@ from rmctl.cli.manifests.file_inlining import LocalBlob
 from rmctl.cli.manifests.one_off import GANG_PORTS, JOB_NAME, OneOff, Resolved, bundle_of
 from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.wire import Document, metadata, name, spec, status, uid_of
-from rmctl.resources.endings import has_ended_for_good
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.records.blobs import ROOT
+from rmctl.resources.status.endings import has_ended_for_good
 
 if TYPE_CHECKING:
     from rmctl.cli.manifests.archives import Archive

@@ -8,9 +8,9 @@ from typing import Any
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch
-from rmctl.cli.client.http import MERGE_PATCH
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.transport.http import MERGE_PATCH
 from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.output.formats import emit_all
 from rmctl.cli.output.terminal import out, print_info

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Self
 
 from rmctl.cli import messages
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import Address, default_address, parse_addresses
-from rmctl.cli.client.contexts import CREDENTIAL_ENV_VARS, Context, find_context
 from rmctl.cli.client.kinds import JOB, KindName, resolve_kind
+from rmctl.cli.client.transport.address import Address, default_address, parse_addresses
+from rmctl.cli.client.transport.contexts import CREDENTIAL_ENV_VARS, Context, find_context
 from rmctl.cli.errors import ApiStatusError, Stalled, TimedOut, UsageError
 from rmctl.cli.flags import Flags
 from rmctl.cli.output.terminal import use_utf8
 from rmctl.resources.names import label_problem
 
 if TYPE_CHECKING:
-    from rmctl.cli.client.http import Client
     from rmctl.cli.client.targets import Target
+    from rmctl.cli.client.transport.http import Client
 
 DEFAULT_PROJECT = "default"
 
@@ -121,7 +121,7 @@ class Session:
 
     @cached_property
     def client(self) -> Client:
-        from rmctl.cli.client.http import Client, ClientCredentials
+        from rmctl.cli.client.transport.http import Client, ClientCredentials
 
         context = self.context if self._may_use_context_credentials() else Context()
         credentials = {key: os.environ.get(name) or getattr(context, key) for key, name in CREDENTIAL_ENV_VARS.items()}

@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.stream import open_stream
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.transport.stream import open_stream
 from rmctl.cli.errors import ApiStatusError, BadEnvironment, CliError, UsageError
 from rmctl.cli.output.terminal import print_info, warn
 from rmctl.resources.network_identity import network_identity

@@ -13,7 +13,7 @@ from rmctl.resources.records.blobs import ANY_DIGEST, LIMIT_HEADER, MAX_UNPACKED
 from rmctl.resources.records.messages import abridged
 
 if TYPE_CHECKING:
-    from rmctl.cli.client.http import Client
+    from rmctl.cli.client.transport.http import Client
     from rmctl.cli.manifests.archives import Archive
     from rmctl.cli.manifests.file_inlining import LocalBlob
 

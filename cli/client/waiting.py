@@ -30,8 +30,8 @@ from rmctl.cli.views.wire import (
 )
 from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
-from rmctl.resources.health import Health
 from rmctl.resources.records.messages import ask_administrator
+from rmctl.resources.status.health import Health
 
 DEFAULT_TIMEOUT = "10m"
 TROUBLED_STARTS = ("Starting", "StartDelayed", "StartFailed")

@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import table_client
-from rmctl.cli.client.http import Client
 from rmctl.cli.client.kinds import KindName
 from rmctl.cli.client.outages import RETRY_SECONDS, Deadline, Outage
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.transport.http import Client
 from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.views.summary import Summary, read_table
 from rmctl.cli.views.wire import Document, project_and_name, uid_of

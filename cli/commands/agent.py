@@ -19,10 +19,10 @@ from rmctl.cli.agent_options import (
     parse_permission,
     parse_resources,
 )
-from rmctl.cli.client.address import data_directory
-from rmctl.cli.client.contexts import read_token
 from rmctl.cli.client.kinds import NODE
 from rmctl.cli.client.targets import wire_name
+from rmctl.cli.client.transport.address import data_directory
+from rmctl.cli.client.transport.contexts import read_token
 from rmctl.cli.errors import UsageError
 
 DEFAULT_ADDRESS = "127.0.0.1"

@@ -21,7 +21,6 @@ from rmctl.cli.client.compose_bundles import (
     refuse_data_loss,
 )
 from rmctl.cli.client.fetching import fetch
-from rmctl.cli.client.http import RESPONSE_TIMEOUT_SECONDS
 from rmctl.cli.client.ignored_limits import recording
 from rmctl.cli.client.kinds import POOL
 from rmctl.cli.client.pruning import (
@@ -35,6 +34,7 @@ from rmctl.cli.client.pruning import (
 )
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs
+from rmctl.cli.client.transport.http import RESPONSE_TIMEOUT_SECONDS
 from rmctl.cli.client.undoing import await_guards, created_lines, item_name
 from rmctl.cli.client.uploads import declare_pending, upload_missing
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal, await_ready

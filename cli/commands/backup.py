@@ -13,8 +13,8 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.session import Session
+from rmctl.cli.client.transport.address import data_directory
 from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import out, print_info, safe

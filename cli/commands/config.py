@@ -9,9 +9,9 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import Address, parse_addresses
-from rmctl.cli.client.contexts import contexts_file, read_token, write_private
 from rmctl.cli.client.session import Session
+from rmctl.cli.client.transport.address import Address, parse_addresses
+from rmctl.cli.client.transport.contexts import contexts_file, read_token, write_private
 from rmctl.cli.errors import ApiStatusError, BadEnvironment, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import as_list, emit, emit_json

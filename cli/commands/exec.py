@@ -21,8 +21,8 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import find_job
 from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.stream import Stream, StreamsUnsupported, open_stream, print_warning
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.transport.stream import Stream, StreamsUnsupported, open_stream, print_warning
 from rmctl.cli.errors import CliError, TimedOut, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit_json

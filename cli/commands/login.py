@@ -8,10 +8,10 @@ from typing import Annotated
 
 import typer
 
-from rmctl.cli.client.address import parse_address
-from rmctl.cli.client.contexts import contexts_file
-from rmctl.cli.client.http import Client
 from rmctl.cli.client.session import Session
+from rmctl.cli.client.transport.address import parse_address
+from rmctl.cli.client.transport.contexts import contexts_file
+from rmctl.cli.client.transport.http import Client
 from rmctl.cli.commands.config import preferred_listener, reachable_address, read_contexts, write_contexts
 from rmctl.cli.errors import Unreachable
 from rmctl.cli.output.terminal import out, safe

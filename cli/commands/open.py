@@ -13,10 +13,10 @@ from urllib.parse import quote, urlencode
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import Address
-from rmctl.cli.client.http import UnixConnection
 from rmctl.cli.client.name_lookup import find_target
 from rmctl.cli.client.session import Session
+from rmctl.cli.client.transport.address import Address
+from rmctl.cli.client.transport.http import UnixConnection
 from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.terminal import out, print_info, safe
 

@@ -21,9 +21,9 @@ from rmctl.cli.manifests.one_off import Array
 from rmctl.cli.output.progress import LiveProgress, open_progress
 from rmctl.cli.output.terminal import out, print_info
 from rmctl.cli.views.wire import Document, integer, ready, status
-from rmctl.resources.endings import has_completed
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.task_rows import describe_counts, describe_parameters
+from rmctl.resources.status.endings import has_completed
 
 ARRAY = re.compile(r"(?:([0-9]{1,12})-([0-9]{1,12}))?(?:%([0-9]{1,12}))?", re.ASCII)
 ARRAY_HINT = "for a list of values, use --param NAME=1,3,5"

@@ -11,8 +11,8 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.session import Session
+from rmctl.cli.client.transport.address import data_directory
 from rmctl.cli.errors import CliError, TimedOut, Unreachable, UsageError
 from rmctl.cli.messages import LOOPBACK_ONLY
 from rmctl.cli.output.durations import parse_duration

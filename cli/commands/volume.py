@@ -15,8 +15,8 @@ from rmctl.cli.client.deleting import CONFLICT
 from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import BUNDLE, JOB, VOLUME
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.stream import Stream, open_stream
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, volume_target
+from rmctl.cli.client.transport.stream import Stream, open_stream
 from rmctl.cli.errors import ApiStatusError, CliError, SeveralErrors, Stalled, UsageError
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.progress import LiveProgress, Progress, open_progress, transfer_bar

@@ -12,10 +12,10 @@ from shlex import quote
 from typing import Any, NamedTuple, Protocol
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import parse_address
 from rmctl.cli.client.fetching import fetch_all
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.transport.address import parse_address
 from rmctl.cli.demo.instances import POLL_SECONDS, Instances
 from rmctl.cli.demo.processes import Processes
 from rmctl.cli.demo.run import EXAMPLE_TIMEOUT_SECONDS, interrupt, print_events, print_resources, settle

@@ -12,10 +12,10 @@ from shlex import quote
 from typing import Any, NamedTuple
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import parse_address
 from rmctl.cli.client.fetching import fetch_all
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.transport.address import parse_address
 from rmctl.cli.client.waiting import BUNDLE_LABEL
 from rmctl.cli.commands.apply import send
 from rmctl.cli.commands.events import newest_revision, stream_events

@@ -36,7 +36,7 @@ def _parameter_sets(value: Any, position: Position) -> Iterator[tuple[Any, Posit
 
 def _changes(value: Any, position: Position) -> Iterator[tuple[Position, str]]:
     if position.literal and not (type(value) is int and position.literal == str(value)):
-        from rmctl.resources.kinds.job_parameters import parameter_text  # importing pydantic is slow
+        from rmctl.resources.kinds.job_fields.parameters import parameter_text  # importing pydantic is slow
 
         if (text := parameter_text(value)) != position.literal:
             yield position, text

@@ -25,9 +25,9 @@ from rmctl.cli.errors import ApiStatusError, CliError, UsageError
 from rmctl.cli.output.terminal import print_info
 from rmctl.cli.probes.checks import SHELL_IMAGE, Probe, plan_probes
 from rmctl.cli.views.wire import Document, blocker, is_condition_true, ready, spec, status
-from rmctl.resources.endings import ending_of
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.quantities import format_price
+from rmctl.resources.status.endings import ending_of
 
 HOLDER = "instance"
 PROBES_SECONDS, HOLD_SECONDS, LAUNCH_SECONDS, TERMINATE_SECONDS = 300, 600, 1200, 120

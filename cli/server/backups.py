@@ -11,7 +11,7 @@ from pathlib import Path
 
 import structlog
 
-from rmctl.api.http.audit import SERVER, SERVER_UID
+from rmctl.api.http.access.audit import SERVER, SERVER_UID
 from rmctl.cli.server.restic import Repository, host_of
 from rmctl.cli.server.settings import Backup
 from rmctl.controllers.runtime.periodic import PeriodicTask

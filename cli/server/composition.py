@@ -21,7 +21,7 @@ from rmctl.api import identify
 from rmctl.api.agents import service
 from rmctl.api.agents.blob_downloads import BlobDownloads
 from rmctl.api.agents.streams import Switchboard
-from rmctl.api.http import login
+from rmctl.api.http.access import login
 from rmctl.api.http.app import build
 from rmctl.api.http.envelope import DEFAULT_PROJECT
 from rmctl.api.http.operations.undo_watcher import UndoWatcher
@@ -38,10 +38,10 @@ from rmctl.cli.server.settings import ServerSettings, directories
 from rmctl.cli.server.sockets import find_loopback_names, local_host_names, tcp_socket, unix_socket
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
-from rmctl.controllers.fleet.charge_upgrade import keep_former_charges
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.user_upgrade import rename_user_annotations
-from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
+from rmctl.controllers.fleet.upgrades.charge_upgrade import keep_former_charges
+from rmctl.controllers.fleet.upgrades.user_upgrade import rename_user_annotations
+from rmctl.controllers.fleet.upgrades.volume_upgrade import create_existing_volumes
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.explanation import explain
 from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rmctl.cli import messages
-from rmctl.cli.client.address import MAX_SOCKET_PATH_BYTES, data_directory
+from rmctl.cli.client.transport.address import MAX_SOCKET_PATH_BYTES, data_directory
 from rmctl.resources.commands import command
 
 if TYPE_CHECKING:

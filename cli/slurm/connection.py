@@ -66,7 +66,7 @@ def connect_directly(name: str) -> Connection:
 
 def connect_through_server(session: Session, job: Target, job_id: str, task: int | None = None) -> Connection:
     """`job` is rank 0, and `job_id` the value of SLURM_JOB_ID. Raises CliError."""
-    from rmctl.cli.client.stream import open_stream, print_warning  # a step within its job needs no TLS
+    from rmctl.cli.client.transport.stream import open_stream, print_warning  # a step within its job needs no TLS
     from rmctl.resources import streams
 
     request = streams.Exec(("/bin/sh", "-c", RUN_BRIDGE, job_id), task=task)

@@ -119,7 +119,7 @@ def _await_exit_code(session: Session, number: str) -> int:
     from rmctl.cli.client import one_offs, outages
     from rmctl.cli.client.targets import Target
     from rmctl.cli.slurm.jobs import Reference, find_jobs
-    from rmctl.resources.endings import has_ended_for_good
+    from rmctl.resources.status.endings import has_ended_for_good
 
     forever = outages.Deadline(None)
     one_offs.await_jobs(session, Target(BUNDLE, f"{allocation.NAME_PREFIX}{number}"), forever, has_ended_for_good)

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from rmctl.cli.client import control, paths
 from rmctl.cli.client.fetching import fetch
-from rmctl.cli.client.http import STRATEGIC_PATCH
 from rmctl.cli.client.kinds import BUNDLE, JOB
 from rmctl.cli.client.patching import MANAGER, patch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.transport.http import STRATEGIC_PATCH
 from rmctl.cli.errors import CliError
 from rmctl.cli.output.terminal import on_terminal, out, safe, safe_lines
 from rmctl.cli.slurm import values

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from rmctl.cli.views.wire import Document, metadata, namespace, ready, status, title
 from rmctl.resources.durations import format_age
-from rmctl.resources.health import Health
 from rmctl.resources.instants import instant
+from rmctl.resources.status.health import Health
 
 PROJECT = "PROJECT"
 HEADER = ("NAME", "READY", "REASON", "AGE", "WHERE", "DETAIL")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from rmctl.resources import health
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant, utc_time
 from rmctl.resources.names import display_ref
+from rmctl.resources.status import health
 
 Document = dict[str, Any]
 

@@ -20,15 +20,15 @@ from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
 from rmctl.controllers.admission.missing_references import check_own_pool, check_pool, not_found
 from rmctl.controllers.admission.traffic import check_claims
 from rmctl.controllers.scheduling.placement_requests import asks_of
-from rmctl.controllers.workloads.array_fields import change_errors
-from rmctl.controllers.workloads.expansion import ExpectedJob
-from rmctl.controllers.workloads.traffic_fields import route_warnings
+from rmctl.controllers.workloads.expansion.array_fields import change_errors
+from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
+from rmctl.controllers.workloads.expansion.traffic_fields import route_warnings
 from rmctl.placement.devices.matching import MAX_ASKS
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import timestamp
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job_entry import member_name
-from rmctl.resources.kinds.job_references import PREFIX
+from rmctl.resources.kinds.job_fields.references import PREFIX
 from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.names import ROLES, Ref, to_display_name
 from rmctl.resources.quoting import quoted

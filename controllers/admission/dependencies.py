@@ -7,7 +7,7 @@ from functools import cache
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec
-from rmctl.resources.kinds.job_dependencies import EntryKey
+from rmctl.resources.kinds.job_fields.dependencies import EntryKey
 from rmctl.resources.validation import FieldError
 
 FindBundle = Callable[[str], Document | None]

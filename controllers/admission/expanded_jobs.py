@@ -9,12 +9,12 @@ from rmctl.controllers.admission.gpu_selection import gpu_warnings
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_secret
 from rmctl.controllers.messages import counted
-from rmctl.controllers.workloads.expansion import ExpectedJob, expand, template_names
+from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob, expand, template_names
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import PartialRequirements, Work
-from rmctl.resources.kinds.job_references import JobReference, job_references
+from rmctl.resources.kinds.job_fields.references import JobReference, job_references
 from rmctl.resources.kinds.pool import FENCE_MARGIN_SECONDS, MIN_FENCE_SECONDS, Disconnect
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import ROLES, Ref

@@ -15,7 +15,7 @@ from rmctl.controllers.admission.expanded_jobs import (
 )
 from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
 from rmctl.controllers.admission.missing_references import check_own_pool, not_found
-from rmctl.controllers.workloads.service_jobs import expand_service, in_service, template_name
+from rmctl.controllers.workloads.expansion.service_jobs import expand_service, in_service, template_name
 from rmctl.resources.kinds.node_service import PROJECT, NodeServiceSpec
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.model import updated

@@ -16,9 +16,9 @@ from rmctl.controllers.fleet.tier_rollouts.view import RolloutView
 from rmctl.controllers.runtime.decision import Apply, Change, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.scheduling.provisioner import Provisioner
-from rmctl.controllers.workloads.disruption import Request, find_own_wait, is_available
-from rmctl.controllers.workloads.maintenance_windows import next_opening
-from rmctl.controllers.workloads.stop_time import longest_stop
+from rmctl.controllers.workloads.disruption.maintenance_windows import next_opening
+from rmctl.controllers.workloads.disruption.policy import Request, find_own_wait, is_available
+from rmctl.controllers.workloads.disruption.stop_time import longest_stop
 from rmctl.placement import NodeView, Provision
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds

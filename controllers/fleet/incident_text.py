@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from rmctl.controllers.messages import counted
 from rmctl.resources.durations import format_age
-from rmctl.resources.incidents import Incident, State
 from rmctl.resources.names import ONE_OFF_JOB, job_key, to_display_name
 from rmctl.resources.registry import BUILT_IN, stored_kind
+from rmctl.resources.status.incidents import Incident, State
 
 MAX_NAMED_NODES = 3
 MAX_NAMED_BUNDLES = 2

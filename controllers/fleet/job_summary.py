@@ -22,8 +22,8 @@ from rmctl.resources.kinds.job import (
     Retry,
     Verdict,
 )
-from rmctl.resources.kinds.job_control import Cancellation, Control
-from rmctl.resources.kinds.job_protection import Protection
+from rmctl.resources.kinds.job_fields.control import Cancellation, Control
+from rmctl.resources.kinds.job_fields.protection import Protection
 from rmctl.resources.values import changed
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.workloads.rollout_cause import Owner, Trail, find_unproven_entries, read_trail
-from rmctl.controllers.workloads.rollout_inputs import RolloutOrigin
-from rmctl.controllers.workloads.spec_fields import changed_fields, entries, is_rolled
+from rmctl.controllers.workloads.rollout.cause import Owner, Trail, find_unproven_entries, read_trail
+from rmctl.controllers.workloads.rollout.inputs import RolloutOrigin
+from rmctl.controllers.workloads.rollout.spec_fields import changed_fields, entries, is_rolled
 from rmctl.resources.kinds.template import Template
 
 

@@ -17,17 +17,18 @@ from threading import Lock
 from typing import Any, NamedTuple
 
 from rmctl.controllers.fleet.incident_text import describe
-from rmctl.resources import deletion, health
+from rmctl.resources import deletion
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import pool_of
-from rmctl.resources.health import Health
-from rmctl.resources.incidents import Incident, Link, State, find_incidents
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.drain import DrainStatus
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.reasons import UNRECONCILED, meaning_of
 from rmctl.resources.records.messages import on_one_line
 from rmctl.resources.records.problem import POSITIVE_CONDITIONS, Problem, Root
+from rmctl.resources.status import health
+from rmctl.resources.status.health import Health
+from rmctl.resources.status.incidents import Incident, Link, State, find_incidents
 from rmctl.store import changes, listing
 from rmctl.store.capacity import unheard
 from rmctl.store.db.transaction import Tx

@@ -13,7 +13,7 @@ from rmctl.resources.kinds.address import Address, AddressObstacle, AddressSpec
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, Claim
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.kinds.job_references import first_port
+from rmctl.resources.kinds.job_fields.references import first_port
 from rmctl.resources.kinds.route import HTTP, Route, RouteEntry, RouteSpec, Users, wildcard_of
 from rmctl.resources.labels import ROUTE_LABEL
 from rmctl.resources.names import Ref, job_ref, to_wire_name

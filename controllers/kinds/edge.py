@@ -11,13 +11,12 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.certificates import PROVIDER, REGISTER
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts, ForgetEffects
 from rmctl.controllers.runtime.watches import Watches
-from rmctl.controllers.workloads.disruption import is_serving
-from rmctl.controllers.workloads.service_jobs import is_present, selects
+from rmctl.controllers.workloads.disruption.policy import is_serving
+from rmctl.controllers.workloads.expansion.service_jobs import is_present, selects
 from rmctl.resources import deletion
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Cause, condition
-from rmctl.resources.health import health_of
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.edge import SERVICE, Edge, EdgeSpec, EdgeStatus, service_name
 from rmctl.resources.kinds.job import Job
@@ -31,6 +30,7 @@ from rmctl.resources.reasons import CommonReason, EdgeReason
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.records.proxies import PROGRAMS
+from rmctl.resources.status.health import health_of
 
 PROXY_VCPU = 0.05
 

@@ -15,7 +15,6 @@ from rmctl.controllers.runtime.decision import Decision, Facts, Label
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain
 from rmctl.resources.kinds.interruption import (
@@ -38,6 +37,7 @@ from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import LaunchBackoff
+from rmctl.resources.status.endings import ending_of
 
 Rule = Literal["drain", "cordon", "ignore"]
 Outcome = Literal["nodeGone", "lapsed", "withdrawn"]

@@ -13,20 +13,26 @@ from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
 from rmctl.controllers.scheduling.placement_requests import request_for
 from rmctl.controllers.workloads.causes import find_culprit
-from rmctl.controllers.workloads.disruption import is_serving
-from rmctl.controllers.workloads.expansion import (
+from rmctl.controllers.workloads.disruption.policy import is_serving
+from rmctl.controllers.workloads.expansion.bundle_jobs import (
     INSTANCE_FINALIZER,
     JOB_LABEL,
     JOBS_FINALIZER,
     ExpectedJob,
     KeptJob,
 )
-from rmctl.controllers.workloads.image_pins import pin_service, with_digest
+from rmctl.controllers.workloads.expansion.service_jobs import (
+    document_on,
+    expand_service,
+    is_present,
+    selects,
+    template_name,
+)
 from rmctl.controllers.workloads.job_troubles import Trouble, find_stall, is_held_by_protection, list_troubles
-from rmctl.controllers.workloads.last_good import GoodVersion, expand_good_service, find_good_version
-from rmctl.controllers.workloads.rollout import Member, Version, next_batch
-from rmctl.controllers.workloads.rollout_cause import cause_of
-from rmctl.controllers.workloads.rollout_inputs import (
+from rmctl.controllers.workloads.rollout.batches import Member, Version, next_batch
+from rmctl.controllers.workloads.rollout.cause import cause_of
+from rmctl.controllers.workloads.rollout.image_pins import pin_service, with_digest
+from rmctl.controllers.workloads.rollout.inputs import (
     RolloutOrigin,
     describe_halt,
     describe_wait,
@@ -35,9 +41,9 @@ from rmctl.controllers.workloads.rollout_inputs import (
     policy_of,
     rollout_events,
 )
-from rmctl.controllers.workloads.service_jobs import document_on, expand_service, is_present, selects, template_name
-from rmctl.controllers.workloads.template_progress import templates_to_enqueue
-from rmctl.controllers.workloads.undone_restart import rewound_jobs, with_restart_time
+from rmctl.controllers.workloads.rollout.last_good import GoodVersion, expand_good_service, find_good_version
+from rmctl.controllers.workloads.rollout.template_progress import templates_to_enqueue
+from rmctl.controllers.workloads.rollout.undone_restart import rewound_jobs, with_restart_time
 from rmctl.placement import FleetView
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import Document, fingerprint, without

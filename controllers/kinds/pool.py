@@ -9,11 +9,12 @@ from typing import TypeVar
 from rmctl.controllers.cloud.catalog_report import catalog_conditions, catalog_status
 from rmctl.controllers.cloud.provider_requests import CREDENTIALS_BACKOFF_SECONDS, UNREACHABLE_BACKOFF_SECONDS
 from rmctl.controllers.cloud.supply import Supply
-from rmctl.controllers.fleet import improvement, retained_volumes
+from rmctl.controllers.fleet import improvement
 from rmctl.controllers.fleet.improvement import ImprovementView
 from rmctl.controllers.fleet.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.tier_rollouts.report import with_stall
+from rmctl.controllers.fleet.volumes import retained_volumes
 from rmctl.controllers.messages import counted, describe_nodes
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks

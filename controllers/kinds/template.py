@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.workloads.expansion import TEMPLATE_LABEL
-from rmctl.controllers.workloads.rollout_inputs import describe_halt
-from rmctl.controllers.workloads.template_progress import protection_wait, stage_of
+from rmctl.controllers.workloads.expansion.bundle_jobs import TEMPLATE_LABEL
+from rmctl.controllers.workloads.rollout.inputs import describe_halt
+from rmctl.controllers.workloads.rollout.template_progress import protection_wait, stage_of
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition

@@ -10,15 +10,21 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.bundle.jobs import desired_document, existing_jobs
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView
-from rmctl.controllers.workloads.expansion import ExpectedJob, KeptJob, expand, needs_new_instance, template_names
-from rmctl.controllers.workloads.last_good import GoodVersion, read_good_version
+from rmctl.controllers.workloads.expansion.bundle_jobs import (
+    ExpectedJob,
+    KeptJob,
+    expand,
+    needs_new_instance,
+    template_names,
+)
 from rmctl.controllers.workloads.one_offs import jobs_in_force
-from rmctl.resources.endings import ending_of
+from rmctl.controllers.workloads.rollout.last_good import GoodVersion, read_good_version
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.owners import account_of
+from rmctl.resources.status.endings import ending_of
 from rmctl.resources.validation import Invalid
 
 

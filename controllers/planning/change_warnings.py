@@ -8,14 +8,14 @@ from typing import NamedTuple
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.controllers.workloads.dependencies import entries_of
-from rmctl.controllers.workloads.disruption import Budget, Request, Wait, explain, is_serving, may_disrupt
-from rmctl.controllers.workloads.expansion import KeptJob
+from rmctl.controllers.workloads.disruption.policy import Budget, Request, Wait, explain, is_serving, may_disrupt
+from rmctl.controllers.workloads.expansion.bundle_jobs import KeptJob
 from rmctl.resources import merge, reasons
 from rmctl.resources.canonical_json import without
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.kinds.job_dependencies import EntryKey
+from rmctl.resources.kinds.job_fields.dependencies import EntryKey
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.messages import abridged
 

@@ -8,9 +8,9 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 
 from rmctl.controllers.fleet import drains
-from rmctl.controllers.fleet.image_volumes import describe_move
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes import list_users
+from rmctl.controllers.fleet.volumes.image_volumes import describe_move
+from rmctl.controllers.fleet.volumes.lookup import list_users
 from rmctl.controllers.kinds.drain import report
 from rmctl.controllers.kinds.drain.jobs import ObservedJob, name_of
 from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, check_disruption, find_obstacles
@@ -22,9 +22,9 @@ from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
 from rmctl.controllers.planning.traffic_preview import EdgeDrainPreview
 from rmctl.controllers.scheduling.placement_requests import owner_of
 from rmctl.controllers.scheduling.queue_messages import name_victims, victims_of
-from rmctl.controllers.workloads import disruption
-from rmctl.controllers.workloads.disruption import co_located
-from rmctl.controllers.workloads.stop_time import longest_stop
+from rmctl.controllers.workloads.disruption import policy as disruption
+from rmctl.controllers.workloads.disruption.policy import co_located
+from rmctl.controllers.workloads.disruption.stop_time import longest_stop
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration

@@ -13,7 +13,7 @@ from rmctl.controllers.planning.explanation import advice_of, explain
 from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.controllers.planning.survival import describe_brake
 from rmctl.controllers.planning.traffic_preview import TrafficPreview
-from rmctl.controllers.workloads.disruption import is_serving, peers_of
+from rmctl.controllers.workloads.disruption.policy import is_serving, peers_of
 from rmctl.placement import NodeView
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document

@@ -7,7 +7,7 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.scheduling.schedule import Ask, schedule
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref

@@ -21,8 +21,8 @@ from rmctl.controllers.scheduling.preemption import nominate_bypassing
 from rmctl.controllers.scheduling.queue_messages import describe_queued, name_victims, victims_of
 from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, schedule
 from rmctl.controllers.workloads.dependencies import awaits_dependencies
-from rmctl.controllers.workloads.disruption import is_serving
-from rmctl.controllers.workloads.expansion import needs_new_instance, restarts
+from rmctl.controllers.workloads.disruption.policy import is_serving
+from rmctl.controllers.workloads.expansion.bundle_jobs import needs_new_instance, restarts
 from rmctl.placement import FleetView, Placed, PoolPolicy, Provision, Request, claim_for
 from rmctl.placement.explain.suggestions import would_fit
 from rmctl.placement.explain.trace import describe_plan, format_trace, trace_of
@@ -32,17 +32,17 @@ from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
-from rmctl.resources.endings import ENDED_PHASES
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
-from rmctl.resources.kinds.job_dependencies import GOAL_VERBS, EntryKey
 from rmctl.resources.kinds.job_entry import Schedule
+from rmctl.resources.kinds.job_fields.dependencies import GOAL_VERBS, EntryKey
 from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.reasons import PROTECTED
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.records.local_times import format_local_time, format_local_times
+from rmctl.resources.status.endings import ENDED_PHASES
 from rmctl.resources.values import changed
 
 SHOWN_TIMES = 3

@@ -11,7 +11,7 @@ from rmctl.controllers.scheduling.queue_messages import (
     format_amount,
 )
 from rmctl.controllers.scheduling.turn import Turn
-from rmctl.controllers.workloads.disruption import may_preempt
+from rmctl.controllers.workloads.disruption.policy import may_preempt
 from rmctl.placement import Amounts, Claim, FleetView, PoolPolicy, Request
 from rmctl.placement.explain.suggestions import Suggestion
 from rmctl.placement.filters import may_host_with_devices

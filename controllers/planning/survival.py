@@ -20,7 +20,7 @@ from rmctl.controllers.planning.explanation import members_of, request_of
 from rmctl.controllers.scheduling.preemption import schedule_preempting
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, Trial, recovery_order
-from rmctl.controllers.workloads.disruption import co_located
+from rmctl.controllers.workloads.disruption.policy import co_located
 from rmctl.controllers.workloads.start_needs import find_missing_secret
 from rmctl.resources.kinds import edge
 from rmctl.resources.kinds.job import Job

@@ -10,7 +10,7 @@ from rmctl.controllers.fleet.status_index import StatusEntry
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.loss_forecast import MAX_NAMED, Forecast, describe_failures, job_name
 from rmctl.controllers.planning.survival import SurvivalCheck
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref

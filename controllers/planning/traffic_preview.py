@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import describe_obstacles, find_edge, find_edge_address, served_routes
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.address import Address, AddressStatus
 from rmctl.resources.kinds.drain import DrainStatus, StayingAddress

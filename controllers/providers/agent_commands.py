@@ -28,7 +28,7 @@ from rmctl.controllers.providers.volume_commands import CopyCommand
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import Container
-from rmctl.resources.kinds.job_parameters import parameter_text
+from rmctl.resources.kinds.job_fields.parameters import parameter_text
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.container_options import SIGNALS
 from rmctl.resources.records.copies import CopyRef, Mount

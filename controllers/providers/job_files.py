@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from rmctl.controllers.providers.agent_commands import File
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.job_files import JobFile
+from rmctl.resources.kinds.job_fields.files import JobFile
 from rmctl.resources.records.effect import Deferred
 from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, RUN_TIME, with_values
 

@@ -10,7 +10,7 @@ from rmctl.controllers.cloud.instance_description import GPU, planned_shape
 from rmctl.controllers.cloud.instance_types import is_declared
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.placement import (
     BATCH,
     CONTAINER,

@@ -18,7 +18,7 @@ from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, Trial, schedule
 from rmctl.controllers.scheduling.turn import Turn, total_demand
-from rmctl.controllers.workloads.disruption import may_preempt
+from rmctl.controllers.workloads.disruption.policy import may_preempt
 from rmctl.placement import Claim, FleetView, Request, claim_for
 from rmctl.placement.filters import may_host_with_devices
 from rmctl.placement.nomination import Forecast, with_its_group, without_claims

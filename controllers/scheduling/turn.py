@@ -16,7 +16,7 @@ from rmctl.placement.usage import Demand, Exempt, demand_of_claim
 from rmctl.resources.counted import counts_of
 from rmctl.resources.intervals import Hold, peak
 from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
+from rmctl.resources.kinds.job_fields.preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.pool_queue import NominatedNode, Nomination, QueuePolicy, QueueStatus
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.quantities import milli

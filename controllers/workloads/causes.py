@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rmctl.resources import conditions
-from rmctl.resources.health import assess
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.rollout import Halt
 from rmctl.resources.names import Ref
+from rmctl.resources.status.health import assess
 
 
 def find_culprit(jobs: Iterable[Job], halt: Halt | None) -> Ref | None:

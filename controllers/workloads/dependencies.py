@@ -6,18 +6,18 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Literal, NamedTuple
 
 from rmctl.controllers.runtime.reader import Reader
-from rmctl.controllers.workloads.disruption import co_located, is_serving
-from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.controllers.workloads.last_good import expand_good_version, find_good_version
-from rmctl.resources.endings import ending_of
+from rmctl.controllers.workloads.disruption.policy import co_located, is_serving
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
+from rmctl.controllers.workloads.rollout.last_good import expand_good_version, find_good_version
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.kinds.job_dependencies import GOAL_VERBS, EntryKey, Goal
 from rmctl.resources.kinds.job_entry import member_name
-from rmctl.resources.kinds.job_references import reference_of
+from rmctl.resources.kinds.job_fields.dependencies import GOAL_VERBS, EntryKey, Goal
+from rmctl.resources.kinds.job_fields.references import reference_of
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.labels import HAS_DEPENDENCIES, USES_OTHERS, after_label, uses_label
 from rmctl.resources.names import ROLES, JobKey, Ref, job_display_name
+from rmctl.resources.status.endings import ending_of
 
 State = Literal["met", "waiting", "missing", "failed"]
 Progress = Literal["unobserved", "outdated", "unready", "stopped", "broken", "ready", "completed", "dropped"]

@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition
-from rmctl.resources.health import Health, assess
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.reasons import (
     PROTECTED,
@@ -18,6 +17,7 @@ from rmctl.resources.reasons import (
     reason_for_owner,
     severity_of,
 )
+from rmctl.resources.status.health import Health, assess
 
 
 class Trouble(NamedTuple):

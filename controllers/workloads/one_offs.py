@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from rmctl.controllers.workloads.expansion import RUN_KEEP_MIB, ExpectedJob, KeptJob, needs_new_instance
+from rmctl.controllers.workloads.expansion.bundle_jobs import RUN_KEEP_MIB, ExpectedJob, KeptJob, needs_new_instance
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec

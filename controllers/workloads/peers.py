@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 
 from rmctl.controllers.runtime.pausing import was_paused
-from rmctl.controllers.workloads.disruption import Proceed, Subject, Wait, is_serving
+from rmctl.controllers.workloads.disruption.policy import Proceed, Subject, Wait, is_serving
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.kinds.job_references import LISTS, changed_peers, first_port, job_references, reference_of
+from rmctl.resources.kinds.job_fields.references import LISTS, changed_peers, first_port, job_references, reference_of
 
 
 def is_listed_as_ready(job: Job) -> bool:

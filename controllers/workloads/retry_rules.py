@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import list_dependents
-from rmctl.controllers.workloads.spec_fields import entries
+from rmctl.controllers.workloads.rollout.spec_fields import entries
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job
-from rmctl.resources.kinds.job_dependencies import EntryKey
+from rmctl.resources.kinds.job_fields.dependencies import EntryKey
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.template import Template
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rmctl.resources.kinds.job import JobSpec, JobStatus
-from rmctl.resources.kinds.job_tasks import DEFAULT_RETRIES
+from rmctl.resources.kinds.job_fields.tasks import DEFAULT_RETRIES
 from rmctl.resources.records.exits import REQUEUE_CAUSES, ExitCause
 from rmctl.resources.records.task_report import TaskResult
 from rmctl.resources.records.task_rows import Attempt, Slot, TaskCounts, TaskRow, TaskState

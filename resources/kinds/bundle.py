@@ -20,7 +20,7 @@ from rmctl.resources.kinds.job_entry import (
     VolumeName,
     check_volume_name,
 )
-from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
+from rmctl.resources.kinds.job_fields.files import MAX_BUNDLE_BYTES, size_problem, total_size
 from rmctl.resources.kinds.replica_data import ReplicaData
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
 from rmctl.resources.kinds.route import RouteEntry

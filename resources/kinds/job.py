@@ -13,7 +13,6 @@ from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import BundleSpec, Flag
 from rmctl.resources.kinds.drill import DrillMount
 from rmctl.resources.kinds.failover import ReplicaState
-from rmctl.resources.kinds.job_control import Cancellation, Control
 from rmctl.resources.kinds.job_entry import (
     EntryFields,
     JobEntry,
@@ -23,12 +22,13 @@ from rmctl.resources.kinds.job_entry import (
     TimeLimit,
     Work,
 )
-from rmctl.resources.kinds.job_files import JobFile
-from rmctl.resources.kinds.job_gang import GangProgress
-from rmctl.resources.kinds.job_preemption import PreemptionStatus
-from rmctl.resources.kinds.job_protection import Protection
-from rmctl.resources.kinds.job_references import Place
-from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress, Tasks
+from rmctl.resources.kinds.job_fields.control import Cancellation, Control
+from rmctl.resources.kinds.job_fields.files import JobFile
+from rmctl.resources.kinds.job_fields.gang import GangProgress
+from rmctl.resources.kinds.job_fields.preemption import PreemptionStatus
+from rmctl.resources.kinds.job_fields.protection import Protection
+from rmctl.resources.kinds.job_fields.references import Place
+from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS, TaskProgress, Tasks
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.names import Ref, bundle_of

@@ -16,7 +16,7 @@ from rmctl.resources.defaults import DEFAULT_REQUIREMENTS
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.field_uses import Declared, Use
-from rmctl.resources.kinds.job_container import (
+from rmctl.resources.kinds.job_fields.container import (
     Aliases,
     CpuLimit,
     ExtraHosts,
@@ -29,11 +29,11 @@ from rmctl.resources.kinds.job_container import (
     Tmpfs,
     Ulimits,
 )
-from rmctl.resources.kinds.job_dependencies import After
-from rmctl.resources.kinds.job_files import Files, ReloadSignal, Revision
-from rmctl.resources.kinds.job_parameters import Parameter, PlainText, name_clash
-from rmctl.resources.kinds.job_tasks import MAX_SLOTS, GivenTasks
-from rmctl.resources.kinds.job_warning import StopWarning
+from rmctl.resources.kinds.job_fields.dependencies import After
+from rmctl.resources.kinds.job_fields.files import Files, ReloadSignal, Revision
+from rmctl.resources.kinds.job_fields.parameters import Parameter, PlainText, name_clash
+from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS, GivenTasks
+from rmctl.resources.kinds.job_fields.warning import StopWarning
 from rmctl.resources.kinds.route import MAX_HOSTS, RouteEntry
 from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text, duplicates
 from rmctl.resources.names import MAX_LABEL, VOLUME, capability_problem, label_problem

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job_entry import NO_USER, Work
-from rmctl.resources.kinds.job_references import FORMS, job_reference
+from rmctl.resources.kinds.job_fields.references import FORMS, job_reference
 from rmctl.resources.kinds.node import NodeSpec
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.kinds.pool import PoolSpec, Tier

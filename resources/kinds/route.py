@@ -10,7 +10,7 @@ from pydantic import AfterValidator, Field, model_validator
 from pydantic.alias_generators import to_camel
 
 from rmctl.resources.errors import InvalidField
-from rmctl.resources.kinds.job_references import Place
+from rmctl.resources.kinds.job_fields.references import Place
 from rmctl.resources.model import Bool, Frozen, Instant, Int, Text
 from rmctl.resources.names import LABEL, MAX_LABEL, MAX_SUBDOMAIN, label_problem
 from rmctl.resources.quoting import quoted

@@ -10,7 +10,7 @@ from pydantic import model_validator
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.field_uses import Use
 from rmctl.resources.kinds.job_entry import NO_SCHEDULE, REFUSED_FIELDS, GivenWork, JobEntry, PartialRequirements
-from rmctl.resources.kinds.job_files import MAX_TEMPLATE_BYTES, size_problem, total_size
+from rmctl.resources.kinds.job_fields.files import MAX_TEMPLATE_BYTES, size_problem, total_size
 from rmctl.resources.model import Text
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.resource import ManagedResource, Spec, Status

@@ -14,10 +14,10 @@ from sqlalchemy import bindparam, select
 
 from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
-from rmctl.resources.health import UNHEARD
 from rmctl.resources.instants import instant
 from rmctl.resources.names import Ref, bundle_of
 from rmctl.resources.reasons import meaning_of
+from rmctl.resources.status.health import UNHEARD
 from rmctl.store import resources
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import allocations, changes, node_facts

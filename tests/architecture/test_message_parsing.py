@@ -24,7 +24,7 @@ SUSPECT = re.compile(
 EXCEPTIONS = {
     "resources/kinds/job.py: _convert_legacy_texts": "earlier releases stored only the messages",
     "resources/deletion.py: clause": "drops the prefix that it shares with the controllers",
-    "controllers/workloads/service_jobs.py: in_service": "renames a field path, regardless of the surrounding text",
+    "controllers/workloads/expansion/service_jobs.py: in_service": "renames a field path in any text",
     "api/agents/messages.py: parse_result": "an old agent can only reject files by quoting a marker",
     "api/http/operations/exec.py: _run": "this detail is a document",
     "api/http/resources/agent_log_reader.py: read": "this detail is a document",
@@ -32,7 +32,7 @@ EXCEPTIONS = {
     "api/http/presenters/base.py: headline": "chooses the final punctuation",
     "agent/containers/runner.py: redacted": "removes secret values from an engine's error",
     "agent/volumes/restic.py: open_repository": "before 0.17, restic reports a wrong password only in its message",
-    "cli/client/stream.py: open_stream": "earlier releases report an unknown route only in the message",
+    "cli/client/transport/stream.py: open_stream": "earlier releases report an unknown route only in the message",
     "cli/client/version_skew.py: with_skew_hint": "earlier releases report an unknown route only in the message",
     "cli/reporting.py: restore_keys": "renames a job, regardless of the surrounding text",
     "cli/typer_app.py: _usage": "Typer's errors carry only a message",

@@ -11,7 +11,7 @@ OWN_LOOPS = {
     "time.sleep": {
         "cli/client/watching.py",
         "cli/client/outages.py",
-        "cli/client/http.py",  # waits for the server to accept a connection, before anything is sent
+        "cli/client/transport/http.py",  # waits for the server to accept a connection, before anything is sent
         "cli/client/undoing.py",  # an undo guard is not a resource
         "cli/commands/run.py",  # reads output until the node has returned all of it
         "cli/commands/server.py",  # waits for the server itself

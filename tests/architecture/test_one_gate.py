@@ -11,7 +11,7 @@ from typing import get_args
 
 import pytest
 
-from rmctl.controllers.workloads.disruption_causes import ALL_RULES, CAUSES, CIRCUMSTANCES, Cause, Circumstance
+from rmctl.controllers.workloads.disruption.causes import ALL_RULES, CAUSES, CIRCUMSTANCES, Cause, Circumstance
 from tests.architecture.tree import ROOT, modules, parsed, relative_path
 
 JOB = "controllers/kinds/job"

@@ -20,7 +20,7 @@ ALLOWED = {
     "cli/commands/drain.py": {"LastReady RunningToCompletion PROTECTED"},
     "controllers/kinds/node_service.py": {"NoFit NodeSilent"},
     # The rules of the gate, which have their own table.
-    "controllers/workloads/disruption_causes.py": None,
+    "controllers/workloads/disruption/causes.py": None,
     "controllers/kinds/job/replace/cron.py": {"PROTECTED NodeSilent"},
     "controllers/kinds/job/gate/permits.py": {"Busy LastReady Active RunningToCompletion"},
     "controllers/kinds/job/place/sibling_claims.py": {"PROTECTED NodeSilent"},
@@ -75,7 +75,7 @@ def test_few_files_spell_out_protected() -> None:
         "resources/kinds/drain.py",
         "resources/kinds/job.py",
         TABLE,
-        "controllers/workloads/disruption_causes.py",
+        "controllers/workloads/disruption/causes.py",
     ]
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.shim.files import write_fence

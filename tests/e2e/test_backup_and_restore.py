@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.cli.client.address import parse_address
-from rmctl.cli.client.http import Client
+from rmctl.cli.client.transport.address import parse_address
+from rmctl.cli.client.transport.http import Client
 from rmctl.cli.errors import ApiStatusError
 from tests.support.fleet import SLEEPER, Fleet, Process, a_fleet
 from tests.support.waiting import until

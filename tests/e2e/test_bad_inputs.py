@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import grpc
 import pytest
 
-from rmctl.cli.client.http import RESPONSE_TIMEOUT_SECONDS, UnixConnection
+from rmctl.cli.client.transport.http import RESPONSE_TIMEOUT_SECONDS, UnixConnection
 from tests.support.cli_runs import CliResult
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.store_digest import VOLATILE_TABLES, tables

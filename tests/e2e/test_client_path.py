@@ -15,12 +15,12 @@ from rmctl.cli.client.waiting import READY
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.incident_text import describe
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.health import health_of
-from rmctl.resources.incidents import Harm, find_incidents, state_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.proxies import CONFIG
+from rmctl.resources.status.health import health_of
+from rmctl.resources.status.incidents import Harm, find_incidents, state_of
 from rmctl.resources.wire import to_wire
 from rmctl.store import queue, resources
 from rmctl.store.auth import certificates, secrets

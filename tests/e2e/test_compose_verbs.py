@@ -13,7 +13,7 @@ import pytest
 from rmctl.api.http.resources import attached_secrets
 from rmctl.api.http.services import Caller
 from rmctl.cli.main import main
-from rmctl.controllers.workloads.expansion import expand
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.replica_data import ReplicaData

@@ -19,9 +19,9 @@ from rmctl.agent.container_options import ContainerOptions
 from rmctl.agent.containers import gpu_defaults
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.runner import Runner, clear, main
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.jobs.adoption import initial_facts
 from rmctl.agent.jobs.containers import runner_input
-from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.probes import ProbeTarget
 from rmctl.agent.shim.files import replace_json

@@ -10,8 +10,8 @@ from itertools import islice
 import pytest
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import Address
-from rmctl.cli.client.http import Client
+from rmctl.cli.client.transport.address import Address
+from rmctl.cli.client.transport.http import Client
 from tests.support.fleet import a_fleet
 from tests.support.waiting import until
 

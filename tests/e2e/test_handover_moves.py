@@ -16,8 +16,8 @@ import anyio.lowlevel
 import pytest
 from anyio import to_thread
 
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.jobs.cleanup import stop_all
-from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.handover import socket_path
 from rmctl.controllers.providers.agent_commands import Handover, StartJob, StopJob
 from rmctl.resources.records.agent_report import Instance

@@ -14,7 +14,7 @@ import pytest
 from grpc import aio
 
 from rmctl.api.agents.service import build
-from rmctl.api.http import roles
+from rmctl.api.http.access import roles
 from rmctl.api.proto import agent_pb2
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from rmctl.controllers.providers.agent_driver import Connections

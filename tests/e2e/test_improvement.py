@@ -24,7 +24,7 @@ from rmctl.resources.devices import Device
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainSpec
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.model import updated
 from rmctl.resources.records.effect import Rejected

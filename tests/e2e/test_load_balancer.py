@@ -12,8 +12,8 @@ from typing import NamedTuple
 import httpx
 import pytest
 
-from rmctl.cli.client.address import Address
-from rmctl.cli.client.http import Client, ClientCredentials
+from rmctl.cli.client.transport.address import Address
+from rmctl.cli.client.transport.http import Client, ClientCredentials
 from rmctl.cli.errors import ApiStatusError, Unreachable
 from tests.support import postgres
 from tests.support.fleet import SLEEPER

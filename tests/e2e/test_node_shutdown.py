@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.main import stop_jobs
 from tests.support.fleet import Fleet, a_fleet
 

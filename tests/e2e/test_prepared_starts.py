@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.agent.errors import NOT_PREPARED, PORT_TAKEN
-from rmctl.agent.jobs.secret_memory import SecretMemory
+from rmctl.agent.files.secret_memory import SecretMemory
 from rmctl.controllers.providers.agent_commands import StartJob, StartPrepared
 from rmctl.resources.records.effect import NO_CAPACITY, STOPPED_FIRST, Applied, Rejected
 from tests.support.agent_world import World, a_world

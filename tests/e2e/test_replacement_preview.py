@@ -11,7 +11,7 @@ import pytest
 from rmctl.cli.views.improvements import replacement_lines
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.store import changes, resources
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.cloud_stage import Clouds, clouds_in

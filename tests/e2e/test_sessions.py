@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.cli.client.stream import open_stream
+from rmctl.cli.client.transport.stream import open_stream
 from rmctl.cli.errors import ApiStatusError
 from rmctl.client import Client
 from rmctl.resources.streams import Exec

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import psutil
 import pytest
 
-from rmctl.cli.client.stream import open_stream
+from rmctl.cli.client.transport.stream import open_stream
 from rmctl.cli.errors import ApiStatusError, Unreachable
 from rmctl.resources import streams
 from rmctl.resources.streams import Channel, Connect, Exec, Exit, Frame

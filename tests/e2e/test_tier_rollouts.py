@@ -20,7 +20,7 @@ from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper
 from rmctl.controllers.planning.replay import DECISIONS, replay
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.store import events, resources
 from rmctl.store.pauses import PAUSED
 from rmctl.store.specs import generations

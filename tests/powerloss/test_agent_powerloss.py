@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.jobs.adoption import read_instance
-from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.shim.processes import boot_id
 from tests.powerloss.agent_run import OBSERVED

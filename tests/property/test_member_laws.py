@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rmctl.controllers.kinds.bundle.view import is_ready
-from rmctl.controllers.workloads.disruption import is_serving, is_unheard
+from rmctl.controllers.workloads.disruption.policy import is_serving, is_unheard
 from tests.support.builders import a_job_entry
 from tests.support.controllers_bundle import CEILING, BundleStage
 from tests.support.sampling import share

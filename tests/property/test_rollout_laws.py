@@ -7,7 +7,7 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rmctl.controllers.workloads.rollout import Policy, next_batch
+from rmctl.controllers.workloads.rollout.batches import Policy, next_batch
 from tests.support.rollout_stage import RolloutStage
 from tests.support.sampling import share
 

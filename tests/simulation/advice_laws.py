@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sqlalchemy import bindparam, select
 
-from rmctl.api.http.roles import ROOT
+from rmctl.api.http.access.roles import ROOT
 from rmctl.cli.client import paths
-from rmctl.resources.health import Health, health_of
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.status.health import Health, health_of
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import events
 from rmctl.store.db.transaction import Tx

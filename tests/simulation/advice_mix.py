@@ -13,7 +13,7 @@ from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from rmctl.api.http import audit
+from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations.undo import UndoRequest, undo_all
 from rmctl.api.http.problems import Problem

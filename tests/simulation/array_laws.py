@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_control import Control
+from rmctl.resources.kinds.job_fields.control import Control
 from rmctl.resources.names import Ref
 from rmctl.resources.records.task_report import Task, TaskResult
 from rmctl.resources.records.task_rows import TaskRow

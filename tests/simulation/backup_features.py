@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.fleet import volume_requests
+from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
 from rmctl.store.db.transaction import Tx

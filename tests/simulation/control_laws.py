@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rmctl.controllers.kinds.job.core.instances import parse_id
 from rmctl.controllers.providers.agent_commands import StartJob
-from rmctl.controllers.workloads.expansion import RUN_KEEP_MIB
+from rmctl.controllers.workloads.expansion.bundle_jobs import RUN_KEEP_MIB
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_control import Control
+from rmctl.resources.kinds.job_fields.control import Control
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
 from rmctl.resources.records.task_report import Task

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.fleet.volume_requests import REPLACING
+from rmctl.controllers.fleet.volumes.requests import REPLACING
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job

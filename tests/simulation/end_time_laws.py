@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from rmctl.controllers.workloads.spec_fields import changed_fields
+from rmctl.controllers.workloads.rollout.spec_fields import changed_fields
 from rmctl.resources.instants import timestamp
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job

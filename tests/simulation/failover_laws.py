@@ -11,7 +11,7 @@ from rmctl.resources.instants import timestamp
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.failover import Active, other_role
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_references import reference_of
+from rmctl.resources.kinds.job_fields.references import reference_of
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.laws import Laws

@@ -9,11 +9,11 @@ from rmctl.api.http.presentation import as_shown
 from rmctl.api.http.resources import lists
 from rmctl.cli.views import wire
 from rmctl.controllers.fleet.status_index import StatusIndex
-from rmctl.resources.health import health_of
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, bundle_of
 from rmctl.resources.registry import BY_NAME
+from rmctl.resources.status.health import health_of
 from rmctl.store import listing, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import NodeReported, ResourceWritten

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, get_args
 from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.kinds.pool_improvement import Action, Reason
 from rmctl.resources.names import Ref, job_ref
 from rmctl.store import resources

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from rmctl.api.http import guard, personal, projects, roles
+from rmctl.api.http.access import guard, personal, projects, roles
 from rmctl.api.http.operations.job_control import control_job
 from rmctl.api.http.problems import Denied, Problem
 from rmctl.api.http.queries import WriteOptions
@@ -13,7 +13,7 @@ from rmctl.api.http.resources import batch, patches, writes
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.services import MEMBER, Caller
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.job_control import Control
+from rmctl.resources.kinds.job_fields.control import Control
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
 from rmctl.store.db.transaction import Tx

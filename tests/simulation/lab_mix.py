@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rmctl.api.http.services import Caller
-from rmctl.controllers.workloads.expansion import RUN_KEEP_MIB
+from rmctl.controllers.workloads.expansion.bundle_jobs import RUN_KEEP_MIB
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job

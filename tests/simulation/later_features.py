@@ -12,10 +12,10 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.workloads.dependencies import follows_retry
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
 from rmctl.store import resources

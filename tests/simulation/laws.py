@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_control import Control
+from rmctl.resources.kinds.job_fields.control import Control
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.task_report import Task, TaskResult

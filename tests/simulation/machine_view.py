@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
-from rmctl.resources.health import health_of
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.edge import Edge
@@ -17,6 +16,7 @@ from rmctl.resources.kinds.route import HTTP, Route
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.records.proxies import CONFIG
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.status.health import health_of
 from tests.simulation.agent import HEARTBEAT_SECONDS
 from tests.simulation.failover_laws import active_role
 from tests.simulation.list_laws import ENDPOINT

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_references import Place, reference_of
+from rmctl.resources.kinds.job_fields.references import Place, reference_of
 from rmctl.resources.names import Ref, job_key
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import Nomination
 from rmctl.resources.names import job_display_name

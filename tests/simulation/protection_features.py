@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx

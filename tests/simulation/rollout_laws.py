@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.controllers.workloads.traffic_fields import is_service
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
+from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from rmctl.controllers.workloads.service_jobs import is_present, selects
+from rmctl.controllers.workloads.expansion.service_jobs import is_present, selects
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, job_name_on

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.kinds.job.core.instances import wanted
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_protection import protection_of
+from rmctl.resources.kinds.job_fields.protection import protection_of
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.store.notifications import ResourceWritten

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.workloads.expansion import expand, run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand, run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job

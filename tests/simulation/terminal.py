@@ -21,10 +21,10 @@ from starlette.applications import Starlette
 from rmctl.api.http import app
 from rmctl.api.http.services import ServerInfo, Services
 from rmctl.cli import flags, typer_app
-from rmctl.cli.client.address import Address
-from rmctl.cli.client.contexts import Context
-from rmctl.cli.client.http import Client
 from rmctl.cli.client.session import Session
+from rmctl.cli.client.transport.address import Address
+from rmctl.cli.client.transport.contexts import Context
+from rmctl.cli.client.transport.http import Client
 from rmctl.cli.command_table import VERBS
 from rmctl.cli.commands import volume as volume_commands
 from rmctl.cli.errors import CliError, UsageError

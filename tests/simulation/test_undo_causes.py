@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http import audit
+from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations.undo import UndoRequest, guard_document, result_of, undo_all
 from rmctl.api.http.presenters.job import next_steps

@@ -11,7 +11,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_references import Place, reference_of
+from rmctl.resources.kinds.job_fields.references import Place, reference_of
 from rmctl.resources.kinds.route import HTTP, Route
 from rmctl.resources.names import job_key
 from rmctl.resources.records.allocation import DRAINING

@@ -13,12 +13,12 @@ from rmctl.api.http.operations.reconcile import request_renewal
 from rmctl.api.http.operations.switching import request_switch
 from rmctl.api.http.problems import Problem
 from rmctl.controllers.kinds.bundle.failover import HELD_UNFIT_SECONDS, HOLD_SECONDS
-from rmctl.controllers.workloads.traffic_fields import is_service
+from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.health import health_of
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.failover import Role, SwitchRequest
 from rmctl.resources.names import Ref
+from rmctl.resources.status.health import health_of
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation import features, stories

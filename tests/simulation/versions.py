@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import JobEntry
-from rmctl.resources.kinds.job_files import to_job_file
+from rmctl.resources.kinds.job_fields.files import to_job_file
 
 
 def has_version(job: Job, entry: JobEntry) -> bool:

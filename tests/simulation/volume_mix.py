@@ -7,8 +7,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from rmctl.controllers.fleet import drains, volume_requests
-from rmctl.controllers.fleet.volume_requests import VolumeRefused
+from rmctl.controllers.fleet import drains
+from rmctl.controllers.fleet.volumes import requests as volume_requests
+from rmctl.controllers.fleet.volumes.requests import VolumeRefused
 from rmctl.resources.kinds.volume import Action, VolumeStatus
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources

@@ -11,7 +11,7 @@ from sqlalchemy import select
 from rmctl.controllers.fleet.node_loss import is_reclaimed
 from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.controllers.providers.agent_commands import Command, StartJob
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from rmctl.api.http import audit
+from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations.promotion import promote
 from rmctl.api.http.operations.scaling import ScaleRequest, scale

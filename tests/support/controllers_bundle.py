@@ -10,14 +10,14 @@ from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.kinds.bundle.controller import BundleController
 from rmctl.controllers.kinds.bundle.view import BundleView, Domain, Peers
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
-from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.controllers.workloads.rollout_cause import Owner, read_trail
-from rmctl.controllers.workloads.rollout_inputs import RolloutOrigin
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
+from rmctl.controllers.workloads.rollout.cause import Owner, read_trail
+from rmctl.controllers.workloads.rollout.inputs import RolloutOrigin
 from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, BundleStatus
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
-from rmctl.resources.kinds.job_references import JobReference
+from rmctl.resources.kinds.job_fields.references import JobReference
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.origin import Revision

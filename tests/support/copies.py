@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
-from rmctl.controllers.fleet.volumes import new_id
+from rmctl.controllers.fleet.volumes.lookup import new_id
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.copies import (

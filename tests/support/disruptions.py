@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.store import effects, resources
 from rmctl.store.pauses import PAUSED
 from tests.support.elastic_fleet import ref_of

@@ -18,8 +18,8 @@ from rmctl.agent.server.connection import OPTIONS, reconnect_delays
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.session import Session
+from rmctl.cli.client.transport.address import data_directory
 from rmctl.cli.flags import Flags
 
 RNG = random.Random(7)

@@ -7,10 +7,10 @@ import os
 import sys
 from pathlib import Path
 
-from rmctl.agent.jobs import logs
-from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.launch import Launched, launch
+from rmctl.agent.logs import reading as logs
 from tests.support.full_disk import Disk
 from tests.support.waiting import until
 

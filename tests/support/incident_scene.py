@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.api.http.services import Caller
-from rmctl.controllers.fleet import volume_requests
+from rmctl.controllers.fleet.volumes import requests as volume_requests
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import ref_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from rmctl.api.http.metrics import store_metrics
+from rmctl.api.http.metrics.endpoint import store_metrics
 from rmctl.controllers.fleet.status_index import StatusIndex, entry_of
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.resource import ManagedResource

@@ -15,8 +15,8 @@ from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.scheduling.conversions import claim_of, node_devices_of, node_of
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
-from rmctl.controllers.workloads.disruption import Budget
-from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER, run_fingerprint
+from rmctl.controllers.workloads.disruption.policy import Budget
+from rmctl.controllers.workloads.expansion.bundle_jobs import INSTANCE_FINALIZER, run_fingerprint
 from rmctl.placement import Amounts, FleetView, NodeView
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document

@@ -13,8 +13,8 @@ from typing import IO, Self
 
 import psutil
 
-from rmctl.cli.client.address import Address
-from rmctl.cli.client.http import Client
+from rmctl.cli.client.transport.address import Address
+from rmctl.cli.client.transport.http import Client
 from tests.support.fleet import Fleet, Popen
 from tests.support.forks import start_rmctl
 from tests.support.waiting import TIMEOUT_SECONDS, gave_up

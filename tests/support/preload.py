@@ -41,7 +41,7 @@ def everything() -> None:
     for name in MODULES:
         import_module(name)
     compile_path = import_module("starlette.routing").compile_path
-    for path in import_module("rmctl.api.http.roles").PERMISSIONS:  # fills the cache of regular expressions
+    for path in import_module("rmctl.api.http.access.roles").PERMISSIONS:  # fills the cache of regular expressions
         compile_path(path)
     _prepare_server_start()
 

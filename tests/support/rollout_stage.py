@@ -5,7 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from rmctl.controllers.workloads.rollout import Batch, Failure, Member, Policy, State, Version, next_batch, promoted
+from rmctl.controllers.workloads.rollout.batches import (
+    Batch,
+    Failure,
+    Member,
+    Policy,
+    State,
+    Version,
+    next_batch,
+    promoted,
+)
 from rmctl.resources.kinds.rollout import RolloutProgress
 
 DEFAULT_POLICY = Policy()

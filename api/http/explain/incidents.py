@@ -7,14 +7,14 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import messages
+from rmctl.api.http.access.roles import ROOT
 from rmctl.api.http.presenters.report import Report
 from rmctl.api.http.resources.endpoints import RouteGroup
-from rmctl.api.http.roles import ROOT
 from rmctl.controllers.fleet.incident_text import describe
 from rmctl.controllers.fleet.status_index import StatusSnapshot
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
-from rmctl.resources.incidents import Incident, State
+from rmctl.resources.status.incidents import Incident, State
 from rmctl.store.db.transaction import Tx
 
 

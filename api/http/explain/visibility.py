@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import get_args
 
+from rmctl.api.http.access.projects import SHARED_KINDS
 from rmctl.api.http.presenters.report import Advice, Report, Row
-from rmctl.api.http.projects import SHARED_KINDS
 from rmctl.resources import commands
 from rmctl.resources.kinds.drain import DrainJobState
 from rmctl.resources.records.messages import ask_administrator

@@ -10,6 +10,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import messages
+from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.explain.incidents import with_root_cause
 from rmctl.api.http.explain.visibility import for_limited_caller
 from rmctl.api.http.notices import RESUME, bulk_apply_notice, pause_notice, worker_notice
@@ -19,7 +20,6 @@ from rmctl.api.http.presenters.node_selectors import mismatch_section
 from rmctl.api.http.presenters.registry import present
 from rmctl.api.http.presenters.report import Report, Section
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
-from rmctl.api.http.roles import action_paths
 from rmctl.api.http.sandboxes import copy_fleet, explain_instance, preview_drain
 from rmctl.api.http.secret_holders import old_secrets_section
 from rmctl.controllers.messages import counted
@@ -27,11 +27,11 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.conditions import Condition
 from rmctl.resources.durations import format_age, format_duration
-from rmctl.resources.incidents import state_of
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.resources.records.messages import on_one_line, shortened
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.status.incidents import state_of
 from rmctl.store import effects, events, resources
 from rmctl.store.db.transaction import Tx
 

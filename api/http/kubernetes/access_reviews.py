@@ -12,7 +12,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route, compile_path
 
-from rmctl.api.http import guard, messages, roles
+from rmctl.api.http import messages
+from rmctl.api.http.access import guard, roles
 from rmctl.api.http.kubernetes.discovery import JOB_VERBS
 from rmctl.api.http.problems import Denied, Problem, bad_request
 from rmctl.api.http.services import Caller

@@ -8,7 +8,8 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from rmctl.api.http import audit, envelope, messages, queries
+from rmctl.api.http import envelope, messages, queries
+from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import Problem

@@ -12,11 +12,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages
+from rmctl.api.http import messages
+from rmctl.api.http.access import audit
+from rmctl.api.http.access.roles import BLOB
 from rmctl.api.http.envelope import DEFAULT_PROJECT, quoted
 from rmctl.api.http.problems import Problem, bad_request, invalid
 from rmctl.api.http.resources.endpoints import RouteGroup, project_of
-from rmctl.api.http.roles import BLOB
 from rmctl.resources.archives import InvalidArchive, list_entries
 from rmctl.resources.records.blobs import BLOB_DIGEST, LIMIT_HEADER, blob_digest, short_digest, whole_mib
 from rmctl.resources.validation import FieldError

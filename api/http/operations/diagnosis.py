@@ -23,11 +23,11 @@ from rmctl.placement import CONTAINER, PROCESS
 from rmctl.resources import conditions
 from rmctl.resources.backups import OVERDUE
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.health import health_of
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.copies import RESTIC, RSYNC, VOLUMES_DRIVER
+from rmctl.resources.status.health import health_of
 from rmctl.store import diagnosis, listing, nodes, resources
 from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.db.transaction import Tx

@@ -8,7 +8,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages, queries
+from rmctl.api.http import messages, queries
+from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.presentation import show

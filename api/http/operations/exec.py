@@ -11,10 +11,11 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, keepalive, messages, projects
+from rmctl.api.http import keepalive, messages
+from rmctl.api.http.access import audit, projects
+from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.problems import Problem, bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
-from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.providers.agent_commands import ExecJob

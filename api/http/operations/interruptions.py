@@ -6,7 +6,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages
+from rmctl.api.http import messages
+from rmctl.api.http.access import audit
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.operations.drains import check_nodes, read_nodes
 from rmctl.api.http.presentation import show

@@ -8,28 +8,29 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages, personal
+from rmctl.api.http import messages
+from rmctl.api.http.access import audit, personal
+from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.problems import bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.resources.tasks import get_array
-from rmctl.api.http.roles import action_paths
 from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.runtime.pausing import describe_pause
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import follows_retry
-from rmctl.controllers.workloads.gang_fields import gang_of, rerun_time
+from rmctl.controllers.workloads.expansion.gang_fields import gang_of, rerun_time
 from rmctl.controllers.workloads.task_ledger import TaskLedger
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
-from rmctl.resources.endings import has_ended_for_good
 from rmctl.resources.instants import latest
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_control import Cancellation, CancelQueued, Control
-from rmctl.resources.kinds.job_tasks import TaskProgress
+from rmctl.resources.kinds.job_fields.control import Cancellation, CancelQueued, Control
+from rmctl.resources.kinds.job_fields.tasks import TaskProgress
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.task_rows import TaskRow
+from rmctl.resources.status.endings import has_ended_for_good
 from rmctl.resources.validation import parse
 from rmctl.store import pauses, queue, resources, tasks
 from rmctl.store.db.transaction import Tx

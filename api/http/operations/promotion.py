@@ -6,20 +6,21 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages
-from rmctl.api.http.guard import body_requests_dry_run
+from rmctl.api.http import messages
+from rmctl.api.http.access import audit
+from rmctl.api.http.access.guard import body_requests_dry_run
+from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.problems import bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref, write_options
 from rmctl.api.http.resources.placement_preview import preview_admission
 from rmctl.api.http.resources.plan import plan_document
 from rmctl.api.http.resources.writes import WriteResult
-from rmctl.api.http.roles import action_paths
 from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.controllers.fleet.tier_rollouts import progress
 from rmctl.controllers.fleet.tier_rollouts.view import rollouts_of
 from rmctl.controllers.runtime.pausing import describe_pause
-from rmctl.controllers.workloads.rollout import promoted
-from rmctl.controllers.workloads.template_progress import templates_to_enqueue
+from rmctl.controllers.workloads.rollout.batches import promoted
+from rmctl.controllers.workloads.rollout.template_progress import templates_to_enqueue
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.instants import whole_milliseconds

@@ -15,7 +15,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, keepalive, messages
+from rmctl.api.http import keepalive, messages
+from rmctl.api.http.access import audit
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources import batch
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
@@ -23,7 +24,7 @@ from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.volumes import list_jobs
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.providers.agent_commands import PullImage
-from rmctl.controllers.workloads.image_pins import is_registry_tag
+from rmctl.controllers.workloads.rollout.image_pins import is_registry_tag
 from rmctl.placement import CONTAINER
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted

@@ -6,10 +6,11 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages
+from rmctl.api.http import messages
+from rmctl.api.http.access import audit
+from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, requested_ref
-from rmctl.api.http.roles import action_paths
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import set_secret
 from rmctl.resources.kinds.route import CHAIN_KEY

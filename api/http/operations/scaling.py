@@ -8,7 +8,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages
+from rmctl.api.http import messages
+from rmctl.api.http.access import audit
+from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import bad_request
@@ -19,7 +21,6 @@ from rmctl.api.http.resources.placement_preview import preview_admission
 from rmctl.api.http.resources.plan import plan_document
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.volumes import describe_volumes
-from rmctl.api.http.roles import action_paths
 from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.kinds.bundle import Bundle

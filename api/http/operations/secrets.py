@@ -12,7 +12,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages
+from rmctl.api.http import messages
+from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.explain.visibility import permitted_step
 from rmctl.api.http.problems import Problem, bad_request, invalid

@@ -10,7 +10,8 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages, old_clients
+from rmctl.api.http import messages, old_clients
+from rmctl.api.http.access import audit
 from rmctl.api.http.kubernetes import discovery
 from rmctl.api.http.openapi import core_kinds
 from rmctl.api.http.openapi import v2 as openapi_v2

@@ -15,7 +15,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages, projects
+from rmctl.api.http import messages
+from rmctl.api.http.access import audit, projects
+from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.operations import volumes
 from rmctl.api.http.operations.exec import (
@@ -28,7 +30,6 @@ from rmctl.api.http.operations.exec import (
 from rmctl.api.http.problems import Denied, Problem, bad_request, conflict, display_name
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.resources.task_logs import find_task_slot
-from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import MEMBER, Caller, Services
 from rmctl.api.http.stream_relay import StreamRelay
 from rmctl.api.http.threads import Threads

@@ -8,18 +8,19 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages
+from rmctl.api.http import messages
+from rmctl.api.http.access import audit
+from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.problems import bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref, write_options
-from rmctl.api.http.roles import action_paths
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
-from rmctl.resources.endings import ENDED_PHASES
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.failover import Role, SwitchRequest
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.model import Bool, Frozen, updated
 from rmctl.resources.names import Ref
+from rmctl.resources.status.endings import ENDED_PHASES
 from rmctl.resources.validation import parse
 from rmctl.store import pauses, queue, resources
 from rmctl.store.db.transaction import Tx

@@ -11,7 +11,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages, personal, projects
+from rmctl.api.http import messages
+from rmctl.api.http.access import audit, personal, projects
+from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.operations.undo_cause import (
@@ -35,13 +37,12 @@ from rmctl.api.http.resources.placement_preview import preview_admission
 from rmctl.api.http.resources.plan import plan_document
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.volumes import reclaim_volumes
-from rmctl.api.http.roles import action_paths
 from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.undo_guarding import undone_fields
-from rmctl.controllers.workloads.expansion import template_names
-from rmctl.controllers.workloads.rollout_cause import is_waiting_to_start
-from rmctl.controllers.workloads.spec_fields import (
+from rmctl.controllers.workloads.expansion.bundle_jobs import template_names
+from rmctl.controllers.workloads.rollout.cause import is_waiting_to_start
+from rmctl.controllers.workloads.rollout.spec_fields import (
     ALWAYS_KEPT_FIELDS,
     ONE_SHOT_FIELDS,
     Field,
@@ -49,7 +50,7 @@ from rmctl.controllers.workloads.spec_fields import (
     reverted,
     with_current_values,
 )
-from rmctl.controllers.workloads.undone_restart import with_restart_time
+from rmctl.controllers.workloads.rollout.undone_restart import with_restart_time
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.documents.differences import differences

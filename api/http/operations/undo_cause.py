@@ -13,11 +13,11 @@ from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.volumes import list_jobs
 from rmctl.api.http.resources.writes import WriteResult
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
-from rmctl.controllers.workloads.expansion import run_fingerprint, template_names
-from rmctl.controllers.workloads.rollout_cause import Owner, Trail, find_cause, read_trail, ref_of, undo_targets
-from rmctl.controllers.workloads.service_jobs import template_name
-from rmctl.controllers.workloads.spec_fields import changed_fields
-from rmctl.controllers.workloads.undone_restart import rewound_jobs
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint, template_names
+from rmctl.controllers.workloads.expansion.service_jobs import template_name
+from rmctl.controllers.workloads.rollout.cause import Owner, Trail, find_cause, read_trail, ref_of, undo_targets
+from rmctl.controllers.workloads.rollout.spec_fields import changed_fields
+from rmctl.controllers.workloads.rollout.undone_restart import rewound_jobs
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.kinds.bundle import Bundle

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from rmctl.controllers.workloads.spec_fields import changed_fields
+from rmctl.controllers.workloads.rollout.spec_fields import changed_fields
 from rmctl.resources.instants import timestamp
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.store.specs.generations import Generation

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import get_args
 
-from rmctl.controllers.workloads.template_progress import stage_of
+from rmctl.controllers.workloads.rollout.template_progress import stage_of
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition
 from rmctl.resources.durations import format_duration

@@ -21,7 +21,7 @@ from rmctl.api.http.problems import Problem, conflict
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads, changed_within
-from rmctl.controllers.workloads.rollout_cause import ref_of
+from rmctl.controllers.workloads.rollout.cause import ref_of
 from rmctl.resources.canonical_json import without
 from rmctl.resources.records.event import Event
 from rmctl.store import events, resources

@@ -9,9 +9,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import messages, queries
+from rmctl.api.http.access.roles import ROOT
 from rmctl.api.http.job_usage import JobUsage, read_usage
 from rmctl.api.http.resources.endpoints import RouteGroup
-from rmctl.api.http.roles import ROOT
 from rmctl.controllers.fleet import metering
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339

@@ -12,12 +12,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages
+from rmctl.api.http import messages
+from rmctl.api.http.access import audit
+from rmctl.api.http.access.roles import ROLES
 from rmctl.api.http.envelope import printable, quoted
 from rmctl.api.http.middleware import certificate_key
 from rmctl.api.http.problems import Problem, bad_request, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
-from rmctl.api.http.roles import ROLES
 from rmctl.api.http.services import MEMBER, Members
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339

@@ -11,18 +11,19 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages, personal, projects
+from rmctl.api.http import messages
+from rmctl.api.http.access import audit, personal, projects
+from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.problems import Denied, Problem, bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref, write_options
 from rmctl.api.http.resources.volumes import warn_of_retired_copies
-from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Caller
-from rmctl.controllers.fleet import volume_requests
-from rmctl.controllers.fleet.image_volumes import describe_move
-from rmctl.controllers.fleet.volumes import Group, Site, copy_ref, list_neighbors, list_users
+from rmctl.controllers.fleet.volumes import requests as volume_requests
+from rmctl.controllers.fleet.volumes.image_volumes import describe_move
+from rmctl.controllers.fleet.volumes.lookup import Group, Site, copy_ref, list_neighbors, list_users
 from rmctl.controllers.providers.volume_commands import Secrets, with_secrets
 from rmctl.controllers.runtime.reader import Reader
-from rmctl.controllers.workloads.disruption import find_start_problem
+from rmctl.controllers.workloads.disruption.policy import find_start_problem
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
 from rmctl.resources.errors import InvalidField

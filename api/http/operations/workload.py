@@ -17,10 +17,9 @@ from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import Caller
 from rmctl.controllers.runtime import pausing
 from rmctl.controllers.scheduling.placement_requests import asks_of
-from rmctl.controllers.workloads.expansion import expand
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand
 from rmctl.placement import WHOLE
 from rmctl.resources import conditions
-from rmctl.resources.endings import ENDED_PHASES, ending_of
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobStatus, LastExit
 from rmctl.resources.kinds.node import Node
@@ -40,6 +39,7 @@ from rmctl.resources.records.workload import (
     WorkloadTasks,
 )
 from rmctl.resources.resource import USER_ANNOTATION
+from rmctl.resources.status.endings import ENDED_PHASES, ending_of
 from rmctl.resources.validation import Invalid
 from rmctl.store import job_usage, listing, pauses, resources, tasks
 from rmctl.store.db.transaction import Tx

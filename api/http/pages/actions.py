@@ -11,7 +11,8 @@ from urllib.parse import quote
 
 from starlette.requests import Request
 
-from rmctl.api.http import queries, roles
+from rmctl.api.http import queries
+from rmctl.api.http.access import roles
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.calls import MERGE_PATCH, call
 from rmctl.api.http.pages.forecast import JobFate, forecast
@@ -21,17 +22,17 @@ from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.patches import STRATEGIC
 from rmctl.api.http.services import Caller
 from rmctl.api.http.summary import condition, counted, runs_stopped
-from rmctl.controllers.workloads.disruption import is_running_to_completion
+from rmctl.controllers.workloads.disruption.policy import is_running_to_completion
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_duration
-from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import entry_name, job_display_name
 from rmctl.resources.records.allocation import DRAINING
+from rmctl.resources.status.endings import ending_of
 from rmctl.store.pauses import PAUSED
 
 FIELD_MANAGER = "rmctl-verbs"

@@ -16,13 +16,13 @@ from rmctl.api.http.services import Caller
 from rmctl.api.http.threads import around_writes
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.planning.sandbox import Sandbox
-from rmctl.controllers.workloads.disruption import is_serving
-from rmctl.resources.health import health_of
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_protection import protection_of
+from rmctl.resources.kinds.job_fields.protection import protection_of
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref, job_display_name, job_ref
+from rmctl.resources.status.health import health_of
 from rmctl.store import resources
 from rmctl.store.capacity import ledger, volumes
 from rmctl.store.db.transaction import Tx

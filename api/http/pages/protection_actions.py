@@ -10,16 +10,16 @@ from starlette.requests import Request
 from rmctl.api.http.pages.actions import Action, Confirmation, Field, Form, choose, limited, patch
 from rmctl.api.http.pages.forecast import JobFate, forecast
 from rmctl.api.http.pages.target import Target
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import HOUR
-from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL, protection_of
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL, protection_of
 from rmctl.resources.names import job_display_name
+from rmctl.resources.status.endings import ending_of
 
 DURATION_HOURS = {"1 hour": 1, "4 hours": 4, "12 hours": 12, "1 day": 24, "3 days": 72, "7 days": 168}
 

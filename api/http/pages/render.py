@@ -15,7 +15,7 @@ from urllib.parse import quote, urlencode
 from markupsafe import Markup, escape
 from starlette.responses import Response
 
-from rmctl.api.http import roles
+from rmctl.api.http.access import roles
 from rmctl.resources.commands import command
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import rfc3339

@@ -10,7 +10,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages, projects
+from rmctl.api.http import messages
+from rmctl.api.http.access import audit, projects
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.job_usage import read_usage
 from rmctl.api.http.pages import lists, logs, render

@@ -8,11 +8,11 @@ from urllib.parse import quote
 from rmctl.api.http.pages.render import HOME, page_url
 from rmctl.api.http.presentation import show
 from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.controllers.fleet import volume_requests
+from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.resources.canonical_json import Document, canonical, digest_of
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.volume import Action as VolumeAction

@@ -14,11 +14,11 @@ from rmctl.api.http.pages.target import Target
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.durations import format_age
-from rmctl.resources.health import health_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.volume import Backup, Operation, Volume
 from rmctl.resources.quantities import format_bytes
+from rmctl.resources.status.health import health_of
 
 BACK_UP = {"action": "backup"}
 

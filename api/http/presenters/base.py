@@ -12,7 +12,6 @@ from rmctl.resources import conditions, deletion
 from rmctl.resources.commands import command
 from rmctl.resources.conditions import Condition
 from rmctl.resources.durations import format_duration
-from rmctl.resources.health import assess, health_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.kinds.job_entry import PartialRequirements
@@ -20,6 +19,7 @@ from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.quantities import format_requirements
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.status.health import assess, health_of
 from rmctl.store.db.transaction import Tx
 
 R = TypeVar("R", bound=ManagedResource[Any, Any])

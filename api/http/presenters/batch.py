@@ -10,10 +10,10 @@ from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import Dependency, awaits_dependencies, find_blocking, read_dependencies
 from rmctl.resources.commands import Name, command
 from rmctl.resources.durations import format_duration
-from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import bundle_of
+from rmctl.resources.status.endings import ending_of
 from rmctl.store.db.transaction import Tx
 
 

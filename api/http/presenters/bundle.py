@@ -15,7 +15,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_protection import protection_of
+from rmctl.resources.kinds.job_fields.protection import protection_of
 from rmctl.resources.kinds.route import Route
 from rmctl.resources.names import JobKey, Ref, job_ref, route_name
 from rmctl.resources.reasons import PROTECTED

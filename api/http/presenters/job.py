@@ -9,23 +9,22 @@ from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, 
 from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
 from rmctl.api.http.presenters.usage import usage_section
 from rmctl.api.http.services import Explanation
-from rmctl.controllers.fleet import image_volumes
+from rmctl.controllers.fleet.volumes import image_volumes
 from rmctl.controllers.kinds.job.core.retries import is_proven
 from rmctl.controllers.messages import despite_protection, retry_command
 from rmctl.controllers.planning.improvement.survey import needs_gpus
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.retry_rules import explain_final_limit
-from rmctl.controllers.workloads.rollout_cause import helpful_undo
+from rmctl.controllers.workloads.rollout.cause import helpful_undo
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, command, quoted
 from rmctl.resources.durations import format_duration
-from rmctl.resources.health import assess
 from rmctl.resources.instants import rfc3339, utc_time
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Clock, Job, LastExit, Run
 from rmctl.resources.kinds.job_entry import LOOPBACK
-from rmctl.resources.kinds.job_files import JobFile
-from rmctl.resources.kinds.job_references import Place
+from rmctl.resources.kinds.job_fields.files import JobFile
+from rmctl.resources.kinds.job_fields.references import Place
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.pool import Pool
@@ -40,6 +39,7 @@ from rmctl.resources.records.exits import exit_status
 from rmctl.resources.records.images import SHORT_DIGEST
 from rmctl.resources.records.local_times import format_local_time
 from rmctl.resources.records.messages import shortened
+from rmctl.resources.status.health import assess
 from rmctl.store import nodes, resources
 from rmctl.store.capacity import ledger, unheard
 from rmctl.store.db.transaction import Tx

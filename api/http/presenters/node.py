@@ -10,7 +10,7 @@ from rmctl.api.http.presenters.interruption import cause_row
 from rmctl.api.http.presenters.report import Fact, Link, Section
 from rmctl.api.http.services import DrainPlanner
 from rmctl.controllers.cloud.effect_keys import last_termination
-from rmctl.controllers.fleet.retained_volumes import is_retained
+from rmctl.controllers.fleet.volumes.retained_volumes import is_retained
 from rmctl.controllers.kinds.node.capacity import GPU, holds_by_device
 from rmctl.controllers.kinds.node.schedulable import is_drained
 from rmctl.controllers.messages import counted

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 
 from rmctl.api.http.presenters.report import Link, Section
 from rmctl.controllers.messages import despite_protection
-from rmctl.controllers.workloads.disruption import Budget, Request, Wait, may_disrupt
-from rmctl.controllers.workloads.disruption_causes import Cause
-from rmctl.controllers.workloads.rollout_cause import helpful_undo
+from rmctl.controllers.workloads.disruption.causes import Cause
+from rmctl.controllers.workloads.disruption.policy import Budget, Request, Wait, may_disrupt
+from rmctl.controllers.workloads.rollout.cause import helpful_undo
 from rmctl.resources.commands import Name, command, set_secret
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.bundle import Bundle

@@ -18,15 +18,15 @@ from rmctl.api.http.resources.volumes import (
 from rmctl.api.http.services import CrowdedFinder
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
-from rmctl.controllers.fleet.image_volumes import describe_update
+from rmctl.controllers.fleet.volumes.image_volumes import describe_update
 from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.controllers.planning.change_warnings import JobWarning, change_warnings, stop_warnings
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import list_dependents
-from rmctl.controllers.workloads.expansion import interruptions, template_names
-from rmctl.controllers.workloads.last_good import read_good_version
+from rmctl.controllers.workloads.expansion.bundle_jobs import interruptions, template_names
+from rmctl.controllers.workloads.expansion.service_jobs import selects
 from rmctl.controllers.workloads.peers import restarts_for_peers
-from rmctl.controllers.workloads.service_jobs import selects
+from rmctl.controllers.workloads.rollout.last_good import read_good_version
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.instants import rfc3339

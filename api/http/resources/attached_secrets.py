@@ -7,7 +7,7 @@ from copy import deepcopy
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from rmctl.api.http import audit
+from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import AttachedSecret, Submission, printable
 from rmctl.api.http.problems import bad_request, conflict, invalid
 from rmctl.api.http.secret_validation import name_errors, value_problem

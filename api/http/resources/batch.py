@@ -12,7 +12,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, envelope, messages, personal, projects, queries, roles
+from rmctl.api.http import envelope, messages, queries
+from rmctl.api.http.access import audit, personal, projects, roles
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_request, combine, has_enough, translate

@@ -8,7 +8,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import envelope, messages, old_clients, projects
+from rmctl.api.http import envelope, messages, old_clients
+from rmctl.api.http.access import projects
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources import request_refs, writes

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from rmctl.api.http.personal import denied
+from rmctl.api.http.access.personal import denied
 from rmctl.api.http.services import Caller
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.resources.canonical_json import Document, without

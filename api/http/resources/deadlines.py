@@ -11,7 +11,7 @@ from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339, timestamp
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL, protection_problem
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL, protection_problem
 from rmctl.resources.names import Ref, bundle_of
 from rmctl.resources.resource import Spec
 from rmctl.resources.validation import FieldError

@@ -7,7 +7,7 @@ from contextlib import suppress
 from rmctl.api.http.presenters.node_data import mark_lost_command
 from rmctl.api.http.problems import Problem, being_deleted, conflict
 from rmctl.api.http.services import Caller
-from rmctl.controllers.fleet.volume_requests import VolumeRefused, check_unused
+from rmctl.controllers.fleet.volumes.requests import VolumeRefused, check_unused
 from rmctl.controllers.messages import counted
 from rmctl.resources.commands import command, quoted
 from rmctl.resources.defaults import pool_of

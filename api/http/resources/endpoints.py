@@ -11,7 +11,8 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from rmctl.api.http import audit, envelope, json_yaml, messages, old_clients, presentation, projects, queries
+from rmctl.api.http import envelope, json_yaml, messages, old_clients, presentation, queries
+from rmctl.api.http.access import audit, projects
 from rmctl.api.http.notices import bulk_apply_warnings, list_warnings, pause_warnings
 from rmctl.api.http.presentation import read_tiers, show
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from rmctl.api.http import personal
+from rmctl.api.http.access import personal
 from rmctl.api.http.services import Caller
-from rmctl.controllers.workloads.spec_fields import ONE_SHOT_FIELDS, changed_fields
+from rmctl.controllers.workloads.rollout.spec_fields import ONE_SHOT_FIELDS, changed_fields
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.instants import rfc3339, timestamp
 from rmctl.resources.kinds.bundle import Adjustment, Bundle, BundleSpec

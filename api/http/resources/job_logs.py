@@ -15,7 +15,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import keepalive, messages, projects, queries
+from rmctl.api.http import keepalive, messages, queries
+from rmctl.api.http.access import projects
 from rmctl.api.http.notices import unreachable_server_warnings
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources import log_cursors
@@ -27,12 +28,12 @@ from rmctl.api.http.resources.tasks import job_in_path
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.controllers.providers.agent_commands import ReadOutput
-from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import rfc3339, rfc3339_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
 from rmctl.resources.records.attempts import generation_of
+from rmctl.resources.status.endings import ending_of
 from rmctl.store import effects, nodes, resources
 from rmctl.store.db.transaction import Tx
 

@@ -7,12 +7,12 @@ from typing import Literal, NoReturn
 from rmctl.api.http.problems import Problem, conflict, forbidden
 from rmctl.api.http.resources.field_ownership import manifest_path
 from rmctl.controllers.messages import despite_protection
-from rmctl.controllers.workloads.disruption import is_running_to_completion
+from rmctl.controllers.workloads.disruption.policy import is_running_to_completion
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command, quoted
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.names import Ref, job_key
 from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from rmctl.api.http.problems import conflict, invalid
 from rmctl.api.http.resources.job_writes import running_job_problem
-from rmctl.controllers.fleet.image_volumes import describe_move
-from rmctl.controllers.fleet.volumes import list_neighbors
+from rmctl.controllers.fleet.volumes.image_volumes import describe_move
+from rmctl.controllers.fleet.volumes.lookup import list_neighbors
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command

@@ -21,7 +21,7 @@ from rmctl.api.http.resources.volumes import (
     warn_of_image_volumes,
 )
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
-from rmctl.controllers.workloads.expansion import TEMPLATE_LABEL
+from rmctl.controllers.workloads.expansion.bundle_jobs import TEMPLATE_LABEL
 from rmctl.resources import selectors
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle

@@ -11,7 +11,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from rmctl.api.http import messages, queries
-from rmctl.api.http.audit import SERVER
+from rmctl.api.http.access.audit import SERVER
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT

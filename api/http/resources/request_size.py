@@ -10,7 +10,7 @@ from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.resources import canonical_json
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE
-from rmctl.resources.kinds.job_tasks import MAX_SLOTS
+from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS
 from rmctl.resources.names import Ref
 
 MAX_JOBS = 50_000

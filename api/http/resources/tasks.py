@@ -15,7 +15,7 @@ from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_tasks import Tasks
+from rmctl.resources.kinds.job_fields.tasks import Tasks
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.records.task_rows import LISTED_STATES, TaskRow, TaskState
 from rmctl.store import resources, tasks

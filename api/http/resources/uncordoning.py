@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from rmctl.api.http import audit
+from rmctl.api.http.access import audit
 from rmctl.api.http.problems import conflict
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import patches, writes

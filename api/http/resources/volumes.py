@@ -9,9 +9,9 @@ from typing import NamedTuple
 from rmctl.api.http.problems import Problem, bad_request, conflict
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
-from rmctl.controllers.fleet import image_volumes
-from rmctl.controllers.fleet.volume_requests import reclaim
-from rmctl.controllers.fleet.volumes import retired_days
+from rmctl.controllers.fleet.volumes import image_volumes
+from rmctl.controllers.fleet.volumes.lookup import retired_days
+from rmctl.controllers.fleet.volumes.requests import reclaim
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, quoted

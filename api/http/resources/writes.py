@@ -9,7 +9,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
-from rmctl.api.http import audit, personal, projects
+from rmctl.api.http.access import audit, personal, projects
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import (
     Cause,

@@ -16,11 +16,11 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, fetch_all
-from rmctl.cli.client.http import MERGE_PATCH, STRATEGIC_PATCH
 from rmctl.cli.client.name_lookup import find_target, find_targets
 from rmctl.cli.client.patching import MANAGER, UNCHANGED, patch_checked, patch_resource, print_changed
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, targets
+from rmctl.cli.client.transport.http import MERGE_PATCH, STRATEGIC_PATCH
 from rmctl.cli.errors import ApiStatusError, BadEnvironment, BadManifest, CliError, NameRequired, Problem, UsageError
 from rmctl.cli.manifests.files import Source, sources
 from rmctl.cli.output.terminal import out, print_info, safe

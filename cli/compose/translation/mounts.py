@@ -13,7 +13,7 @@ from rmctl.cli.compose.translation.draft import MAX_SECRET_BYTES, BundleDraft, J
 from rmctl.cli.compose.translation.passwords import find_passwords, is_confidential_file
 from rmctl.cli.compose.translation.setting import Rejected, Setting
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES
+from rmctl.resources.kinds.job_fields.files import MAX_BUNDLE_BYTES
 from rmctl.resources.records.container_options import mount_point
 
 SECRETS_DIRECTORY = "/run/secrets"

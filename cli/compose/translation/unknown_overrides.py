@@ -16,7 +16,7 @@ from pydantic import BaseModel
 from rmctl.cli.compose.nodes import Mapping, Node, Sequence, entries_of
 from rmctl.cli.compose.translation.setting import Setting
 from rmctl.resources.kinds.job_entry import JobEntry
-from rmctl.resources.kinds.job_files import FileSource
+from rmctl.resources.kinds.job_fields.files import FileSource
 from rmctl.resources.suggestions import closest, did_you_mean
 
 

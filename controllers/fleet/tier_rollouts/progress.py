@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from rmctl.controllers.cloud import last_good
 from rmctl.controllers.cloud.outdated import find_difference, settings_of
 from rmctl.controllers.fleet.tier_rollouts.view import REMOVED, RolloutView, rollouts_of
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources import conditions
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import whole_milliseconds

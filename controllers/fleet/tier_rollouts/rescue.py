@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.fleet.tier_rollouts.view import RolloutView, is_pinned, rollouts_of
 from rmctl.controllers.scheduling.backlog import is_unschedulable
-from rmctl.controllers.workloads.disruption import is_movable
+from rmctl.controllers.workloads.disruption.policy import is_movable
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool

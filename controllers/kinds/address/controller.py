@@ -15,7 +15,7 @@ from rmctl.controllers.providers.elastic_ips import ASSOCIATE, PROVIDER
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts, ForgetEffects
 from rmctl.controllers.runtime.watches import Watches
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources import deletion
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted

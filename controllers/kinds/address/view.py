@@ -6,10 +6,10 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from rmctl.controllers.fleet.hearing import Hearing
+from rmctl.controllers.fleet.liveness.hearing import Hearing
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import find_edge
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.placement import driver_label
 from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.address import Address, AddressObstacle

@@ -13,12 +13,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.kinds.bundle.view import SCHEDULED_PHASES, Peers
-from rmctl.controllers.workloads.disruption import is_serving
-from rmctl.controllers.workloads.expansion import ExpectedJob
+from rmctl.controllers.workloads.disruption.policy import is_serving
+from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
 from rmctl.controllers.workloads.peers import awaits_placement, is_about_to_be_placed, is_listed_as_ready
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_references import (
+from rmctl.resources.kinds.job_fields.references import (
     READY,
     JobReference,
     Place,

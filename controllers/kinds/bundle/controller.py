@@ -31,13 +31,13 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks
 from rmctl.controllers.workloads.causes import find_culprit
-from rmctl.controllers.workloads.expansion import JOBS_FINALIZER, ExpectedJob, KeptJob
-from rmctl.controllers.workloads.image_pins import pin_bundle
+from rmctl.controllers.workloads.expansion.bundle_jobs import JOBS_FINALIZER, ExpectedJob, KeptJob
 from rmctl.controllers.workloads.one_offs import jobs_in_force
-from rmctl.controllers.workloads.rollout_cause import cause_of
-from rmctl.controllers.workloads.rollout_inputs import describe_halt, latest_restart, rollout_events
-from rmctl.controllers.workloads.template_progress import templates_to_enqueue
-from rmctl.controllers.workloads.undone_restart import rewound_jobs, with_rewound_jobs
+from rmctl.controllers.workloads.rollout.cause import cause_of
+from rmctl.controllers.workloads.rollout.image_pins import pin_bundle
+from rmctl.controllers.workloads.rollout.inputs import describe_halt, latest_restart, rollout_events
+from rmctl.controllers.workloads.rollout.template_progress import templates_to_enqueue
+from rmctl.controllers.workloads.rollout.undone_restart import rewound_jobs, with_rewound_jobs
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Cause, Condition, condition

@@ -11,20 +11,20 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rmctl.controllers.kinds.bundle.view import SCHEDULED_PHASES, BundleView, ready_of
-from rmctl.controllers.workloads.disruption import is_available, is_serving
-from rmctl.controllers.workloads.expansion import ExpectedJob
+from rmctl.controllers.workloads.disruption.policy import is_available, is_serving
+from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
+from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.controllers.workloads.move_phases import handover_grace_ends_at
-from rmctl.controllers.workloads.traffic_fields import is_service
 from rmctl.resources.conditions import Condition, condition, find
-from rmctl.resources.endings import has_completed
 from rmctl.resources.instants import next_after, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.failover import Active, SwitchReason, other_role
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_references import READY
+from rmctl.resources.kinds.job_fields.references import READY
 from rmctl.resources.model import updated
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.event import Event
+from rmctl.resources.status.endings import has_completed
 from rmctl.resources.values import changed
 
 STARTUP_SECONDS = 60.0

@@ -10,15 +10,15 @@ from typing import NamedTuple
 
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.workloads.dependencies import follows_retry, progress_of
-from rmctl.controllers.workloads.expansion import ExpectedJob, run_fingerprint
-from rmctl.controllers.workloads.last_good import expand_good_version
-from rmctl.controllers.workloads.rollout import Member
-from rmctl.controllers.workloads.rollout_inputs import spec_version
-from rmctl.controllers.workloads.traffic_fields import is_service
+from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob, run_fingerprint
+from rmctl.controllers.workloads.expansion.traffic_fields import is_service
+from rmctl.controllers.workloads.rollout.batches import Member
+from rmctl.controllers.workloads.rollout.inputs import spec_version
+from rmctl.controllers.workloads.rollout.last_good import expand_good_version
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.kinds.job_dependencies import EntryKey
+from rmctl.resources.kinds.job_fields.dependencies import EntryKey
 from rmctl.resources.names import job_display_name
 from rmctl.resources.values import changed
 

@@ -6,17 +6,17 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from rmctl.controllers.runtime.decision import Apply, Delete
-from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER, ExpectedJob, KeptJob, expand
+from rmctl.controllers.workloads.expansion.bundle_jobs import INSTANCE_FINALIZER, ExpectedJob, KeptJob, expand
 from rmctl.controllers.workloads.one_offs import is_one_off
 from rmctl.resources.canonical_json import Document, without
-from rmctl.resources.endings import ending_of
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_tasks import change_problem
+from rmctl.resources.kinds.job_fields.tasks import change_problem
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.owners import account_of
+from rmctl.resources.status.endings import ending_of
 from rmctl.resources.values import changed
 
 USER_OWNED_FIELDS = ("active",)

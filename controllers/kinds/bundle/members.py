@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from rmctl.controllers.kinds.bundle.view import is_ready
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.kinds.bundle import Bundle, MemberCounts
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_entry import JobEntry

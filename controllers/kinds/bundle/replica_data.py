@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.messages import starting_over
-from rmctl.controllers.workloads.expansion import ExpectedJob, run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob, run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339

@@ -12,11 +12,11 @@ from rmctl.controllers.kinds.bundle.fallback import Fallback, fall_back
 from rmctl.controllers.kinds.bundle.surplus import RECHECK_SECONDS, Surplus, keep_surplus
 from rmctl.controllers.kinds.bundle.view import BundleView, Peers
 from rmctl.controllers.messages import counted
-from rmctl.controllers.workloads.expansion import ExpectedJob
-from rmctl.controllers.workloads.last_good import expand_good_version
-from rmctl.controllers.workloads.members import PROBES
-from rmctl.controllers.workloads.rollout import Batch, Member, Policy, Version, next_batch
-from rmctl.controllers.workloads.rollout_inputs import (
+from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
+from rmctl.controllers.workloads.expansion.members import PROBES
+from rmctl.controllers.workloads.expansion.traffic_fields import is_service
+from rmctl.controllers.workloads.rollout.batches import Batch, Member, Policy, Version, next_batch
+from rmctl.controllers.workloads.rollout.inputs import (
     describe_wait,
     is_exempt,
     is_exempt_after_change,
@@ -24,7 +24,7 @@ from rmctl.controllers.workloads.rollout_inputs import (
     policy_of,
     spec_version,
 )
-from rmctl.controllers.workloads.traffic_fields import is_service
+from rmctl.controllers.workloads.rollout.last_good import expand_good_version
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.commands import quoted

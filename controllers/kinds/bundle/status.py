@@ -11,22 +11,22 @@ from rmctl.controllers.kinds.bundle.surplus import Surplus
 from rmctl.controllers.kinds.bundle.view import EXITED, Domain, is_ready, ready_of
 from rmctl.controllers.messages import counted, dormant, fix_and_restart, migrate_command, next_try
 from rmctl.controllers.runtime.pausing import was_paused
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.controllers.workloads.job_troubles import Trouble, find_stall, is_held_by_protection, list_troubles
 from rmctl.controllers.workloads.one_offs import keeps_result
 from rmctl.controllers.workloads.retry_rules import find_final_failure
-from rmctl.controllers.workloads.rollout_cause import helpful_undo
+from rmctl.controllers.workloads.rollout.cause import helpful_undo
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.endings import ending_of, has_completed, has_ended_for_good
-from rmctl.resources.health import assess
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec, Verdict
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.model import updated
 from rmctl.resources.names import JobKey
 from rmctl.resources.reasons import PROTECTED, QUEUED, BundleReason, Reason, meaning_of
+from rmctl.resources.status.endings import ending_of, has_completed, has_ended_for_good
+from rmctl.resources.status.health import assess
 
 RUNNING_REASONS: Mapping[str, Reason] = {"primary": "PrimaryRunning", "backup": "BackupRunning"}
 MIGRATION_TARGETS: Mapping[Reason, str] = {

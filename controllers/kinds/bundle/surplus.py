@@ -12,12 +12,11 @@ from dataclasses import dataclass
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, policy_of, request_for
-from rmctl.controllers.workloads.disruption import is_available, is_serving, is_unheard
-from rmctl.controllers.workloads.expansion import ExpectedJob
-from rmctl.controllers.workloads.rollout_inputs import is_exempt, is_exempt_after_change, is_handing_over
+from rmctl.controllers.workloads.disruption.policy import is_available, is_serving, is_unheard
+from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
+from rmctl.controllers.workloads.rollout.inputs import is_exempt, is_exempt_after_change, is_handing_over
 from rmctl.placement import Placed, place
 from rmctl.resources import conditions
-from rmctl.resources.endings import ending_of
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.pool import Pool
@@ -25,6 +24,7 @@ from rmctl.resources.kinds.rollout import RolloutProgress
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.messages import abridged
+from rmctl.resources.status.endings import ending_of
 from rmctl.resources.values import changed
 
 MAX_NAMED = 3

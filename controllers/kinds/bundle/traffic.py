@@ -8,9 +8,9 @@ from rmctl.controllers.fleet.traffic import entrance_label
 from rmctl.controllers.kinds.bundle.failover import FailoverPlan
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.runtime.decision import Apply, Delete
-from rmctl.controllers.workloads.expansion import ExpectedJob
+from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
+from rmctl.controllers.workloads.expansion.traffic_fields import backend_port, port_index
 from rmctl.controllers.workloads.peers import is_listed_as_ready
-from rmctl.controllers.workloads.traffic_fields import backend_port, port_index
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle

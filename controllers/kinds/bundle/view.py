@@ -6,23 +6,23 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from rmctl.controllers.fleet.hearing import Hearing
 from rmctl.controllers.fleet.job_summary import summarized
+from rmctl.controllers.fleet.liveness.hearing import Hearing
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import observe_change
 from rmctl.controllers.kinds.bundle.surplus import Obstacles, find_obstacles
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, list_dependents
-from rmctl.controllers.workloads.expansion import run_fingerprint, template_names
-from rmctl.controllers.workloads.last_good import GoodVersion, read_good_version
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint, template_names
 from rmctl.controllers.workloads.peers import restarting_peers
-from rmctl.controllers.workloads.rollout_inputs import RolloutOrigin
+from rmctl.controllers.workloads.rollout.inputs import RolloutOrigin
+from rmctl.controllers.workloads.rollout.last_good import GoodVersion, read_good_version
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.failover import Role
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_references import JobReference, job_references, reference_of
+from rmctl.resources.kinds.job_fields.references import JobReference, job_references, reference_of
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.route import Route

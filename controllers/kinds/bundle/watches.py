@@ -6,12 +6,12 @@ from rmctl.controllers.fleet.job_summary import summary_changed
 from rmctl.controllers.fleet.traffic import list_claimants
 from rmctl.controllers.runtime.watches import Owns, Watches, referring
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, entries_of
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.controllers.workloads.peers import awaits_placement, is_about_to_be_placed
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_references import reference_of
+from rmctl.resources.kinds.job_fields.references import reference_of
 from rmctl.resources.kinds.route import Route
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.labels import USES_OTHERS, uses_label

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volume_requests import MoveVolume
+from rmctl.controllers.fleet.volumes.requests import MoveVolume
 from rmctl.controllers.kinds.drain import fixed_targets, jobs, report
 from rmctl.controllers.kinds.drain.address import find_staying_address
 from rmctl.controllers.kinds.drain.jobs import ObservedJob

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from rmctl.controllers.runtime.decision import Apply
-from rmctl.controllers.workloads.disruption import Budget, find_start_problem, is_running_to_completion
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.disruption.policy import Budget, find_start_problem, is_running_to_completion
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.instants import rfc3339

@@ -13,9 +13,9 @@ from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.volumes import VolumeMove
 from rmctl.controllers.messages import despite_protection, node_lost_command
 from rmctl.controllers.runtime import pausing
-from rmctl.controllers.workloads import disruption
-from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
-from rmctl.controllers.workloads.maintenance_windows import next_opening
+from rmctl.controllers.workloads.disruption import policy as disruption
+from rmctl.controllers.workloads.disruption.maintenance_windows import next_opening
+from rmctl.controllers.workloads.disruption.policy import Proceed, Request, Wait
 from rmctl.controllers.workloads.move_phases import has_had_turn
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted, set_secret

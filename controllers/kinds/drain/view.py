@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.cloud.provider_requests import TERMINATE
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.retained_volumes import must_stay
 from rmctl.controllers.fleet.traffic import find_edge_address
+from rmctl.controllers.fleet.volumes.retained_volumes import must_stay
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.volumes import VolumeMove, read_volume_moves
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.turn import Turn
-from rmctl.controllers.workloads.disruption import Budget
+from rmctl.controllers.workloads.disruption.policy import Budget
 from rmctl.placement import FleetView
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes import Group, Site
+from rmctl.controllers.fleet.volumes.lookup import Group, Site
 from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.volume import ABORTED, Volume

@@ -14,7 +14,7 @@ from rmctl.controllers.kinds.job.place import placement
 from rmctl.controllers.kinds.job.replace import cron, eviction
 from rmctl.controllers.kinds.job.start import running
 from rmctl.controllers.kinds.job.stop import stopping
-from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources.values import changed
 
 

@@ -9,7 +9,7 @@ from rmctl.controllers.kinds.job.gate import permits
 from rmctl.controllers.kinds.job.start import after, volumes
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.runtime.watches import Hooks, Watches
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.migration import Migration

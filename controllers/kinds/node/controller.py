@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY, ZONE_ANNOTATION
 from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION
 from rmctl.controllers.cloud.reclaims import skip_after_reclaim
-from rmctl.controllers.fleet import retained_volumes
 from rmctl.controllers.fleet.changes import Avoid, RequireVacant
 from rmctl.controllers.fleet.drains import SMALL_DRAIN_JOBS
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.volumes import retained_volumes
 from rmctl.controllers.kinds.node import (
     backoff,
     capacity,
@@ -33,7 +33,7 @@ from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.scheduling.schedule import recovery_order
-from rmctl.controllers.workloads.service_jobs import is_present, selects
+from rmctl.controllers.workloads.expansion.service_jobs import is_present, selects
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.devices import Device

@@ -7,9 +7,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
-from rmctl.controllers.fleet import retained_volumes
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.volumes import retained_volumes
 from rmctl.controllers.kinds.node import health, machine, phases
 from rmctl.resources.conditions import find
 from rmctl.resources.devices import Device

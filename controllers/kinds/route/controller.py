@@ -13,7 +13,7 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts, ForgetEffects
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.runtime.watches import Watches
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.commands import quoted, set_secret
 from rmctl.resources.conditions import Cause, Condition, condition, find
 from rmctl.resources.durations import HOUR

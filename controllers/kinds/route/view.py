@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import find_edge, list_overlapping, refusal_of, seniority
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.conditions import find
 from rmctl.resources.kinds.edge import Edge, service_name
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_references import Place
+from rmctl.resources.kinds.job_fields.references import Place
 from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.route import CHAIN_KEY, MAX_USERS, PRIVATE_KEY, Route, Users
 from rmctl.resources.names import Ref, job_ref

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from rmctl.controllers.fleet.volumes import copy_ref
+from rmctl.controllers.fleet.volumes.lookup import copy_ref
 from rmctl.controllers.kinds.volume import operations
 from rmctl.controllers.kinds.volume.clearance import backup_stops_users, is_in_use
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import ABORTED, BackupFailure, Operation, RepositoryStatus

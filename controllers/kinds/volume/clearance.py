@@ -11,11 +11,10 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes import Group
+from rmctl.controllers.fleet.volumes.lookup import Group
 from rmctl.controllers.runtime.pausing import was_paused
-from rmctl.controllers.workloads import disruption
-from rmctl.controllers.workloads.disruption import Budget, Proceed, Request, Wait
-from rmctl.resources.health import health_of
+from rmctl.controllers.workloads.disruption import policy as disruption
+from rmctl.controllers.workloads.disruption.policy import Budget, Proceed, Request, Wait
 from rmctl.resources.instants import earliest, whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
@@ -24,6 +23,7 @@ from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.status.health import health_of
 from rmctl.store import events, queue, resources
 from rmctl.store.db.transaction import Tx
 

@@ -11,7 +11,7 @@ from rmctl.controllers.kinds.volume.view import VolumeView, observe
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.runtime.watches import Hooks, Watches
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job

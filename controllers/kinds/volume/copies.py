@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.fleet.volumes import TIME_DIGITS, copy_ref, new_id, old_engine_name
+from rmctl.controllers.fleet.volumes.lookup import TIME_DIGITS, copy_ref, new_id, old_engine_name
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.volume import Copy

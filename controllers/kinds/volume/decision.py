@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from rmctl.controllers.fleet.volumes import Site
+from rmctl.controllers.fleet.volumes.lookup import Site
 from rmctl.controllers.kinds.volume.view import VolumeView
 from rmctl.controllers.providers.agent_commands import pull_request
 from rmctl.controllers.providers.agent_driver import PULL
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, ForgetEffects
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Action, Copy, Operation, Volume, VolumeStatus
 from rmctl.resources.model import updated

@@ -6,13 +6,12 @@ opened, so it is removed like any unfinished fill, even by a server that does no
 
 from __future__ import annotations
 
-from rmctl.controllers.fleet.volumes import copy_ref
+from rmctl.controllers.fleet.volumes.lookup import copy_ref
 from rmctl.controllers.kinds.volume import drill_job, operations
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.kinds.volume.drill_job import START_TIMEOUT_SECONDS, CreateJob, DeleteJob, NoJob
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.durations import format_duration
-from rmctl.resources.health import health_of
 from rmctl.resources.instants import next_after, rfc3339
 from rmctl.resources.kinds.drill import DrillFailure, DrillProgress, Proof, Verify
 from rmctl.resources.kinds.job import Job
@@ -22,6 +21,7 @@ from rmctl.resources.quoting import inline_output, without_terminal_codes
 from rmctl.resources.reasons import VolumeReason
 from rmctl.resources.records.copies import CheckResult
 from rmctl.resources.records.copy_requests import CheckCopy
+from rmctl.resources.status.health import health_of
 from rmctl.resources.values import changed
 
 RECHECK_SECONDS = 30.0

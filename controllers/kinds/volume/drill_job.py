@@ -9,18 +9,17 @@ from typing import Any, NamedTuple
 
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes import Site
+from rmctl.controllers.fleet.volumes.lookup import Site
 from rmctl.controllers.kinds.volume.targets import Target
 from rmctl.controllers.scheduling.placement_requests import request_for
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
-from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER
+from rmctl.controllers.workloads.expansion.bundle_jobs import INSTANCE_FINALIZER
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.health import health_of
 from rmctl.resources.kinds.drill import Verify
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import WHOLE_GPU, Container
-from rmctl.resources.kinds.job_references import first_port
+from rmctl.resources.kinds.job_fields.references import first_port
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.volume import Copy, Volume
 from rmctl.resources.labels import BUNDLE_LABEL
@@ -30,6 +29,7 @@ from rmctl.resources.records.copies import RESTIC
 from rmctl.resources.records.image_volumes import is_below
 from rmctl.resources.records.images import split_mode
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.status.health import health_of
 from rmctl.resources.substitution import FLOATING_ADDRESS, NODE_ADDRESS, OWN_PORT
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx

@@ -6,10 +6,10 @@ copy without a claim is waiting for its job: it was adopted, moved, or reported 
 
 from __future__ import annotations
 
-from rmctl.controllers.fleet.image_volumes import ref_of
+from rmctl.controllers.fleet.volumes.image_volumes import ref_of
 from rmctl.controllers.kinds.volume import copies
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Copy
 from rmctl.resources.records.copies import CopyReport

@@ -9,13 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, get_args
 
-from rmctl.controllers.fleet.volumes import copy_ref, new_id
+from rmctl.controllers.fleet.volumes.lookup import copy_ref, new_id
 from rmctl.controllers.kinds.volume import copies, drill_job, dumps, retention
 from rmctl.controllers.kinds.volume.clearance import Clearance, backup_stops_users
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.messages import counted
-from rmctl.controllers.workloads.disruption import is_serving
-from rmctl.resources.endings import ending_of
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Action, Backup, Copy, Operation, OperationPhase, Volume
@@ -26,6 +25,7 @@ from rmctl.resources.records.copy_requests import BackUp, FillCopy, Repository, 
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_volumes import is_below
+from rmctl.resources.status.endings import ending_of
 from rmctl.resources.values import changed
 
 PHASES: tuple[OperationPhase, ...] = get_args(OperationPhase)

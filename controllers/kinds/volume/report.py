@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.fleet import adoption
-from rmctl.controllers.fleet.volumes import old_engine_name
+from rmctl.controllers.fleet.volumes import adoption
+from rmctl.controllers.fleet.volumes.lookup import old_engine_name
 from rmctl.controllers.kinds.volume import backup_report, drill
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
 from rmctl.controllers.kinds.volume.operations import restores_itself

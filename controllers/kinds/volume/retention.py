@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from rmctl.controllers.fleet.volumes import Site
+from rmctl.controllers.fleet.volumes.lookup import Site
 from rmctl.controllers.messages import counted
 from rmctl.resources.kinds.volume import Operation, VolumeBackup
 from rmctl.resources.records.copies import Snapshot

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volume_requests import REPLACING
-from rmctl.controllers.fleet.volumes import Group, Site
+from rmctl.controllers.fleet.volumes.lookup import Group, Site
+from rmctl.controllers.fleet.volumes.requests import REPLACING
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, Trial

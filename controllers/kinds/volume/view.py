@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from rmctl.controllers.fleet.node_loss import is_unconfirmed, may_be_alive
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes import Site, list_neighbors, list_users, retired_days
+from rmctl.controllers.fleet.volumes.lookup import Site, list_neighbors, list_users, retired_days
 from rmctl.controllers.kinds.volume import drill_job
 from rmctl.controllers.kinds.volume.clearance import Clearance, read_clearance
 from rmctl.controllers.kinds.volume.targets import Target, choose_target

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from rmctl.controllers.planning.explanation import request_of
 from rmctl.controllers.planning.improvement.relocation import Relocation, claims_of, refuse_empty, size_of
 from rmctl.controllers.planning.improvement.survey import Survey, needs_gpus, price_of
-from rmctl.controllers.workloads.disruption import co_located, is_available
+from rmctl.controllers.workloads.disruption.policy import co_located, is_available
 from rmctl.placement import NodeView, Request
 from rmctl.placement.filters import may_host_with_devices
 from rmctl.resources import conditions

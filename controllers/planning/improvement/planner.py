@@ -19,8 +19,8 @@ from rmctl.controllers.planning.job_history import JobHistories, JobHistory
 from rmctl.controllers.planning.sandbox import OUT_OF_TIME, Sandbox
 from rmctl.controllers.planning.survival import Case, SurvivalCheck
 from rmctl.controllers.scheduling.placement_requests import request_for
-from rmctl.controllers.workloads.disruption import is_serving
-from rmctl.controllers.workloads.maintenance_windows import next_launch, next_opening
+from rmctl.controllers.workloads.disruption.maintenance_windows import next_launch, next_opening
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.placement import Placed, place
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted

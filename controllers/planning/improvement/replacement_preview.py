@@ -10,7 +10,7 @@ from rmctl.controllers.planning.improvement.planner import Planner
 from rmctl.controllers.planning.improvement.survey import REST_SECONDS, Survey
 from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
-from rmctl.controllers.workloads.maintenance_windows import next_launch
+from rmctl.controllers.workloads.disruption.maintenance_windows import next_launch
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node

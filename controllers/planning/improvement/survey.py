@@ -18,7 +18,7 @@ from rmctl.controllers.kinds.drain.view import observe_jobs
 from rmctl.controllers.planning.explanation import request_of
 from rmctl.controllers.scheduling.backlog import is_unschedulable
 from rmctl.controllers.scheduling.placement_requests import asks_of, owner_of
-from rmctl.controllers.workloads.disruption import cost_of_move, is_available, is_movable
+from rmctl.controllers.workloads.disruption.policy import cost_of_move, is_available, is_movable
 from rmctl.placement import Claim
 from rmctl.placement.criteria import violations
 from rmctl.resources import conditions

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from rmctl.controllers.planning.improvement.survey import Survey
-from rmctl.controllers.workloads.disruption import is_available
+from rmctl.controllers.workloads.disruption.policy import is_available
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 

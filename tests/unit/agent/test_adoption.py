@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.jobs.adoption import read_instance
-from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import boot_id, start_time
 from rmctl.resources.records.agent_report import Instance

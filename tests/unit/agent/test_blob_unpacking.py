@@ -13,10 +13,10 @@ import anyio
 import pytest
 
 from rmctl.agent.errors import DownloadFailed, InvalidSpec, JobRejected
-from rmctl.agent.jobs import blob_cache, unpacking
-from rmctl.agent.jobs.blob_cache import BlobCache
-from rmctl.agent.jobs.job_files import FileLocations
-from rmctl.agent.jobs.unpacking import write_all
+from rmctl.agent.files import blob_cache, unpacking
+from rmctl.agent.files.blob_cache import BlobCache
+from rmctl.agent.files.job_files import FileLocations
+from rmctl.agent.files.unpacking import write_all
 from rmctl.agent.start_request import Deferred, JobFile
 from rmctl.api.proto import agent_pb2 as wire
 from tests.support.archives import Packed, directory, member, packed, symlink

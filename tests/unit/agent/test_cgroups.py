@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.jobs.cgroup_source import INSTALL_UNITS, SHARED_UNIT, UNLIMITED, check_cgroups, shim_unit
-from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.launch import Launched, launch
 from rmctl.agent.jobs.watchdog import WatchedCommand

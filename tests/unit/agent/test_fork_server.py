@@ -17,9 +17,9 @@ import psutil
 import pytest
 
 from rmctl import process_tree
+from rmctl.agent.files.directories import ExitFile, InstanceDirectory
 from rmctl.agent.jobs import fork_client
 from rmctl.agent.jobs.cleanup import stop_all
-from rmctl.agent.jobs.directories import ExitFile, InstanceDirectory
 from rmctl.agent.jobs.fork_client import ISOLATED_PYTHON, ROOT, ForkClient
 from rmctl.agent.jobs.launch import Launched, launch
 from rmctl.agent.jobs.orphans import find_instances, kill_leftover_probes

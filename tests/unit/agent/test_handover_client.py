@@ -13,7 +13,7 @@ import anyio
 import pytest
 from anyio import to_thread
 
-from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.jobs.handover import Handover as AgentSide
 from rmctl.agent.start_request import Applied, Outcome
 from rmctl.handover import Handover

@@ -8,7 +8,7 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.probes import ProbeTarget
 from rmctl.resources.records.agent_report import Instance

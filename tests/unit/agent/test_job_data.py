@@ -14,8 +14,8 @@ from structlog.testing import capture_logs
 
 from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager
-from rmctl.agent.jobs.copies import Copies
 from rmctl.agent.jobs.job_data import JobData
+from rmctl.agent.jobs.volume_copies import Copies
 from tests.support.privileges import unprivileged
 from tests.unit.agent.orders import an_order
 

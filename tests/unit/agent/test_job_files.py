@@ -12,16 +12,16 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from rmctl.agent.errors import InvalidSpec, JobRejected
-from rmctl.agent.jobs import job_files
-from rmctl.agent.jobs.job_files import FileLocations, rewrite, write
-from rmctl.agent.jobs.secret_memory import SecretMemory
+from rmctl.agent.files import job_files
+from rmctl.agent.files.job_files import FileLocations, rewrite, write
+from rmctl.agent.files.secret_memory import SecretMemory
 from rmctl.agent.start_request import JobFile
 
 NAME = "b.primary.j"
 FULL_DISK = """
 import subprocess, tempfile
 from pathlib import Path
-from rmctl.agent.jobs.job_files import FileLocations, rewrite, write
+from rmctl.agent.files.job_files import FileLocations, rewrite, write
 from rmctl.agent.start_request import JobFile
 disk = Path(tempfile.mkdtemp())
 subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", str(disk)], check=True)

@@ -14,7 +14,7 @@ import pytest
 from anyio.abc import SocketStream
 from anyio.streams.buffered import BufferedByteReceiveStream
 
-from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.jobs.handover import (
     MAX_INVALID_LINES,
     MAX_LINE_BYTES,

@@ -6,8 +6,9 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from rmctl.agent.jobs import log_space, logs
-from rmctl.agent.jobs.logs import LogFile
+from rmctl.agent.logs import reading as logs
+from rmctl.agent.logs import space as log_space
+from rmctl.agent.logs.reading import LogFile
 
 DAY = 86_400.0
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rmctl.agent.jobs.masking import EMPTY_MASK, MASK, Digest, Mask, digest_of, load_key, restore, save_digests
+from rmctl.agent.logs.masking import EMPTY_MASK, MASK, Digest, Mask, digest_of, load_key, restore, save_digests
 
 KEY = b"k" * 32
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.jobs import logs
+from rmctl.agent.logs import reading as logs
 from rmctl.agent.shim import output
 from rmctl.agent.shim.output import TAIL_BYTES, Tail, Writer, change_marker, read_tail
 

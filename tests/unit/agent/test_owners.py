@@ -15,12 +15,12 @@ import pytest
 
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import InvalidSettings, JobRejected
+from rmctl.agent.files.secret_memory import SecretMemory
 from rmctl.agent.hardware.gpu_devices import Gpu, MigInstance, paths_of
 from rmctl.agent.jobs import owners
 from rmctl.agent.jobs.environment import with_own_rmctl
 from rmctl.agent.jobs.permissions import Permissions, authorize
 from rmctl.agent.jobs.program_check import Layout, check_as_owner
-from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.shim.accounts import Account, acting_as
 from rmctl.agent.start_request import Applied, Rejected, from_document

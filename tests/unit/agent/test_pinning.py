@@ -21,12 +21,12 @@ from rmctl.agent.hardware.cpus import Cpu, format_cpu_list, read_topology
 from rmctl.agent.jobs import pinning
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.cleanup import stop_all
-from rmctl.agent.jobs.exec import execute
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.pinning import OLDER_AGENT, Pinning, assign
 from rmctl.agent.jobs.probes import run_probe
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.start_request import Applied, Probe, StartRequest
+from rmctl.agent.streams.exec import execute
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import instance_from_wire, instance_to_wire
 from rmctl.resources.records.agent_report import Instance

@@ -16,8 +16,8 @@ from threading import Thread
 import anyio
 import pytest
 
-from rmctl.agent.jobs.masking import Mask
 from rmctl.agent.jobs.probes import Inconclusive, ProbeTarget, run_probe
+from rmctl.agent.logs.masking import Mask
 from rmctl.agent.start_request import Probe
 from tests.support.agent_world import gone
 from tests.support.lan import a_certificate

@@ -8,8 +8,8 @@ import subprocess
 import anyio
 import pytest
 
+from rmctl.agent.edge import proxies
 from rmctl.agent.errors import JobRejected
-from rmctl.agent.jobs import proxies
 from rmctl.agent.proxy_programs import command_of
 from rmctl.agent.start_request import JobFile
 from rmctl.controllers.providers.proxy_config import proxy_files

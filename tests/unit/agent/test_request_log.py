@@ -9,8 +9,10 @@ from http.client import HTTPConnection
 
 import pytest
 
-from rmctl.agent.jobs import logs, proxies, requests
-from rmctl.agent.jobs.requests import RequestCounter, read_route
+from rmctl.agent.edge import proxies
+from rmctl.agent.edge import request_log as requests
+from rmctl.agent.edge.request_log import RequestCounter, read_route
+from rmctl.agent.logs import reading as logs
 from rmctl.agent.proxy_programs import command_of
 from rmctl.agent.shim.output import Writer
 from rmctl.controllers.providers.proxy_config import proxy_files

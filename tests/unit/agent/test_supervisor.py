@@ -15,10 +15,10 @@ from anyio import to_thread
 
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import AGENT_FAULT, root_cause
+from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.jobs import supervisor
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.cleanup import stop_all
-from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.launch import NotLaunched, launch
 from rmctl.agent.jobs.supervisor import Supervisor

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.jobs import logs
+from rmctl.agent.logs import reading as logs
 from rmctl.agent.shim import output
 from rmctl.resources.instants import rfc3339_milliseconds
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.agent.errors import InvalidSpec, JobRejected
-from rmctl.agent.jobs import directories
+from rmctl.agent.files import directories
 
 NAME = "b.primary.j"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.cli.client.contexts import CREDENTIAL_ENV_VARS
+from rmctl.cli.client.transport.contexts import CREDENTIAL_ENV_VARS
 from rmctl.cli.main import main
 from tests.support.cli_runs import CliResult, Rmctl
 from tests.support.fake_api import FakeApi, serving

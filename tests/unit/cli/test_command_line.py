@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from rmctl.cli.client.address import Address, parse_address
 from rmctl.cli.client.kinds import KINDS, KindName, find_kind
 from rmctl.cli.client.targets import jobs, named_targets, nodes, parse_job_reference, targets
+from rmctl.cli.client.transport.address import Address, parse_address
 from rmctl.cli.client.waiting import READY, CreatedGoal, DeletedGoal, JsonPathGoal, WaitCondition, parse_goal
 from rmctl.cli.errors import CliError, UnknownKind
 from rmctl.cli.flags import Flags, split

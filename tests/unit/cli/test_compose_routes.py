@@ -11,7 +11,7 @@ from rmctl.cli.compose.conversion import load_findings
 from rmctl.cli.compose.loader import load
 from rmctl.cli.compose.result import Conversion
 from rmctl.cli.manifests.compose import read_project_file
-from rmctl.controllers.workloads.expansion import expand
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.validation import parse
 from tests.support.compose_conversion import Shop, fields, findings

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from rmctl.cli.client.address import Address
-from rmctl.cli.client.contexts import Context, find_context
+from rmctl.cli.client.transport.address import Address
+from rmctl.cli.client.transport.contexts import Context, find_context
 from rmctl.cli.commands.config import reachable_address
 from rmctl.cli.commands.open import _proxy
 from tests.support.cli_objects import ago
@@ -189,7 +189,7 @@ def test_the_proxy_forwards_only_ui_requests(api: FakeApi) -> None:
 
     import httpx
 
-    from rmctl.cli.client.address import parse_address
+    from rmctl.cli.client.transport.address import parse_address
 
     api.on("GET /ui", Response("<p>page", headers={"Set-Cookie": "a=b", "Location": "/ui", "X-Other": "no"}))
     with _proxy(parse_address(api.address), 0) as proxy:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.cli.client.http import Client
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.transport.http import Client
 from rmctl.cli.client.waiting import READY, WaitTracker
 from rmctl.cli.client.watching import WatchChange
 from rmctl.cli.errors import Unreachable

@@ -12,8 +12,8 @@ from threading import Thread
 
 import pytest
 
-from rmctl.cli.client.address import Address
-from rmctl.cli.client.http import MAX_IDLE_SECONDS, Client, ClientCredentials
+from rmctl.cli.client.transport.address import Address
+from rmctl.cli.client.transport.http import MAX_IDLE_SECONDS, Client, ClientCredentials
 from rmctl.cli.errors import Unreachable
 from rmctl.cli.server.composition import _config
 from tests.support.lan import a_certificate

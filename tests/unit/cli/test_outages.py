@@ -7,11 +7,12 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from rmctl.cli.client import http, outages
-from rmctl.cli.client.address import parse_address
+from rmctl.cli.client import outages
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.transport import http
+from rmctl.cli.client.transport.address import parse_address
 from rmctl.cli.client.watching import Topic, follow
 from rmctl.cli.errors import CliError, Unreachable
 from rmctl.cli.flags import Flags

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from rmctl.cli.client.contexts import Context
 from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.transport.contexts import Context
 from rmctl.cli.client.waiting import READY, WaitTracker
 from rmctl.cli.client.watching import WatchChange
 from rmctl.cli.errors import Stalled

@@ -9,7 +9,7 @@ import pytest
 
 from rmctl.cli.commands.protect import parse_end
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from tests.support.fake_api import Response
 
 SOON, LATER = (rfc3339(int(time.time()) + days * 86_400) for days in (1, 2))

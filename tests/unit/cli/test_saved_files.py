@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.api.listeners import InvalidListenAddress, listener
-from rmctl.cli.client.contexts import read_token
+from rmctl.cli.client.transport.contexts import read_token
 from rmctl.cli.commands.config import read_contexts
 from rmctl.cli.errors import CliError
 from rmctl.cli.server.settings import read

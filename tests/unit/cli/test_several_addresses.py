@@ -11,8 +11,8 @@ from threading import Thread
 
 import pytest
 
-from rmctl.cli.client.address import Address, parse_addresses
-from rmctl.cli.client.http import Client
+from rmctl.cli.client.transport.address import Address, parse_addresses
+from rmctl.cli.client.transport.http import Client
 from rmctl.cli.errors import Unreachable, UsageError
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.cli.client.contexts import contexts_file
+from rmctl.cli.client.transport.contexts import contexts_file
 from rmctl.cli.errors import CliError
 from rmctl.cli.slurm import values
 from rmctl.cli.slurm.dependencies import namesakes

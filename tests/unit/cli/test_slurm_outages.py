@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.cli.client import http
+from rmctl.cli.client.transport import http
 from rmctl.cli.main import main
 from tests.support.fake_api import Response, serving
 

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.kinds.bundle.view import Peers
-from rmctl.controllers.workloads.expansion import expand, run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand, run_fingerprint
 from rmctl.controllers.workloads.peers import restarts_for_peers
-from rmctl.controllers.workloads.rollout import promoted
+from rmctl.controllers.workloads.rollout.batches import promoted
 from rmctl.resources.kinds.job import LastExit
-from rmctl.resources.kinds.job_references import format_peers, reference_of
+from rmctl.resources.kinds.job_fields.references import format_peers, reference_of
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid
 from tests.support.builders import a_job_entry

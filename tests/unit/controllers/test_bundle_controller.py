@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.runtime.decision import Apply, Delete
-from rmctl.controllers.workloads.expansion import JOBS_FINALIZER
+from rmctl.controllers.workloads.expansion.bundle_jobs import JOBS_FINALIZER
 from rmctl.resources.conditions import condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec

@@ -14,7 +14,7 @@ from rmctl.api.http.resources.references import References
 from rmctl.cli.manifests.one_off import OneOff, Resolved, bundle_of
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.kinds.bundle.view import Peers
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.registry import BY_NAME
 from tests.support.array_fleet import ArrayFleet, array_fleet

@@ -8,7 +8,7 @@ import pytest
 
 from rmctl.controllers.kinds.bundle.view import Domain
 from rmctl.controllers.runtime.decision import Delete
-from rmctl.controllers.workloads.expansion import JOBS_FINALIZER
+from rmctl.controllers.workloads.expansion.bundle_jobs import JOBS_FINALIZER
 from tests.support.builders import a_job_entry
 from tests.support.controllers_bundle import NOW, BundleStage
 

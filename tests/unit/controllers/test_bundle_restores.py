@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.fleet import volume_requests
-from rmctl.controllers.fleet.volume_requests import VolumeRefused
+from rmctl.controllers.fleet.volumes import requests as volume_requests
+from rmctl.controllers.fleet.volumes.requests import VolumeRefused
 from rmctl.resources.kinds.volume import Operation
 from rmctl.resources.records.copy_requests import FillCopy
 from rmctl.resources.records.effect import Deferred

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.kinds.bundle.view import Peers
-from rmctl.controllers.workloads.rollout_inputs import RolloutOrigin, policy_of
+from rmctl.controllers.workloads.rollout.inputs import RolloutOrigin, policy_of
 from rmctl.resources.canonical_json import digest_of
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Rollout

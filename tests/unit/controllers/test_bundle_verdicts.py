@@ -12,10 +12,10 @@ from rmctl.cli.errors import Stalled
 from rmctl.cli.views.summary import summary_from_condition
 from rmctl.controllers.kinds.bundle.controller import BundleController
 from rmctl.resources.conditions import find
-from rmctl.resources.health import health_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, Rejected
+from rmctl.resources.status.health import health_of
 from rmctl.resources.wire import to_wire
 from tests.support.array_fleet import array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool

@@ -9,14 +9,15 @@ import pytest
 
 from rmctl.agent.containers.podman import translate_settings
 from rmctl.agent.errors import InvalidSpec
-from rmctl.agent.jobs import environment, job_files
+from rmctl.agent.files import job_files
+from rmctl.agent.jobs import environment
 from rmctl.agent.jobs.containers import settings_of
 from rmctl.agent.start_request import JobFile, from_document, from_wire
 from rmctl.api.agents.messages import command_to_wire
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.controllers.scheduling.placement_requests import _agent_labels
-from rmctl.controllers.workloads.expansion import expand, run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand, run_fingerprint
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.controllers.workloads.disruption import Budget, Proceed, Request, may_disrupt
+from rmctl.controllers.workloads.disruption.policy import Budget, Proceed, Request, may_disrupt
 from tests.support.job_stage import a_peer
 
 WEB = a_peer("ch.primary.web")

@@ -12,7 +12,7 @@ from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.conditions import find
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.model import updated
 from rmctl.resources.records.effect import Applied
 from rmctl.resources.validation import parse

@@ -15,9 +15,9 @@ from rmctl.cli.errors import Stalled
 from rmctl.cli.slurm.jobs import list_jobs
 from rmctl.cli.views.summary import summary_from_condition
 from rmctl.resources.conditions import condition
-from rmctl.resources.health import CHANGE_GRACE_SECONDS, Health, health_of
 from rmctl.resources.model import updated
 from rmctl.resources.reasons import DECLARATIONS, CommonReason, JobReason, rows_of
+from rmctl.resources.status.health import CHANGE_GRACE_SECONDS, Health, health_of
 from rmctl.resources.wire import to_wire
 from tests.support.alert_stage import AlertStage
 from tests.support.builders import a_job_entry

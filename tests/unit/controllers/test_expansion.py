@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.workloads.expansion import (
+from rmctl.controllers.workloads.expansion.bundle_jobs import (
     expand,
     groups,
     interruptions,

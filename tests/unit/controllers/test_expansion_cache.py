@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from rmctl.controllers.kinds.bundle.jobs import MAX_CACHED_EXPANSIONS, ExpansionCache
-from rmctl.controllers.workloads.expansion import expand
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, BundleStatus
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref

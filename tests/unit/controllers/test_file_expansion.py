@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.workloads.expansion import ExpectedJob, expand, run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob, expand, run_fingerprint
 from rmctl.resources.canonical_json import digest_of
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec

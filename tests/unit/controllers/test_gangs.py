@@ -12,7 +12,7 @@ import pytest
 from rmctl.agent.errors import PORT_TAKEN
 from rmctl.api.agents.messages import command_to_wire
 from rmctl.controllers.providers.agent_commands import Command, StartPrepared
-from rmctl.controllers.workloads.expansion import expand
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.records.effect import NO_IMAGE, ApplyResult, Deferred, Rejected

@@ -13,15 +13,16 @@ from typing import ClassVar, get_args
 import pytest
 
 from rmctl.api.http.operations.switching import request_switch
-from rmctl.controllers.fleet import drains, volume_requests
+from rmctl.controllers.fleet import drains
+from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.controllers.providers.agent_commands import StopJob, WriteFiles
-from rmctl.controllers.workloads.disruption import Budget, Request, Wait, may_disrupt
-from rmctl.controllers.workloads.disruption_causes import Cause
+from rmctl.controllers.workloads.disruption.causes import Cause
+from rmctl.controllers.workloads.disruption.policy import Budget, Request, Wait, may_disrupt
 from rmctl.resources.conditions import condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.failover import SwitchRequest
 from rmctl.resources.kinds.job import Deferral
-from rmctl.resources.kinds.job_protection import Protection
+from rmctl.resources.kinds.job_fields.protection import Protection
 from rmctl.resources.records.effect import NO_PROGRAM, Rejected
 from tests.support.builders import a_job_entry
 from tests.support.cloud_stage import clouds_in

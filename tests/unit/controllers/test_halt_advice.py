@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.workloads.spec_fields import reverted
+from rmctl.controllers.workloads.rollout.spec_fields import reverted
 from rmctl.resources.kinds.job import LastExit
 from tests.support.builders import a_job_entry
 from tests.support.controllers_bundle import BundleStage

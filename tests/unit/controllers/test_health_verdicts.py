@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.resources.health import health_of
 from rmctl.resources.kinds.job import LastExit
+from rmctl.resources.status.health import health_of
 from tests.support.alert_stage import AlertStage
 from tests.support.builders import a_job_entry
 from tests.support.controllers_bundle import CEILING, BundleStage

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http import audit
+from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations.undo import UndoRequest, history_document, undo_all
 from rmctl.api.http.queries import WriteOptions
@@ -22,7 +22,7 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime import commit
 from rmctl.controllers.runtime.decision import Facts
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.node import NodeStatus
 from rmctl.resources.names import Ref

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.controllers.fleet import drains, volume_requests
+from rmctl.controllers.fleet import drains
+from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.controllers.providers.agent_commands import CheckProgram, StopJob
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.migration import JOB_UID_LABEL

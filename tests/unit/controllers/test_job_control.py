@@ -10,11 +10,11 @@ from rmctl.api.http.resources.extensions import check_extension, record_adjustme
 from rmctl.api.http.services import Caller
 from rmctl.cli.slurm.allocation import PLAN_FILE
 from rmctl.controllers.providers.agent_commands import SetTimeLimit, SignalJob, StopJob
-from rmctl.controllers.workloads.expansion import expand
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
-from rmctl.resources.kinds.job_control import CancelQueued, Control
+from rmctl.resources.kinds.job_fields.control import CancelQueued, Control
 from rmctl.resources.labels import PERSONAL_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.owners import personal_project

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainSpec, DrainStatus
 from rmctl.resources.kinds.job import Deferral

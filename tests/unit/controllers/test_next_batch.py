@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.controllers.workloads.rollout import Failure, Policy
+from rmctl.controllers.workloads.rollout.batches import Failure, Policy
 from rmctl.resources.kinds.rollout import Halt, RolloutProgress, Suspension
 from tests.support.rollout_stage import RolloutStage
 

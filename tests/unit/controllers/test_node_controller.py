@@ -156,7 +156,7 @@ def test_node_goes_silent_then_lost_then_recovers() -> None:
 
 
 def test_healthy_node_is_requeued_early_only_when_it_is_about_to_go_silent() -> None:
-    """A separate once-per-second scan detects silent nodes (controllers/fleet/silence.py)."""
+    """A separate once-per-second scan detects silent nodes (controllers/fleet/liveness/silence.py)."""
     env = NodeStage(facts=replace(facts(), silent_seconds=15))
     assert env.run().requeue_after == 300
     assert env.at(13.5).requeue_after == 300

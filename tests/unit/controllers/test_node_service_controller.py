@@ -10,7 +10,7 @@ import pytest
 from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.kinds.node_service import NodeServiceController, NodeServiceView
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
 from rmctl.resources.instants import rfc3339

@@ -6,7 +6,7 @@ import pytest
 
 from rmctl.controllers.kinds.bundle.controller import BundleController
 from rmctl.controllers.kinds.job.controller import JobController
-from rmctl.resources.health import health_of
+from rmctl.resources.status.health import health_of
 from rmctl.store import queue
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.cloud_stage import clouds_in

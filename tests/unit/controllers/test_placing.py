@@ -10,7 +10,7 @@ from rmctl.controllers.kinds.job.core.conversions import placement_request
 from rmctl.controllers.kinds.job.core.view import JobView
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, policy_of, request_for
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING
-from rmctl.controllers.workloads.expansion import expand
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand
 from rmctl.placement import LEXICOGRAPHIC, Amounts, FleetView, Forbid, NodeView, Request, Spare
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobStatus

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.workloads.expansion import expand
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand
 from rmctl.placement import place
 from rmctl.placement.result import Placed
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.kinds.job_references import first_port
+from rmctl.resources.kinds.job_fields.references import first_port
 from rmctl.resources.validation import Invalid, parse
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.job_stage import stage

@@ -14,7 +14,7 @@ from rmctl.controllers.kinds.job.core.messages import RECOVERING
 from rmctl.controllers.planning.explanation import explain
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.scheduling.settings import Scheduling
-from rmctl.controllers.workloads.expansion import expand, run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand, run_fingerprint
 from rmctl.placement import Amounts, NodeView
 from rmctl.resources import conditions
 from rmctl.resources.cron import next_time

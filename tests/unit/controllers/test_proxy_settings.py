@@ -21,7 +21,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from rmctl.agent.jobs import proxies
+from rmctl.agent.edge import proxies
 from rmctl.agent.proxy_programs import command_of
 from rmctl.controllers.fleet.traffic import read_table
 from rmctl.controllers.providers.proxy_config import proxy_files

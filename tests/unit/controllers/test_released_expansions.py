@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.providers.agent_commands import StartRequest
-from rmctl.controllers.workloads.expansion import expand, run_fingerprint
-from rmctl.controllers.workloads.service_jobs import expand_service
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand, run_fingerprint
+from rmctl.controllers.workloads.expansion.service_jobs import expand_service
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.node_service import NodeServiceSpec

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.workloads.expansion import expand, run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand, run_fingerprint
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.template import TemplateSpec

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.agents.messages import command_to_wire
-from rmctl.controllers.fleet import volume_requests
+from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.resources.kinds.volume import VolumeSpec, VolumeStatus
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.copies import VOLUMES_DRIVER, CheckResult

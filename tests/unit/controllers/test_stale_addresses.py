@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.controllers.fleet import volume_requests
+from rmctl.controllers.fleet.volumes import requests as volume_requests
 from tests.support.builders import a_job_entry, a_pool
 from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import elastic_fleet, ref_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.controllers.fleet import volume_requests
+from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.effect import Applied

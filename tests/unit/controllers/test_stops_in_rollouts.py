@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.controllers.workloads.rollout import Policy
+from rmctl.controllers.workloads.rollout.batches import Policy
 from rmctl.resources.instants import rfc3339
 from tests.support.array_fleet import array_fleet
 from tests.support.builders import a_job_entry, a_pool

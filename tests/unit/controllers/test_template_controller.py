@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from rmctl.controllers.kinds.template import TemplateController
 from rmctl.controllers.runtime.decision import Facts
-from rmctl.controllers.workloads.template_progress import templates_to_enqueue
+from rmctl.controllers.workloads.rollout.template_progress import templates_to_enqueue
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, BundleStatus, Rollout
 from rmctl.resources.kinds.rollout import GroupProgress, Halt

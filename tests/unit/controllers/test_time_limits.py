@@ -10,8 +10,8 @@ import pytest
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.placement_requests import policy_of, request_for
-from rmctl.controllers.workloads.disruption import Budget, Request, Subject, Wait, may_disrupt
-from rmctl.controllers.workloads.expansion import expand, run_fingerprint
+from rmctl.controllers.workloads.disruption.policy import Budget, Request, Subject, Wait, may_disrupt
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand, run_fingerprint
 from rmctl.placement import place, plan
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.names import Ref

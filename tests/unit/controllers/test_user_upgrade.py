@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.controllers.fleet.user_upgrade import rename_user_annotations
+from rmctl.controllers.fleet.upgrades.user_upgrade import rename_user_annotations
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import RESERVED_KINDS, Ref
 from rmctl.store import resources

@@ -7,8 +7,8 @@ import re
 
 import pytest
 
-from rmctl.controllers.fleet.volume_requests import VolumeRefused
-from rmctl.controllers.fleet.volumes import new_id
+from rmctl.controllers.fleet.volumes.lookup import new_id
+from rmctl.controllers.fleet.volumes.requests import VolumeRefused
 from rmctl.resources.records.copies import CopyRef, CopyState
 from rmctl.store import resources
 from rmctl.store.maintenance import removal

@@ -10,7 +10,7 @@ import pytest
 from rmctl.api.http.operations.diagnosis import describe_volumes
 from rmctl.cli import diagnosis
 from rmctl.controllers.admission.volume import validate_volume
-from rmctl.controllers.fleet import volume_requests
+from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.resources.kinds.volume import VolumeSpec
 from rmctl.resources.model import updated
 from rmctl.resources.records.agent_report import Driver

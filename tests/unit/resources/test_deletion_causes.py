@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.resources.health import Health, WireCondition, assess
+from rmctl.resources.status.health import Health, WireCondition, assess
 
 
 @pytest.mark.parametrize(

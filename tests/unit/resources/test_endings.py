@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.resources.endings import Ending, ending_of
 from rmctl.resources.kinds.job import Blocker, JobStatus
-from rmctl.resources.kinds.job_control import Cancellation, Control
+from rmctl.resources.kinds.job_fields.control import Cancellation, Control
+from rmctl.resources.status.endings import Ending, ending_of
 from rmctl.resources.wire import to_wire
 from tests.support.job_stage import a_job
 

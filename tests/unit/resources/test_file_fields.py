@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from rmctl.resources.kinds.bundle import BundleSpec
-from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, MAX_TEMPLATE_BYTES
+from rmctl.resources.kinds.job_fields.files import MAX_BUNDLE_BYTES, MAX_TEMPLATE_BYTES
 from rmctl.resources.kinds.manifest_rules import new_value_errors
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.substitution import with_values

@@ -6,9 +6,9 @@ from typing import Any
 
 from rmctl.controllers.fleet.incident_text import describe
 from rmctl.resources.conditions import Cause, condition, merge, within_project
-from rmctl.resources.health import Health
-from rmctl.resources.incidents import Link, State, find_incidents
 from rmctl.resources.names import Ref
+from rmctl.resources.status.health import Health
+from rmctl.resources.status.incidents import Link, State, find_incidents
 
 N1, V1, EDGE = Ref("node", "n1"), Ref("node", "v1"), Ref("edge", "default")
 SHOP, DB = Ref("bundle", "shop", "shop"), Ref("job", "shop.primary.db", "shop")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.resources.kinds.job_references import (
+from rmctl.resources.kinds.job_fields.references import (
     JobReference,
     Place,
     job_reference,

@@ -6,7 +6,7 @@ import pytest
 
 from rmctl.api.http.operations.workload import Filters, list_workload
 from rmctl.api.http.services import Caller
-from rmctl.controllers.fleet.charge_upgrade import PENDING, keep_former_charges
+from rmctl.controllers.fleet.upgrades.charge_upgrade import PENDING, keep_former_charges
 from rmctl.controllers.scheduling import charges
 from rmctl.store.capacity import ledger
 from rmctl.store.db import meta

@@ -7,16 +7,16 @@ from functools import partial
 
 import pytest
 
-from rmctl.api.http.projects import redact
+from rmctl.api.http.access.projects import redact
 from rmctl.api.http.services import Caller
 from rmctl.controllers.planning.replay import replay
 from rmctl.controllers.scheduling import turn
 from rmctl.placement import fleet as placement_fleet
 from rmctl.resources import conditions
-from rmctl.resources.health import health_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.records.local_times import format_local_time
+from rmctl.resources.status.health import health_of
 from rmctl.resources.validation import Invalid, parse
 from rmctl.resources.wire import to_wire
 from tests.support.array_fleet import ArrayFleet, array_fleet

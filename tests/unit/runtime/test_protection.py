@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.store import resources
 from tests.support.array_fleet import array_fleet
 from tests.support.cloud_stage import clouds_in

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rmctl.controllers.fleet.silence import SilenceDetector
+from rmctl.controllers.fleet.liveness.silence import SilenceDetector
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.clock_changes import ClockEpoch
 from rmctl.resources.names import Ref

@@ -35,12 +35,12 @@ from rmctl.resources.kinds.job import (
     Verdict,
     Wait,
 )
-from rmctl.resources.kinds.job_control import Cancellation, Control
-from rmctl.resources.kinds.job_gang import GangProgress
-from rmctl.resources.kinds.job_preemption import PreemptionStatus
-from rmctl.resources.kinds.job_protection import Protection
-from rmctl.resources.kinds.job_references import Place
-from rmctl.resources.kinds.job_tasks import TaskProgress
+from rmctl.resources.kinds.job_fields.control import Cancellation, Control
+from rmctl.resources.kinds.job_fields.gang import GangProgress
+from rmctl.resources.kinds.job_fields.preemption import PreemptionStatus
+from rmctl.resources.kinds.job_fields.protection import Protection
+from rmctl.resources.kinds.job_fields.references import Place
+from rmctl.resources.kinds.job_fields.tasks import TaskProgress
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.names import Ref
 from rmctl.store import resources

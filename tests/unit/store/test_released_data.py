@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 from sqlalchemy import select
 
-from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
+from rmctl.controllers.fleet.upgrades.volume_upgrade import create_existing_volumes
 from rmctl.controllers.kinds.job.core.view import RECONNECT_SECONDS
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import CONTROLLERS, WATCHES

@@ -12,10 +12,10 @@ from rmctl.api.http.pages.render import HOME, page_url
 from rmctl.controllers.fleet.incident_text import PREDICATES, describe_effects, describe_roots
 from rmctl.controllers.fleet.status_index import StatusSnapshot
 from rmctl.resources.commands import command
-from rmctl.resources.incidents import Harm, Incident, State
 from rmctl.resources.names import to_display_name
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.registry import stored_kind
+from rmctl.resources.status.incidents import Harm, Incident, State
 from rmctl.store.cluster import roster
 from rmctl.store.db.transaction import Tx
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_protection import protection_of
+from rmctl.resources.kinds.job_fields.protection import protection_of
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt

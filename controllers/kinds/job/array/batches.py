@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.job.start import addresses
 from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.controllers.scheduling import placement_requests
 from rmctl.resources.instants import is_new
-from rmctl.resources.kinds.job_parameters import parameter_text
+from rmctl.resources.kinds.job_fields.parameters import parameter_text
 from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import are_planned
 from rmctl.resources.records.task_report import Task, TaskBatch

@@ -6,8 +6,8 @@ from rmctl.controllers.kinds.job.array import gate
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.core import effects
 from rmctl.controllers.kinds.job.start import time_limit
-from rmctl.controllers.workloads.disruption import Request
-from rmctl.resources.kinds.job_control import Control
+from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.resources.kinds.job_fields.control import Control
 
 
 def follow_requests(array: ArrayState) -> None:

@@ -19,7 +19,7 @@ from rmctl.controllers.kinds.job.stop.stopping import KILL_GRACE_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.slot_commands import START_SLOTS, instances_of, is_stop, slot_number
 from rmctl.controllers.runtime.decision import ForgetEffects
-from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import CANCELLED, STOPPED_FIRST, EffectRecord
 from rmctl.resources.records.event import Event

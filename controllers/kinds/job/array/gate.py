@@ -9,7 +9,7 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.gate import permits
 from rmctl.controllers.providers.slot_commands import SlotCommand
-from rmctl.controllers.workloads.disruption import Request, Wait
+from rmctl.controllers.workloads.disruption.policy import Request, Wait
 from rmctl.resources.names import Ref
 from rmctl.resources.records.task_rows import Slot, SlotState
 

@@ -10,12 +10,12 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import InstanceId
 from rmctl.controllers.providers.slot_commands import RUN_TASKS, START_SLOTS, SlotCommand
 from rmctl.controllers.runtime.decision import Facts
-from rmctl.controllers.workloads.stop_chain import dependency_names
+from rmctl.controllers.workloads.disruption.stop_chain import dependency_names
 from rmctl.controllers.workloads.task_ledger import TaskLedger
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job import Job, WaitReason
-from rmctl.resources.kinds.job_tasks import MAX_SLOTS
+from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Effect

@@ -12,7 +12,7 @@ from rmctl.controllers.scheduling.slot_order import Allowance
 from rmctl.controllers.scheduling.turn import queues_every_attempt
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress
+from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS, TaskProgress
 from rmctl.resources.model import updated
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation

@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.workloads.dependencies import find_blocking
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Cause
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job
-from rmctl.resources.kinds.job_references import reference_of
+from rmctl.resources.kinds.job_fields.references import reference_of
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import UNREACHABLE

@@ -21,8 +21,8 @@ from rmctl.controllers.messages import fix_and_restart
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.scheduling.turn import queues_every_attempt
-from rmctl.controllers.workloads.disruption import protection_in_force
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.disruption.policy import protection_in_force
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.conditions import Condition, complete_condition, condition, find
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import next_after, whole_milliseconds

@@ -9,8 +9,8 @@ from rmctl.controllers.providers.agent_commands import ConnectionDrain, StartReq
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
-from rmctl.resources.kinds.job_control import Control
-from rmctl.resources.kinds.job_references import Place, first_port, reference_values
+from rmctl.resources.kinds.job_fields.control import Control
+from rmctl.resources.kinds.job_fields.references import Place, first_port, reference_values
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.substitution import (
     EACH_ADDRESS,

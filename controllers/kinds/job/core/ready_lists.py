@@ -18,7 +18,7 @@ from rmctl.controllers.runtime.decision import ForgetEffects
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.failover import ReplicaState
 from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.kinds.job_references import READY, Place
+from rmctl.resources.kinds.job_fields.references import READY, Place
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.records.effect import CANCELLED, INVALID_SPEC, Effect, EffectRecord
 from rmctl.resources.substitution import REPLICA_STATE, REPLICA_TERM

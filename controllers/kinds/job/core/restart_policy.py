@@ -17,7 +17,7 @@ from rmctl.controllers.kinds.job.core.transitions import (
     to_pending_without_verdict,
 )
 from rmctl.controllers.messages import refused_start
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal, Retry, Verdict

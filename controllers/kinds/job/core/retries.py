@@ -10,8 +10,8 @@ from rmctl.controllers.kinds.job.core.decision import MAX_RECOVERY_SECONDS, RECO
 from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, InstanceEnd, Recovery, without_failures
 from rmctl.controllers.kinds.job.core.transitions import to_pending
-from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.controllers.workloads.rollout_inputs import spec_version
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
+from rmctl.controllers.workloads.rollout.inputs import spec_version
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Job, JobSpec, JobStatus, Retry
 from rmctl.resources.model import updated

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
-from rmctl.controllers.fleet.image_volumes import list_in_bundle
 from rmctl.controllers.fleet.node_loss import is_machine_ending, may_replace_lost_instance
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import read_table
-from rmctl.controllers.fleet.volumes import list_users
+from rmctl.controllers.fleet.volumes.image_volumes import list_in_bundle
+from rmctl.controllers.fleet.volumes.lookup import list_users
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
@@ -22,9 +22,9 @@ from rmctl.controllers.workloads.dependencies import (
     read_dependencies,
     replica_dependencies,
 )
-from rmctl.controllers.workloads.disruption import Budget, co_located, is_serving
+from rmctl.controllers.workloads.disruption.policy import Budget, co_located, is_serving
 from rmctl.controllers.workloads.retry_rules import find_final_failure, keeps_trying
-from rmctl.controllers.workloads.rollout_inputs import latest_restart
+from rmctl.controllers.workloads.rollout.inputs import latest_restart
 from rmctl.controllers.workloads.start_needs import find_missing_secret
 from rmctl.placement import FleetView
 from rmctl.resources import conditions

@@ -22,11 +22,11 @@ from rmctl.controllers.kinds.job.start.ranks import (
     others_in_run,
     stage_of,
 )
-from rmctl.controllers.workloads.disruption import Request
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.placement import NodeView
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobStatus, TakenFrom, Verdict
-from rmctl.resources.kinds.job_gang import GangStage
+from rmctl.resources.kinds.job_fields.gang import GangStage
 from rmctl.resources.model import updated
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.allocation import Allocation

@@ -20,7 +20,7 @@ from rmctl.controllers.kinds.job.start import ranks, running
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, owner_of
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import NoFit
-from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER
+from rmctl.controllers.workloads.expansion.bundle_jobs import INSTANCE_FINALIZER
 from rmctl.placement import FleetView, Request
 from rmctl.placement.nomination import fits_when_empty
 from rmctl.placement.result import NO_CAPACITY

@@ -15,7 +15,7 @@ from rmctl.controllers.kinds.job.core.instances import InstanceId
 from rmctl.controllers.kinds.job.core.restart_policy import InstanceEnd
 from rmctl.controllers.kinds.job.gate import permits
 from rmctl.controllers.kinds.job.gate.permits import Deferred
-from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 

@@ -9,15 +9,16 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.kinds.job.core.life import MAY_BE_RUNNING
 from rmctl.controllers.runtime.watches import Watches
-from rmctl.controllers.workloads import disruption, move_phases
-from rmctl.controllers.workloads.disruption import Budget, Proceed, Request, Subject, Wait
+from rmctl.controllers.workloads import move_phases
+from rmctl.controllers.workloads.disruption import policy as disruption
+from rmctl.controllers.workloads.disruption.policy import Budget, Proceed, Request, Subject, Wait
+from rmctl.controllers.workloads.disruption.stop_time import longest_stop
+from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.controllers.workloads.peers import after_backup
-from rmctl.controllers.workloads.stop_time import longest_stop
-from rmctl.controllers.workloads.traffic_fields import is_service
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import DisruptionCause, Job, Permit, Phase
-from rmctl.resources.kinds.job_protection import protection_of
+from rmctl.resources.kinds.job_fields.protection import protection_of
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.task_rows import Slot

@@ -15,7 +15,7 @@ from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.kinds.job.core.view import Sibling
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.start import shared_node
-from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources.kinds.job import Move, MovePhase
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.event import Event

@@ -8,7 +8,7 @@ from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.start import shared_node
 from rmctl.controllers.kinds.job.start.replica_restart import find_awaited
-from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.messages import NOT_READY

@@ -32,10 +32,9 @@ from rmctl.controllers.kinds.job.start import checks, replica_restart, shared_no
 from rmctl.controllers.kinds.job.start.command import build_start, target_key
 from rmctl.controllers.kinds.job.stop import delisting
 from rmctl.controllers.workloads import move_phases
-from rmctl.controllers.workloads.disruption import Wait, explain
+from rmctl.controllers.workloads.disruption.policy import Wait, explain
 from rmctl.controllers.workloads.move_phases import MoveState, TargetState
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.endings import ENDED_PHASES
 from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.job import FailedReplacement, LastExit, Move, MovePhase
 from rmctl.resources.model import updated
@@ -45,6 +44,7 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 from rmctl.resources.records.machine import are_planned
+from rmctl.resources.status.endings import ENDED_PHASES
 from rmctl.resources.values import changed
 
 CLOSE_SECONDS = 5.0

@@ -6,16 +6,16 @@ from rmctl.controllers.kinds.job.core import exits
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.start import shared_node
-from rmctl.controllers.workloads.disruption import Request
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.controllers.workloads.disruption.stop_time import longest_stop
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.move_phases import has_had_turn
-from rmctl.controllers.workloads.stop_time import longest_stop
-from rmctl.resources.endings import ENDED_PHASES
 from rmctl.resources.kinds.job import Move, MovePhase, MoveStep
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.pool import Disruption, MigrationDeadlines
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
+from rmctl.resources.status.endings import ENDED_PHASES
 
 STOP_MARGIN_SECONDS = 15.0
 """Time allowed beyond the job's longest stop before its old instance is killed."""

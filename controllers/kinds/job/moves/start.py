@@ -22,11 +22,11 @@ from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.place import launches, queueing, scheduling
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.scheduling.schedule import NoFit
-from rmctl.controllers.workloads.disruption import Proceed, Request, Wait, explain, move_request
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.disruption.policy import Proceed, Request, Wait, explain, move_request
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import JobStatus, Move
-from rmctl.resources.kinds.job_references import format_peers
+from rmctl.resources.kinds.job_fields.references import format_peers
 from rmctl.resources.kinds.migration import Migration, Strategy
 from rmctl.resources.kinds.pool_improvement import IMPROVES_LABEL
 from rmctl.resources.kinds.pool_queue import Nomination

@@ -12,7 +12,7 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.restart_policy import FAILURE, LOSS, RULES
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.scheduling.provisioner import Assignment
-from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.placement.context import context_of
 from rmctl.placement.filters import first_rejection
 from rmctl.resources.durations import HOUR

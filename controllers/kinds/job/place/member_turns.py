@@ -14,7 +14,7 @@ from rmctl.controllers.kinds.job.core.decision import RETRY_SECONDS, DecisionBui
 from rmctl.controllers.kinds.job.core.instances import InstanceState, NotStarted, Running, StartSent
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.start import ranks
-from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.model import updated
 from rmctl.resources.records.agent_report import Instance

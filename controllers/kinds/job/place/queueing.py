@@ -25,7 +25,7 @@ from rmctl.controllers.scheduling.schedule import Granted, NoFit
 from rmctl.controllers.scheduling.turn import TooLarge
 from rmctl.placement import Claim, FleetView, Request
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.kinds.job_preemption import PREEMPTIBLE_PRIORITY
+from rmctl.resources.kinds.job_fields.preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.pool_queue import Nomination, QueueStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.reasons import QUEUED, nature_of

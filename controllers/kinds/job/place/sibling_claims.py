@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.gate import permits
-from rmctl.controllers.workloads.disruption import Request, Wait, co_located, explain, find_own_wait, may_disrupt
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.disruption.policy import Request, Wait, co_located, explain, find_own_wait, may_disrupt
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.kinds.job import DeferralReason, Job
 from rmctl.resources.names import job_display_name
 from rmctl.resources.reasons import PROTECTED, meaning_of

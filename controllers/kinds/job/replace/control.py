@@ -14,12 +14,12 @@ from rmctl.controllers.kinds.job.core.transitions import to_pending_without_back
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.gate.gate import Ended
 from rmctl.controllers.kinds.job.gate.permits import Deferred
-from rmctl.controllers.workloads.disruption import Request
-from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.controllers.workloads.gang_fields import gang_of, rerun_time
+from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
+from rmctl.controllers.workloads.expansion.gang_fields import gang_of, rerun_time
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job import Job, Verdict
-from rmctl.resources.kinds.job_control import Cancellation
+from rmctl.resources.kinds.job_fields.control import Cancellation
 from rmctl.resources.model import updated
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import ExitCause

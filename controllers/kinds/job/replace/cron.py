@@ -17,8 +17,8 @@ from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, restar
 from rmctl.controllers.kinds.job.core.transitions import to_pending, to_pending_without_backoff
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.start.cron_report import last_handled, open_run
-from rmctl.controllers.workloads.disruption import Request
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.cron import latest_time, next_time
 from rmctl.resources.instants import rfc3339

@@ -13,8 +13,8 @@ from rmctl.controllers.kinds.job.core.transitions import back_to_failed, to_comp
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.replace import control, cron
 from rmctl.controllers.kinds.job.start.time_limit import find_reservation
-from rmctl.controllers.workloads.disruption import Request
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.instants import earliest, whole_milliseconds
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event

@@ -8,7 +8,7 @@ from rmctl.controllers.kinds.job.core.instances import NotStarted, StartSent, St
 from rmctl.controllers.kinds.job.core.life import ENDED
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.stop.stopping import KILL_GRACE_SECONDS
-from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 

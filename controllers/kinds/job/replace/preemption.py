@@ -6,8 +6,8 @@ from rmctl.controllers.kinds.job.core import exits
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.replace import eviction
-from rmctl.controllers.workloads.disruption import Request, may_preempt
-from rmctl.resources.kinds.job_preemption import PreemptionStatus
+from rmctl.controllers.workloads.disruption.policy import Request, may_preempt
+from rmctl.resources.kinds.job_fields.preemption import PreemptionStatus
 from rmctl.resources.model import updated
 from rmctl.resources.values import changed
 

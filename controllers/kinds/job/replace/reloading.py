@@ -8,10 +8,10 @@ from rmctl.controllers.kinds.job.core import effects, instances, messages, ready
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import InstanceId, Running
 from rmctl.controllers.kinds.job.gate import permits
-from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.kinds.job_files import JobFile
+from rmctl.resources.kinds.job_fields.files import JobFile
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.records.event import Event
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.gate import permits
-from rmctl.controllers.workloads import disruption
-from rmctl.controllers.workloads.disruption import Request, Subject, Wait
-from rmctl.controllers.workloads.maintenance_windows import next_opening
+from rmctl.controllers.workloads.disruption import policy as disruption
+from rmctl.controllers.workloads.disruption.maintenance_windows import next_opening
+from rmctl.controllers.workloads.disruption.policy import Request, Subject, Wait
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import DisruptionCause, Job
 from rmctl.resources.values import changed

@@ -30,14 +30,14 @@ from rmctl.controllers.kinds.job.stop import stopping
 from rmctl.controllers.messages import refused_start
 from rmctl.controllers.scheduling.placement_requests import runner_of
 from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
-from rmctl.controllers.workloads.disruption import Proceed, Request, Wait
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.disruption.policy import Proceed, Request, Wait
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.placement import driver_label
 from rmctl.placement.explain.trace import describe_plan
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Job, JobSpec, Refusal
-from rmctl.resources.kinds.job_gang import GangProgress
+from rmctl.resources.kinds.job_fields.gang import GangProgress
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.pool_queue import Nomination
 from rmctl.resources.model import updated

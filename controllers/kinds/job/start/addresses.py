@@ -9,9 +9,9 @@ from rmctl.controllers.kinds.job.core.life import RELEASABLE
 from rmctl.controllers.kinds.job.core.transitions import to_starting
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.stop import stopping
-from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.controllers.workloads.peers import restarting_peers
-from rmctl.resources.kinds.job_references import Place, changed_peers, format_peers, reference_of
+from rmctl.resources.kinds.job_fields.references import Place, changed_peers, format_peers, reference_of
 from rmctl.resources.records.event import Event
 
 

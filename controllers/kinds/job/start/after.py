@@ -18,12 +18,12 @@ from rmctl.controllers.workloads.dependencies import (
     list_dependents,
     progress_of,
 )
-from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import DisruptionCause, Job, Verdict
-from rmctl.resources.kinds.job_dependencies import EntryKey
-from rmctl.resources.kinds.job_references import reference_of
+from rmctl.resources.kinds.job_fields.dependencies import EntryKey
+from rmctl.resources.kinds.job_fields.references import reference_of
 from rmctl.resources.labels import HAS_DEPENDENCIES
 from rmctl.resources.names import Ref, bundle_of
 from rmctl.resources.reasons import Reason

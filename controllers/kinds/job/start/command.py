@@ -8,7 +8,7 @@ from rmctl.controllers.kinds.job.core import effects, ready_lists
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import InstanceId
 from rmctl.controllers.kinds.job.start import image_volumes, ranks, volumes
-from rmctl.controllers.workloads.stop_chain import dependency_names
+from rmctl.controllers.workloads.disruption.stop_chain import dependency_names
 from rmctl.resources.kinds.job import Job, JobStatus, Move
 from rmctl.resources.records.effect import Effect
 

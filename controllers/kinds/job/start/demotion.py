@@ -5,7 +5,7 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.kinds.job.gate import gate
-from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources.records.event import Event
 
 

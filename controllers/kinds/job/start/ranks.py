@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.resources.kinds.job import Job, JobStatus
-from rmctl.resources.kinds.job_gang import GangStage
-from rmctl.resources.kinds.job_references import Place, first_port
+from rmctl.resources.kinds.job_fields.gang import GangStage
+from rmctl.resources.kinds.job_fields.references import Place, first_port
 from rmctl.resources.names import job_display_name
 from rmctl.resources.substitution import NODE_ADDRESS
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job.core import instances
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.exits import NODE_CAUSES
-from rmctl.resources.endings import ending_of
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import FAILURE_CAUSES, ExitCause
+from rmctl.resources.status.endings import ending_of
 
 OWN_CAUSES: frozenset[ExitCause] = frozenset({*FAILURE_CAUSES, "internalError", "timeLimit"})
 """The exit causes that concern a single job rather than its node."""

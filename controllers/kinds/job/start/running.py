@@ -19,7 +19,7 @@ from rmctl.controllers.kinds.job.stop.stopping import (
     silent_condition,
     wait_for_stop,
 )
-from rmctl.controllers.workloads.disruption import Request
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition

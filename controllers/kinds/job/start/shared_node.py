@@ -12,9 +12,9 @@ from typing import NamedTuple
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import start_of
 from rmctl.controllers.scheduling.placement_requests import owner_of
-from rmctl.controllers.workloads.disruption import co_located
+from rmctl.controllers.workloads.disruption.policy import co_located
+from rmctl.controllers.workloads.disruption.stop_time import longest_stop
 from rmctl.controllers.workloads.move_phases import is_committed
-from rmctl.controllers.workloads.stop_time import longest_stop
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.allocation import DRAINING, UNUSABLE, Allocation

@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from rmctl.controllers.fleet.volume_requests import EnsureVolume
+from rmctl.controllers.fleet.volumes.requests import EnsureVolume
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Running, start_of
 from rmctl.controllers.kinds.job.core.life import RELEASABLE
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.start import image_volumes
 from rmctl.controllers.runtime.watches import Watches
-from rmctl.controllers.workloads.disruption import Request, co_located, is_serving
+from rmctl.controllers.workloads.disruption.policy import Request, co_located, is_serving
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
-from rmctl.resources.health import health_of
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.records.event import Event
+from rmctl.resources.status.health import health_of
 
 WATCH = Watches(
     Volume, lambda _tx, volume: [job_ref(name, volume.project) for name in volume.status.users], ("removal",)

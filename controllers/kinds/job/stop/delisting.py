@@ -14,12 +14,12 @@ from rmctl.controllers.kinds.job.core import instances
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.kinds.job.stop import open_requests, request_hold
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job, PendingStop
-from rmctl.resources.kinds.job_references import first_port, reference_of
+from rmctl.resources.kinds.job_fields.references import first_port, reference_of
 from rmctl.resources.model import updated
 from rmctl.resources.names import job_display_name, job_ref
 from rmctl.resources.records.agent_report import Instance

@@ -11,9 +11,9 @@ import math
 from rmctl.controllers.kinds.job.core import instances
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.providers.agent_commands import ConnectionDrain, drain_of
-from rmctl.controllers.workloads.disruption import is_forced
-from rmctl.controllers.workloads.stop_time import longest_stop
-from rmctl.controllers.workloads.traffic_fields import backend_port, port_index
+from rmctl.controllers.workloads.disruption.policy import is_forced
+from rmctl.controllers.workloads.disruption.stop_time import longest_stop
+from rmctl.controllers.workloads.expansion.traffic_fields import backend_port, port_index
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.route import Route

@@ -11,7 +11,7 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.kinds.job.core.life import ENDED
 from rmctl.controllers.kinds.job.stop import open_requests
-from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job

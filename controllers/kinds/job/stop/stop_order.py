@@ -12,10 +12,10 @@ from rmctl.controllers.kinds.job.core import instances
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.kinds.job.stop import open_requests
-from rmctl.controllers.workloads.disruption import Request, find_own_wait
-from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER, run_fingerprint
-from rmctl.controllers.workloads.stop_chain import StopChain
-from rmctl.controllers.workloads.stop_time import dependents_seconds
+from rmctl.controllers.workloads.disruption.policy import Request, find_own_wait
+from rmctl.controllers.workloads.disruption.stop_chain import StopChain
+from rmctl.controllers.workloads.disruption.stop_time import dependents_seconds
+from rmctl.controllers.workloads.expansion.bundle_jobs import INSTANCE_FINALIZER, run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, PendingStop

@@ -23,7 +23,7 @@ from rmctl.controllers.kinds.job.core.transitions import to_stopping
 from rmctl.controllers.kinds.job.core.view import JobView
 from rmctl.controllers.kinds.job.stop import open_requests
 from rmctl.controllers.messages import node_lost_command
-from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER
+from rmctl.controllers.workloads.expansion.bundle_jobs import INSTANCE_FINALIZER
 from rmctl.resources import deletion
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition

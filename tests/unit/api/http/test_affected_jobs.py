@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
-from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.kinds.bundle import BundleStatus
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.replica_data import ReplicaData

@@ -10,10 +10,10 @@ from typing import Any
 import httpx
 import pytest
 
+from rmctl.controllers.fleet.upgrades.volume_upgrade import create_existing_volumes
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
 from rmctl.controllers.planning.overlap_preview import find_crowded
-from rmctl.controllers.workloads.expansion import expand, run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import expand, run_fingerprint
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import BundleStatus
 from rmctl.resources.kinds.job import Clock, Deferral, JobStatus, Permit

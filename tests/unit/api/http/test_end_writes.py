@@ -9,7 +9,7 @@ import pytest
 from rmctl.api.http.presenters.bundle import BundlePresenter
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from tests.support.builders import a_bundle, a_job_entry

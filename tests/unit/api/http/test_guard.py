@@ -10,8 +10,8 @@ from typing import Any
 import httpx
 import pytest
 
-from rmctl.api.http import roles
-from rmctl.api.http.roles import Reach
+from rmctl.api.http.access import roles
+from rmctl.api.http.access.roles import Reach
 from rmctl.api.http.services import Caller
 from rmctl.resources.kinds.failover import Active
 from rmctl.resources.names import Ref

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.proto.copies import copies_from_wire, copies_to_wire
-from rmctl.controllers.fleet import volume_requests
+from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.resources.kinds.volume import Dump
 from rmctl.resources.records.copies import CopyRef, CopyReport, Snapshot
 from rmctl.resources.records.copy_requests import BackUp

@@ -15,7 +15,8 @@ import pytest
 
 from rmctl.api.http.operations.switching import request_switch
 from rmctl.api.http.pages.forms import CHANGED, FormSigner
-from rmctl.controllers.fleet import drains, volume_requests
+from rmctl.controllers.fleet import drains
+from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.failover import Role, SwitchRequest
 from rmctl.resources.model import updated

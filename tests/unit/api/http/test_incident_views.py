@@ -13,11 +13,11 @@ import pytest
 
 from rmctl.api.http.services import Caller, Members
 from rmctl.cli.main import main
-from rmctl.controllers.fleet import volume_requests
 from rmctl.controllers.fleet.status_index import StatusIndex
+from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.resources.conditions import Cause, find
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import DISK_FULL, Deferred
 from rmctl.store import effects, resources

@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 import pytest
 from pydantic import BaseModel
 
-from rmctl.api.http import messages, roles, threads
+from rmctl.api.http import messages, threads
+from rmctl.api.http.access import roles
 from rmctl.api.http.resources.references import EXPERIMENTS
 from rmctl.cli.main import main
 from rmctl.resources import validation

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http.metrics import COUNTERS, Counters, counter_names
+from rmctl.api.http.metrics.endpoint import COUNTERS, Counters, counter_names
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.kinds.job import Restarts
 from rmctl.resources.names import Ref

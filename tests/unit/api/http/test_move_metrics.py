@@ -6,7 +6,7 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry, generate_latest
 
-from rmctl.api.http.move_metrics import MoveMetrics
+from rmctl.api.http.metrics.move_metrics import MoveMetrics
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.kinds.migration import PhaseTimes
 from rmctl.resources.names import Ref

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rmctl.api.http.projects import redact
+from rmctl.api.http.access.projects import redact
 from rmctl.api.http.services import Caller, Members
 from rmctl.cli.server.members import check_store
 from rmctl.resources.kinds.pool_queue import NominatedNode, Nomination, QueueStatus

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job_protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.http_serving import a_document, serving
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http import audit
+from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations.undo import guard_document
 from rmctl.api.http.operations.undo_watcher import UndoWatcher, settle

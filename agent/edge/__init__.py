@@ -1,0 +1,1 @@
+"""Runs the edge's proxies on this node, and reads their request log."""

@@ -1,0 +1,1 @@
+"""What a job has on this node's disk and in its memory: directories, files, blobs and secrets."""

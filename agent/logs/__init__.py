@@ -1,0 +1,1 @@
+"""Reads, masks and removes the job logs on this node."""

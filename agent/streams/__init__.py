@@ -1,0 +1,1 @@
+"""Serves the streams into jobs: `exec`, `cp` and tunnels."""

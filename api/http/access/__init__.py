@@ -1,0 +1,1 @@
+"""Decides who may send a request, and records who did."""

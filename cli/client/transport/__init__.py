@@ -1,0 +1,1 @@
+"""How the client reaches a server: addresses, contexts, HTTP and streams."""

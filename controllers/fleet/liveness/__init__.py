@@ -1,0 +1,1 @@
+"""Detects nodes that have stopped sending heartbeats."""

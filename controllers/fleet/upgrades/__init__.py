@@ -1,0 +1,1 @@
+"""Converts the resources of earlier releases when the server starts."""

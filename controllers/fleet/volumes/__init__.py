@@ -1,0 +1,1 @@
+"""What the kinds other than the volume know about volumes, and ask of them."""

@@ -1,0 +1,157 @@
+"""What several kinds need to know about a volume: its users, its nodes, and the volumes that move with it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.workloads.disruption.policy import co_located
+from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS, Pool
+from rmctl.resources.kinds.volume import Copy, Volume
+from rmctl.resources.labels import BUNDLE_LABEL, USES_VOLUMES
+from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import NodeFacts
+from rmctl.resources.records.copies import RSYNC, SHARED, VOLUMES_DRIVER, CopyRef, CopyReport, legacy_name
+from rmctl.resources.records.image_volumes import find_job
+from rmctl.resources.version import is_older
+
+TIME_DIGITS = 11
+"""A copy's ID begins with its creation time, in this many hexadecimal digits of milliseconds."""
+
+
+@dataclass(frozen=True)
+class Site:
+    """A node, as far as its copies are concerned. The defaults describe a node that has been deleted."""
+
+    name: str
+    exists: bool = False
+    connected: bool = False
+    lost_at: float | None = None
+    abandoned: bool = True
+    """Whether the node was deleted, terminated or declared lost, so that nothing counts as running on it."""
+    drivers: frozenset[str] = frozenset()
+    is_stale: bool = False
+    """Whether the node has yet to connect after a restore of the server's database."""
+    has_reported: bool = False
+    """Whether its stored reports list all of its copies."""
+    is_current: bool = False
+    """Whether its agent accepts the requests that are new in 0.4.0, such as a backup's `trigger`."""
+
+    @classmethod
+    def of(cls, name: str, node: Node | None, facts: NodeFacts | None, epoch: int) -> Site:
+        if node is None:
+            return cls(name)
+        is_stale = facts is not None and facts.epoch != epoch
+        versions = {driver.id: driver.version for driver in (() if facts is None else facts.inventory.drivers)}
+        return cls(
+            name,
+            exists=True,
+            connected=facts is not None and facts.connected and node.status.phase == "running" and not is_stale,
+            lost_at=node.status.lost_at if node.status.phase == "lost" else None,
+            abandoned=node.status.given_up,
+            drivers=frozenset(versions),
+            is_stale=is_stale,
+            has_reported=facts is not None and facts.reports_copies and not is_stale,
+            is_current=not is_older(versions.get(VOLUMES_DRIVER, ""), "0.4.0"),
+        )
+
+    @classmethod
+    def read(cls, name: str, reader: FleetReader) -> Site:
+        return cls.of(name, reader.by_name(Node, name), reader.facts(name), reader.epoch())
+
+    @property
+    def is_lost(self) -> bool:
+        return self.abandoned or self.lost_at is not None
+
+    def has_lost(self, copy: Copy, report: CopyReport | None) -> bool:
+        """Return True if the node is lost, or its container engine no longer has the copy."""
+        return self.is_lost or (copy.created and self.has_reported and (report is None or report.missing))
+
+    @property
+    def is_old(self) -> bool:
+        """Whether the agent predates copies. It has one engine volume per name, and takes no commands for it."""
+        return self.exists and VOLUMES_DRIVER not in self.drivers
+
+
+def retired_days(node_name: str | None, reader: Reader) -> float:
+    """Return how long a copy that is retired on this node is kept, if it expires."""
+    node = None if node_name is None else reader.by_name(Node, node_name)
+    pool = None if node is None else reader.by_name(Pool, node.spec.pool)
+    return RETIRED_VOLUME_DAYS if pool is None else pool.spec.retired_volume_days
+
+
+def copy_ref(volume: Volume, copy: Copy) -> CopyRef:
+    return CopyRef(copy.name, volume.project, volume.name, copy.id)
+
+
+def new_id(now: float, *salt: object) -> str:
+    """Return an ID for a copy or an operation. A time of 0 is for a copy of unknown age."""
+    return f"{int(now * 1000):0{TIME_DIGITS}x}{fingerprint([str(part) for part in salt])[:5]}"
+
+
+def old_engine_name(volume: Ref) -> str | None:
+    """Return the engine volume that an older agent mounts for this volume, or None if it cannot mount it."""
+    owner, _, name = volume.name.rpartition(".")
+    return legacy_name(volume.project, owner if owner.count(".") == 2 else f"{owner}.{SHARED}", name) if owner else None
+
+
+def list_users(volume: Ref, reader: Reader) -> list[Job]:
+    """Return the jobs that name the volume, including those that are being deleted, or whose image declares it."""
+    if (name := find_job(volume.name)) is not None:
+        return list(filter(None, [reader.by_name(Job, name, volume.project)]))
+    owners = reader.by_label(Job, BUNDLE_LABEL, volume.name.partition(".")[0], volume.project)
+    jobs = {job.name: job for job in (*owners, *reader.by_label(Job, USES_VOLUMES, "true", volume.project))}
+    return [jobs[name] for name in sorted(jobs) if volume.name in jobs[name].spec.volumes.values()]
+
+
+def list_neighbors(job: Job, reader: Reader) -> list[Job]:
+    """Return the jobs that must share a node with this one."""
+    if not job.spec.co_locate_with:
+        return []
+    return co_located(job, reader.by_label(Job, BUNDLE_LABEL, job.spec.bundle, job.project))
+
+
+@dataclass(frozen=True)
+class Group:
+    """Volumes and jobs that must all be on one node, because each job mounts a volume or is co-located with a job."""
+
+    volumes: Sequence[Volume]
+    jobs: Sequence[Job]
+
+    @classmethod
+    def of(cls, volume: Volume, reader: Reader) -> Group:
+        volumes, pending = {volume.name: volume}, [volume]
+        jobs: dict[str, Job] = {}
+        while pending:
+            users = list_users(pending.pop().ref, reader)
+            for job in (job for user in users for job in (user, *list_neighbors(user, reader)) if not job.deleting):
+                jobs[job.name] = job
+                for name in job.spec.volumes.values():
+                    if name not in volumes and (other := reader.by_name(Volume, name, volume.project)) is not None:
+                        volumes[name] = other
+                        pending.append(other)
+        return cls([volumes[name] for name in sorted(volumes)], [jobs[name] for name in sorted(jobs)])
+
+    def volumes_on(self, node: str) -> list[Volume]:
+        return [volume for volume in self.volumes if volume.node == node]
+
+    def move_problem(self, source: Site) -> str:
+        """Return why the group cannot leave the node, or an empty string."""
+        if not source.connected:
+            return f"{source.name} is not connected"
+        if source.is_old:
+            return f"the agent on {source.name} is too old to move volumes; upgrade it"
+        if RSYNC not in source.drivers:
+            return f"rsync is not installed on {source.name}"
+        for job in self.jobs:
+            if job.spec.node is not None or job.spec.node_service:
+                return f"{job.ref} can run only on {job.spec.node or source.name}"
+            if job.spec.container is not None and job.spec.container.writable_directories:
+                return f"{job.ref} writes to the host directory {job.spec.container.writable_directories[0]}"
+        bundles = sorted({job.spec.bundle for job in self.jobs if job.status.node is not None})
+        return f"bundles {bundles[0]} and {bundles[1]} are both running on it; stop one" if bundles[1:] else ""

@@ -1,0 +1,1 @@
+"""Decides whether, when and in which order jobs may be disrupted."""

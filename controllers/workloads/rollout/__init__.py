@@ -1,0 +1,1 @@
+"""Decides which jobs receive a new version, and which version to return to."""

@@ -1,0 +1,227 @@
+"""Converts jobs and `update` settings into inputs for `rollout.next_batch`, and describes its result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from rmctl.controllers.runtime.pausing import was_paused
+from rmctl.controllers.workloads.disruption.policy import is_protected, is_serving, is_unheard
+from rmctl.controllers.workloads.disruption.stop_time import longest_stop
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
+from rmctl.controllers.workloads.expansion.traffic_fields import is_service
+from rmctl.controllers.workloads.rollout.batches import Batch, Failure, Member, Policy, State
+from rmctl.controllers.workloads.rollout.cause import Trail, undo_targets
+from rmctl.resources import conditions
+from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.commands import quoted
+from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import latest
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job, JobSpec, LastExit
+from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutCause, RolloutProgress
+from rmctl.resources.reasons import PROTECTED, meaning_of
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.exits import FAILURE_CAUSES, exit_status
+from rmctl.resources.records.image_pin import ImagePin
+from rmctl.resources.records.messages import abridged
+from rmctl.resources.secret_references import secret_references
+
+MAX_NAMED = 3
+
+
+def spec_version(spec: JobSpec) -> str:
+    """Return a fingerprint that changes whenever a spec change restarts the instance or reloads its files."""
+    run = run_fingerprint(spec)
+    if spec.reload_signal is None or not spec.files:
+        return run
+    return fingerprint({"run": run, "files": {path: file.content for path, file in spec.files.items()}})
+
+
+def policy_of(owner: Bundle | NodeService, change: RolloutOrigin, specs: Iterable[tuple[JobSpec, JobSpec]]) -> Policy:
+    """Build the rollout policy. Plain restarts skip the canary, and so do the entries that an undo rolls back.
+
+    `specs` holds the current and desired spec of each outdated job.
+    """
+    update = owner.spec.update
+    default_min_ready = GUARDED_MIN_READY_SECONDS if change.undone_on_failure(update.on_failure) else 0.0
+    has_canary = update.canary > 0 and not change.is_rollback and not all(_is_restart(*pair) for pair in specs)
+    return Policy(
+        max_unavailable=update.max_unavailable,
+        min_ready_seconds=default_min_ready if update.min_ready_seconds is None else update.min_ready_seconds,
+        canary=update.canary if has_canary else 0,
+        canary_groups=change.unproven if change.undo else None,
+        timeout_seconds=update.ready_timeout_seconds,
+        all_at_once=isinstance(owner, Bundle) and owner.spec.update.strategy == "allAtOnce",
+        skips_down=isinstance(owner, NodeService),
+        watches_new_groups=isinstance(owner, NodeService) or bool(owner.status.rollout.target),
+        has_surplus=isinstance(owner, Bundle) and bool(owner.status.surplus),
+    )
+
+
+def latest_restart(owner: Bundle | NodeService) -> float | None:
+    """Return when the owner was last restarted. A change may remove the time from its spec while jobs still wait."""
+    return latest((owner.spec.restarted_at, owner.status.restarted_at))
+
+
+def _is_restart(current: JobSpec, desired: JobSpec) -> bool:
+    restarted = current.model_copy(update={"restarted_at": desired.restarted_at})
+    return current.restarted_at != desired.restarted_at and spec_version(restarted) == spec_version(desired)
+
+
+def is_exempt(spec: JobSpec) -> bool:
+    """Return True if the job is not expected to have a ready instance."""
+    return spec.runs_to_completion or spec.schedule is not None or not spec.active
+
+
+def is_exempt_after_change(job: Job, desired: JobSpec) -> bool:
+    """A change to `startMode` starts or stops the job, unless `rmctl start` or `rmctl stop` has decided that."""
+    return is_exempt(desired.model_copy(update={"active": job.document.get("active", desired.active)}))
+
+
+def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool = False) -> Member:
+    status = job.status
+    observed = status.observed_generation == job.generation
+    ready = conditions.find(status.conditions, "Ready")
+    state = "outdated" if outdated else _state(job) if observed else "unready"
+    last = status.last_exit
+    failure = None
+    if last is not None and last.cause in FAILURE_CAUSES and status.consecutive_failures:
+        is_old_run = status.run_fingerprint != run_fingerprint(job.spec)
+        failure = Failure(last.at, _describe_exit(last), excused or is_old_run)
+    waits_for = status.deferred.reason if status.deferred is not None else "" if ready is None else ready.reason
+    gated = state == "unready" and observed and waits_for == "WaitingForJob"
+    return Member(
+        name=job.name,
+        label=label,
+        group=group,
+        state="busy" if gated else state,
+        gated=gated,
+        extra_stop_seconds=longest_stop(job).extra_seconds,
+        backup=job.spec.role == "backup",
+        serving=is_serving(job) or is_unheard(job) or is_handing_over(job),
+        must_wait=is_unheard(job) or is_protected(job) or was_paused(job),
+        exempt=is_exempt(job.spec) or (observed and not outdated and status.phase == "scheduled"),
+        stopped=is_service(job.spec) and not job.spec.active,
+        ready_since=0.0 if ready is None or status.phase == "completed" else ready.last_transition_time,
+        failure=failure,
+        stuck=_stuck(job) if state == "unready" and observed else "",
+        detail="" if ready is None or ready.status == "True" else ready.message.rstrip("."),
+    )
+
+
+def is_handing_over(job: Job) -> bool:
+    """A job is unready while its output is paused, but unless that lasts, it is not down."""
+    stalled = conditions.find(job.status.conditions, "Stalled")
+    is_paused = any(each.reason == "OutputPaused" for each in job.status.conditions)
+    return is_paused and (stalled is None or stalled.status != "True")
+
+
+def _state(job: Job) -> State:
+    status = job.status
+    if status.deferred is not None and status.deferred.cause != "move":
+        reason = status.deferred.reason
+        is_busy = meaning_of("job", reason).awaits_turn or reason == PROTECTED
+        return "busy" if is_busy else "lastReady" if reason == "LastReady" else "unready"
+    ready = conditions.find(status.conditions, "Ready")
+    is_ready = ready is not None and ready.status == "True" and status.run_fingerprint == run_fingerprint(job.spec)
+    return "ready" if is_ready or status.cancellation is not None else "unready"
+
+
+def _stuck(job: Job) -> str:
+    status = job.status
+    if status.cancellation is not None:
+        return ""
+    if status.verdict is not None:
+        return status.verdict.message
+    if status.deferred is not None and meaning_of("job", status.deferred.reason).nature == "needsOperator":
+        return status.deferred.message.rstrip(".")
+    stalled = conditions.find(status.conditions, "Stalled")
+    if stalled is None or stalled.status != "True":
+        return ""
+    return job.blocker_for(stalled.reason) or stalled.message
+
+
+def _describe_exit(last: LastExit) -> str:
+    """Describe an exit, for example `exit 3 after 25ms`."""
+    if last.cause != "exited" or (last.code is None and last.signal is None):
+        return last.reason or "failed"
+    return f"{exit_status(last.code, last.signal)} after {format_duration(last.ran_seconds)}"
+
+
+def describe_wait(batch: Batch, policy: Policy, owner: Bundle | NodeService) -> str:
+    """Describe what an active rollout is waiting for. Returns an empty string while its jobs are just starting."""
+    member = batch.waiting_for
+    if batch.progress.is_paused:
+        names = ", ".join(batch.canaries[:MAX_NAMED]) + (", …" if len(batch.canaries) > MAX_NAMED else "")
+        return f"paused after the canary{names and f' on {names}'}: run {quoted('promote', owner.ref)} to continue"
+    if member is None or (member.state in ("missing", "unready") and not (member.serving and member.detail)):
+        return ""
+    if member.state == "ready":
+        return f"waiting until {member.label} has been ready for {format_duration(policy.min_ready_seconds)}"
+    return f"{member.label} {member.detail}"
+
+
+def describe_halt(
+    problem: str, owner: Bundle | NodeService, cause: RolloutCause | None = None, *, has_held_jobs: bool
+) -> str:
+    """Return the message for the `Stalled` condition. It suggests an undo only if that reverses the cause."""
+    options = ["Apply a fix"]
+    if cause is not None and (targets := undo_targets(cause, owner)):
+        undo = quoted("undo", *targets)
+        if cause.changes and all(change.only_secrets for change in cause.changes):
+            options = ["Only a secret has changed, and undo does not revert secret values: apply a working value"]
+        elif cause.changes:
+            options.append(f"roll back with {undo}")
+        elif any(pin.digest for pin in cause.last_good.images):
+            options.append(f"undo the restart and return to the previous image with {undo}")
+        elif has_held_jobs:
+            options.append(f"cancel the rest of the restart with {undo}")
+    if has_held_jobs:
+        options.append(f"continue anyway with {quoted('promote', owner.ref)}")
+    if cause is None or not cause.changes:
+        problem += _mention_secrets(owner)
+    *others, last = options
+    return f"{problem}. {', '.join([*others, f'or {last}' if others else last])}"
+
+
+def _mention_secrets(owner: Bundle | NodeService) -> str:
+    """Return a sentence to append to a halt that no spec change explains. A secret's value may have changed instead."""
+    names = sorted({reference["secret"] for reference in secret_references(owner.document)})
+    if not names:
+        return ""
+    secrets = f"{'value of secret' if len(names) == 1 else 'values of secrets'} {abridged(names, MAX_NAMED)}"
+    return f". Jobs start with the current {secrets}, which an undo does not revert"
+
+
+def rollout_events(before: RolloutProgress, after: RolloutProgress) -> tuple[Event, ...]:
+    if after.halt is not None and (before.halt is None or before.target != after.target):
+        return (Event("RolloutFailed", after.halt.message, "Warning"),)
+    if after.is_paused and not before.is_paused:
+        return (Event("RolloutPaused", "the canary has passed; waiting for `rmctl promote`"),)
+    return ()
+
+
+@dataclass(frozen=True)
+class RolloutOrigin:
+    """The origin of the version that a bundle or node service is rolling out."""
+
+    guarded: bool = False
+    """True if the owner or one of its templates was written by an `apply --undo-on-failure` that is still in effect."""
+    undo: bool = False
+    """True if the latest write to the owner or its templates was an undo."""
+    restorable: tuple[ImagePin, ...] = ()
+    """For an undo, the image digests of earlier versions, best match first."""
+    trail: Trail | None = None
+    """The specs written since the last good version. None unless a rollout is in progress or may begin."""
+    unproven: frozenset[str] = frozenset()
+    """For an undo, the entries whose version has never been good. Not every undo goes back."""
+
+    @property
+    def is_rollback(self) -> bool:
+        return self.undo and not self.unproven
+
+    def undone_on_failure(self, on_failure: str) -> bool:
+        """Return True if a failed rollout would be undone automatically. If so, `minReadySeconds` defaults to 30."""
+        return not self.is_rollback and (self.guarded or on_failure == "undo")

@@ -1,0 +1,1 @@
+"""The types of a job's nested fields, one subject per module."""
