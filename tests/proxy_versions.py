@@ -14,7 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 CACHE = ROOT / ".proxies"
-TESTS = ("tests/unit/controllers/test_proxy_settings.py", "tests/unit/agent/test_program_versions.py")
+TESTS = ("tests/unit/controllers/providers/test_proxy_settings.py", "tests/unit/agent/test_program_versions.py")
 KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 # Debian 11 has the same nginx as Ubuntu 22.04. Its HAProxy is too old, so the machine's own is the oldest one tested.
 DEBIAN = {

@@ -33,9 +33,9 @@ def test_main_path(): pass
 
 def run(directory: Path, *arguments: str) -> tuple[dict[str, str], str]:
     """Run pytest with an empty PATH, and return each test's outcome and the output."""
-    (directory / "e2e").mkdir()
+    (directory / "e2e" / "jobs").mkdir(parents=True)
     (directory / "test_unit.py").write_text(UNIT)
-    (directory / "e2e" / "test_stories.py").write_text(END_TO_END)
+    (directory / "e2e" / "jobs" / "test_stories.py").write_text(END_TO_END)
     command = [sys.executable, "-m", "pytest", "-p", "tests.support.selection", "-rA", *arguments]
     environment = {**os.environ, "PATH": "", "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     out = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False).stdout
@@ -56,7 +56,7 @@ def test_remaining_runs_the_other_tests_and_fails_on_a_missing_program(tmp_path)
 
 
 def test_a_list_of_files_narrows_the_selection(tmp_path):
-    (tmp_path / "files").write_text("e2e/test_stories.py\n")
+    (tmp_path / "files").write_text("e2e/jobs/test_stories.py\n")
     outcomes, _ = run(tmp_path, "--remaining", "--files-from=files")
     assert outcomes == {"story": "PASSED"}
 

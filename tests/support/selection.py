@@ -54,7 +54,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def _exclusion_reason(item: pytest.Item) -> str | None:
     if item.get_closest_marker("needs"):
         return "needs"
-    end_to_end = item.path.parent.name == "e2e" and not item.get_closest_marker("quick")
+    end_to_end = "e2e" in Path(item.nodeid.partition("::")[0]).parts and not item.get_closest_marker("quick")
     return "slow" if end_to_end or item.get_closest_marker("slow") or item.get_closest_marker("night") else None
 
 

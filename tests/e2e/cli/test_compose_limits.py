@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.releases import output, released
-from tests.e2e.test_compose_verbs import Shop, shop, write  # noqa: F401
+from tests.e2e.cli.test_compose_verbs import Shop, shop, write  # noqa: F401
 from tests.support.fleet import a_fleet
 
 pytestmark = pytest.mark.quick

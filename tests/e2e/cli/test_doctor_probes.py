@@ -9,9 +9,9 @@ import sys
 
 import pytest
 
-from tests.e2e.test_elastic_pools import get
-from tests.e2e.test_gpu_driver import GPUS, UUIDS
-from tests.e2e.test_launched_spot_instance import FLEET, boot
+from tests.e2e.agent.hardware.test_gpu_driver import GPUS, UUIDS
+from tests.e2e.cloud.test_elastic_pools import get
+from tests.e2e.cloud.test_launched_spot_instance import FLEET, boot
 from tests.support import nvml_library
 from tests.support.cloud_servers import launches
 from tests.support.container_nodes import IMAGE, NETWORK_PROGRAMS, a_container_fleet

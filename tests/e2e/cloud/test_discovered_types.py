@@ -5,17 +5,17 @@ from __future__ import annotations
 import re
 import runpy
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from rmctl.controllers.runtime.environment import Threads
+from tests.architecture.tree import ROOT
 from tests.support.catalog_sites import AMI, DEBIAN, NEWER_AMI, CatalogEc2, denied
 from tests.support.cloud_servers import server_of
 from tests.support.fleet import Fleet
 from tests.support.waiting import until
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = ROOT / "docs"
 BLOCKS = runpy.run_path(str(DOCS / "page_commands.py"))["blocks"]((DOCS / "cloud.md").read_text(encoding="utf-8"))
 POOL = next(block.text for block in BLOCKS if block.argument == "pool.yaml")
 BUNDLE = """\

@@ -17,7 +17,7 @@ import pytest
 from rmctl.agent.notices import ENDPOINT_VARIABLE
 from rmctl.controllers.providers.machines.cloud import NODE_TAG
 from rmctl.controllers.runtime.environment import Threads
-from tests.e2e.test_elastic_pools import get
+from tests.e2e.cloud.test_elastic_pools import get
 from tests.simulation.cloud import SimInstance
 from tests.support import fake_engine
 from tests.support.catalog_sites import AMI, CatalogEc2, CatalogOci

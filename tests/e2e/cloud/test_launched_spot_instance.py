@@ -6,7 +6,7 @@ import pytest
 
 from rmctl.agent.notices import ENDPOINT_VARIABLE
 from rmctl.cli.demo.instances import read_user_data
-from tests.e2e.test_elastic_pools import get
+from tests.e2e.cloud.test_elastic_pools import get
 from tests.support.cloud_servers import launches
 from tests.support.first_boot import Instance
 from tests.support.fleet import Fleet

@@ -11,7 +11,7 @@ import pytest
 from anyio.from_thread import start_blocking_portal
 
 from rmctl.api.proto import agent_pb2 as wire
-from tests.e2e.test_elastic_pools import get
+from tests.e2e.cloud.test_elastic_pools import get
 from tests.support.cloud_servers import boot, launches
 from tests.support.fake_agents import FakeAgents, a_hello
 from tests.support.fleet import Fleet

@@ -13,7 +13,6 @@ import pytest
 from tests.support.fleet import Fleet
 from tests.support.waiting import until
 
-ROOT = Path(__file__).parents[2]
 SENTINEL = "q7Zt4Xw9Kp2Lm8Rv5Nc3Jh6Bd1Gf0Ys4Ue7Ia2Ok"
 HOOK = "H3oW9vT6mB2xC8nZ5kL1jQ7rP4sD0fG9hA3yE6uI"
 PASSWORD = "T6yP0oL3kM9nB2vC5xZ8aS1dF4gH7jQ"

@@ -11,7 +11,7 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.e2e.test_elastic_pools import FLEET
+from tests.e2e.cloud.test_elastic_pools import FLEET
 from tests.support import postgres
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.cloud_servers import boot, launches

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.e2e.test_handover_moves import COUNTER, frozen
+from tests.e2e.moves.test_handover_moves import COUNTER, frozen
 from tests.support.fleet import a_fleet
 from tests.support.waiting import until
 

@@ -32,7 +32,7 @@ from rmctl.resources.validation import Invalid, parse
 from rmctl.resources.values import changed
 from rmctl.store import changes, resources
 from rmctl.store.auth import node_credentials
-from tests.e2e.test_losses import DATABASE, POOL, XLARGE, nodes_of, run
+from tests.e2e.planning.test_losses import DATABASE, POOL, XLARGE, nodes_of, run
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import (

@@ -11,7 +11,7 @@ import pytest
 
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.resources.records.floating import Rank
-from tests.e2e.test_improvement import (
+from tests.e2e.planning.test_improvement import (
     NEW_IMAGE,
     OVERLAP,
     PATIENT,
@@ -24,7 +24,7 @@ from tests.e2e.test_improvement import (
     set_tier,
     why_it_stays,
 )
-from tests.e2e.test_losses import POOL, run
+from tests.e2e.planning.test_losses import POOL, run
 from tests.simulation.cloud import SimInstance
 from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import FIXED, Agent

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.test_losing_nodes import a_service, send, set_up
+from tests.e2e.planning.test_losing_nodes import a_service, send, set_up
 from tests.support.builders import a_pool
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.waiting import until

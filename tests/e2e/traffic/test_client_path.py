@@ -26,7 +26,18 @@ from rmctl.store import queue, resources
 from rmctl.store.auth import certificates, secrets
 from rmctl.store.auth.certificates import name_for
 from rmctl.store.db.transaction import Tx
-from tests.e2e.test_failover import ACME, BACKUP, HOST, PRIMARY, active, clouds, first_alert, node_of, run, switch
+from tests.e2e.traffic.test_failover import (
+    ACME,
+    BACKUP,
+    HOST,
+    PRIMARY,
+    active,
+    clouds,
+    first_alert,
+    node_of,
+    run,
+    switch,
+)
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import ref_of

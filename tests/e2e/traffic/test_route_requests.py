@@ -13,7 +13,7 @@ import psutil
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.e2e.test_losing_nodes import fetch
+from tests.e2e.planning.test_losing_nodes import fetch
 from tests.support import traffic_scenarios as scenarios
 from tests.support.fleet import CliResult
 from tests.support.lan import SERVER, Lan, a_lan

@@ -15,8 +15,8 @@ from rmctl.store import queue, resources
 from rmctl.store.auth import certificates, secrets
 from rmctl.store.auth.certificates import name_for
 from rmctl.store.db.transaction import Tx
-from tests.e2e.test_client_path import DAY, EDGE, label
-from tests.e2e.test_failover import ACME, HOST, clouds, fleet
+from tests.e2e.traffic.test_client_path import DAY, EDGE, label
+from tests.e2e.traffic.test_failover import ACME, HOST, clouds, fleet
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.elastic_fleet import ref_of
 from tests.support.traffic_fleet import TrafficFleet

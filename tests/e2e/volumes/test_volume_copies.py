@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_volume_scenarios import empty, site  # noqa: F401
+from tests.e2e.volumes.test_volume_scenarios import empty, site  # noqa: F401
 from tests.support.database_site import IMAGE, VOLUME_PROGRAMS, DatabaseSite, a_bundle, a_compose_file
 from tests.support.restic import PASSWORD, create_repository, damage_packs
 from tests.support.waiting import until

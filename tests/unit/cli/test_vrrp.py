@@ -1,4 +1,4 @@
-"""Parsing of VRRP advertisements. `tests/e2e/test_traffic_scenarios.py` listens to a real keepalived."""
+"""Parsing of VRRP advertisements. `tests/e2e/traffic/test_traffic_scenarios.py` listens to a real keepalived."""
 
 from __future__ import annotations
 

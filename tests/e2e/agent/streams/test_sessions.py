@@ -19,6 +19,7 @@ from rmctl.cli.client.transport.stream import open_stream
 from rmctl.cli.errors import ApiStatusError
 from rmctl.client import Client
 from rmctl.resources.streams import Exec
+from tests.architecture.tree import ROOT
 from tests.support import session_scenarios as scenarios
 from tests.support.fleet import COMMAND, Fleet, a_fleet
 from tests.support.http_serving import USER
@@ -250,7 +251,7 @@ def test_an_idle_tunnel_outlasts_a_proxy_timeout() -> None:
 
 @pytest.mark.needs("ssh", "sshd", "root")
 def test_ssh_reaches_the_job_from_the_manual(fleet: Fleet, cwd: Path) -> None:
-    manual, port = (Path(__file__).parents[2] / "docs/batch.md").read_text(), str(free_port())
+    manual, port = (ROOT / "docs/batch.md").read_text(), str(free_port())
     script = textwrap.dedent(next(block for block in manual.split("\n\n") if "ssh-keygen" in block))
     (cwd / "devbox").mkdir()
     (cwd / "devbox/start.sh").write_text(script.replace("-p 2222", f"-p {port} -o 'ListenAddress 127.0.0.1'"))

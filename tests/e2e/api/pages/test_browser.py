@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.e2e.test_kubectl import a_bundle
+from tests.e2e.api.test_kubectl import a_bundle
 from tests.support.browser import browser
 from tests.support.fleet import Fleet, a_fleet
 

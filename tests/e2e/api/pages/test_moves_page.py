@@ -11,7 +11,7 @@ from rmctl.resources.kinds.drain import DrainCounts, DrainedJob
 from rmctl.resources.kinds.migration import PhaseTimes
 from rmctl.resources.names import Ref
 from rmctl.store import resources
-from tests.e2e.test_web_pages import see
+from tests.e2e.api.pages.test_web_pages import see
 from tests.support.http_serving import ApiServer, serving
 
 HOSTILE = "<script>alert(1)</script>"

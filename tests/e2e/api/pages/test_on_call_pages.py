@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 from sqlalchemy import update
@@ -16,6 +15,7 @@ from rmctl.resources.records.agent_report import LogTail
 from rmctl.store import events, nodes, resources
 from rmctl.store.db.tables import node_scalars
 from rmctl.store.db.transaction import Tx
+from tests.architecture.tree import ROOT
 from tests.support.browser import Browser, BrowserError, browser
 from tests.support.builders import a_pool
 from tests.support.cloud_stage import clouds_in
@@ -27,7 +27,7 @@ from tests.support.page_scene import FAILING_JOB, HOSTILE_JOB, WAITING_JOB, Scen
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.needs("chromium")
-AXE = (Path(__file__).parents[1] / "data" / "axe.min.js").read_text(encoding="utf-8")
+AXE = (ROOT / "tests" / "data" / "axe.min.js").read_text(encoding="utf-8")
 VIOLATIONS = """axe.run({{resultTypes: ['violations'], preload: false, {rules}}}).then(
     result => result.violations.map(rule => [rule.id, rule.nodes[0].html.slice(0, 200)]))"""
 COLOR_RULES = "runOnly: {type: 'rule', values: ['color-contrast', 'link-in-text-block']}"
@@ -312,7 +312,7 @@ def test_pages_stay_within_their_budget(scene):
         )
         assert (revalidated.status_code, revalidated.content) == (304, b"")
     assert (sizes[""] < 5_000, sizes["/jobs"] < 6_000, sizes["/fleet"] < 9_000) == (True, True, True), sizes
-    static = Path(__file__).parents[2] / "api" / "http" / "pages" / "static"
+    static = ROOT / "api" / "http" / "pages" / "static"
     assert (static / "style.css").stat().st_size <= 16 * 1024
     assert (static / "live.js").stat().st_size <= 6 * 1024
 

@@ -14,11 +14,12 @@ from rmctl.controllers.providers.machines.oci_catalog import STOCK_SYSTEMS
 from rmctl.resources.kinds.pool import LaunchTemplate, Machine, RootVolume
 from rmctl.resources.kinds.tier_rules import STOCK_IMAGES
 from rmctl.resources.tier_catalog import CatalogQuery, TierCatalog
+from tests.architecture.tree import ROOT
 from tests.support.catalog_sites import REGION, CatalogEc2
 from tests.support.cloud_sites import Reservation
 from tests.support.cloud_stage import cloud_stage, clouds_in
 
-PAGE = Path(__file__).parents[2] / "docs" / "reference" / "cloud-rules.md"
+PAGE = ROOT / "docs" / "reference" / "cloud-rules.md"
 
 
 def test_the_policy_allows_exactly_the_calls_that_the_server_makes(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from rmctl.controllers.cloud.provider_requests import MachineRequest, client_tok
 from rmctl.controllers.providers.machines.cloud import CallFailed, tags_of
 from rmctl.resources.kinds.pool import LaunchTemplate, RootVolume
 from rmctl.resources.validation import parse
+from tests.architecture.tree import ROOT
 from tests.simulation.cloud import Fault
 from tests.support.cloud_models import ec2_model
 from tests.support.cloud_sites import Reply, Reservation, ec2_error, oci_error
@@ -22,7 +23,7 @@ from tests.support.cloud_stage import FLEET, Clouds, CloudStage, cloud_stage, cl
 
 IMAGE, OTHER_IMAGE, ROOT_DEVICE = "ami-12c6146b", "ami-03cf127a", "/dev/sda1"
 RESERVATIONS = {"aws": "cr-0123456789abcdef0", "oci": "ocid1.capacityreservation.oc1..a"}
-RELEASED_LAUNCHES = json.loads((Path(__file__).parents[1] / "data" / "launches-2f846c80.json").read_text())
+RELEASED_LAUNCHES = json.loads((ROOT / "tests" / "data" / "launches-2f846c80.json").read_text())
 """Stored requests, with the token and the HTTP body that the release sent for each."""
 
 
@@ -322,7 +323,7 @@ def test_the_docs_list_the_permission_for_every_api_call(aws: CloudStage, ec2: A
     cloud.console_output(aws.region, aws.world.live_instances[0].id)
     reservation.expired = True
     outcome(aws, image="", **fields)
-    page = (Path(__file__).parents[2] / "docs" / "reference" / "cloud-rules.md").read_text()
+    page = (ROOT / "docs" / "reference" / "cloud-rules.md").read_text()
     section = page.partition("### Permissions for launch settings")[2].partition("\n#")[0]
     documented = set(re.findall(r"`(?:ec2|ssm):(\w+)`", section))
     assert documented == {call for call, _ in aws.site.requests} | {"GetParameters"}  # called by EC2 itself

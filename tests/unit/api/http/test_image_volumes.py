@@ -21,8 +21,17 @@ from rmctl.resources.validation import Invalid, parse
 from tests.support.copies import FakeCopy
 from tests.support.elastic_fleet import ElasticFleet, ref_of
 from tests.unit.api.http.test_volume_deletion import WEEK, Rmctl, rmctl  # noqa: F401
-from tests.unit.controllers.test_replicas import DB, declare_lost, deploy, running, service
-from tests.unit.controllers.test_volume_controller import BACKUP, DATA, PG, clouds, copies, fleet, run, shop  # noqa: F401
+from tests.unit.controllers.kinds.bundle.test_replicas import DB, declare_lost, deploy, running, service
+from tests.unit.controllers.kinds.volume.test_volume_controller import (  # noqa: F401
+    BACKUP,
+    DATA,
+    PG,
+    clouds,
+    copies,
+    fleet,
+    run,
+    shop,
+)
 
 pytestmark = pytest.mark.slow
 PATH, NESTED = "/var/db", "/mnt/0/data"

@@ -26,7 +26,7 @@ from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import ref_of
 from tests.support.http_serving import API, serving
 from tests.support.traffic_fleet import TrafficFleet, traffic_fleet
-from tests.unit.controllers.test_volume_controller import BACKUP, failing
+from tests.unit.controllers.kinds.volume.test_volume_controller import BACKUP, failing
 
 pytestmark = pytest.mark.slow
 CALLERS = {

@@ -20,8 +20,8 @@ from tests.support.disruptions import protect
 from tests.support.elastic_fleet import ElasticFleet, a_tier
 from tests.support.http_serving import serving
 from tests.support.waiting import until
-from tests.unit.controllers.test_replicas import DB, delay_stops, running, service
-from tests.unit.controllers.test_volume_controller import (  # noqa: F401
+from tests.unit.controllers.kinds.bundle.test_replicas import DB, delay_stops, running, service
+from tests.unit.controllers.kinds.volume.test_volume_controller import (  # noqa: F401
     BACKUP,
     DATA,
     PG,

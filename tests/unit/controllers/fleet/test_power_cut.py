@@ -6,7 +6,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rmctl.store.nodes import KEEP_ENDED
-from tests.unit.controllers.test_replicas import DB, clouds, deploy, fleet, service, set_active  # noqa: F401
+from tests.unit.controllers.kinds.bundle.test_replicas import DB, clouds, deploy, fleet, service, set_active  # noqa: F401
 
 
 def test_an_exit_that_is_dated_before_the_retained_ones_is_not_lost(fleet) -> None:

@@ -14,8 +14,8 @@ from rmctl.store import pauses, resources
 from rmctl.store.maintenance import restore
 from tests.support.builders import a_pool
 from tests.support.elastic_fleet import a_tier, ref_of
-from tests.unit.controllers.test_gangs import FOLLOWER, LEADER, a_gang
-from tests.unit.controllers.test_replicas import DB, clouds, deploy, fleet, running, service, set_active  # noqa: F401
+from tests.unit.controllers.kinds.bundle.test_replicas import DB, clouds, deploy, fleet, running, service, set_active  # noqa: F401
+from tests.unit.controllers.kinds.job.gang.test_gangs import FOLLOWER, LEADER, a_gang
 
 
 def back_up(directory: Path) -> None:

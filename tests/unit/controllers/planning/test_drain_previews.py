@@ -14,8 +14,16 @@ from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, PULL_REFUSED, D
 from rmctl.store import resources
 from tests.support.disruptions import alive, protect, silence, variants, waits_for
 from tests.support.elastic_fleet import ref_of
-from tests.unit.controllers.test_blocked_updates import NO_SECRET, clouds, fleet
-from tests.unit.controllers.test_indirect_stops import DB, PG, apply, check_programs, drain, process, shop
+from tests.unit.controllers.kinds.job.gate.test_blocked_updates import NO_SECRET, clouds, fleet
+from tests.unit.controllers.kinds.job.gate.test_indirect_stops import (
+    DB,
+    PG,
+    apply,
+    check_programs,
+    drain,
+    process,
+    shop,
+)
 
 pytestmark = pytest.mark.slow
 __all__ = ["clouds", "fleet"]

@@ -348,7 +348,7 @@ def test_child_exits_when_the_server_is_killed(tmp_path):
     path = tmp_path / "plugin.py"
     path.write_text(HEAD + a_filter(f"Path({str(fifo)!r}).write_text(str(os.getpid())); sum(range(10**12))"))
     server = f"""
-from tests.unit.controllers.test_plugin_host import *
+from tests.unit.controllers.plugins.test_plugin_host import *
 host = PluginHost([{str(path)!r}], lambda: 0.0, replace(LONG_TIMEOUTS, response_seconds=1e6))
 plan(a_request(), FLEET, under(host.load()))
 """

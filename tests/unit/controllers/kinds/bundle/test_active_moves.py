@@ -20,7 +20,7 @@ from tests.support.disruptions import active_role, protect, variants
 from tests.support.elastic_fleet import ref_of
 from tests.support.previews import sandbox_of
 from tests.support.traffic_fleet import TRAFFIC_DRIVERS, traffic_fleet
-from tests.unit.controllers.test_indirect_stops import FAILOVER, SHOP, WEB, apply, drain, process
+from tests.unit.controllers.kinds.job.gate.test_indirect_stops import FAILOVER, SHOP, WEB, apply, drain, process
 
 pytestmark = pytest.mark.slow
 UNSWITCHED, PLANNED = ("primary", "Initial"), ("backup", "Planned")

@@ -21,9 +21,9 @@ from tests.support.array_fleet import array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import DRIVERS, elastic_fleet
-from tests.unit.controllers.test_job_control import control
-from tests.unit.controllers.test_replicas import DB, SHOP, declare_lost, deploy, running, service
-from tests.unit.controllers.test_volume_controller import BACKUP, PG, run, shop_with_data
+from tests.unit.controllers.kinds.bundle.test_replicas import DB, SHOP, declare_lost, deploy, running, service
+from tests.unit.controllers.kinds.job.replace.test_job_control import control
+from tests.unit.controllers.kinds.volume.test_volume_controller import BACKUP, PG, run, shop_with_data
 
 JOB, BUNDLE = "job/a/primary/run", "bundle/a"
 PG_REF = "volume/shop/primary/pg"

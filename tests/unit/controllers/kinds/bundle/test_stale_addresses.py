@@ -8,7 +8,7 @@ from rmctl.controllers.fleet.volumes import requests as volume_requests
 from tests.support.builders import a_job_entry, a_pool
 from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import elastic_fleet, ref_of
-from tests.unit.controllers.test_replicas import SHOP, WEB, declare_lost
+from tests.unit.controllers.kinds.bundle.test_replicas import SHOP, WEB, declare_lost
 
 PROXY = "job/front/primary/proxy"
 

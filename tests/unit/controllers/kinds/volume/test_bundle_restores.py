@@ -14,8 +14,8 @@ from rmctl.resources.records.copy_requests import FillCopy
 from rmctl.resources.records.effect import Deferred
 from tests.support.elastic_fleet import ElasticFleet, ref_of
 from tests.support.http_serving import API, serving
-from tests.unit.controllers.test_replicas import SHOP, declare_lost, deploy, running, service
-from tests.unit.controllers.test_volume_controller import BACKUP, clouds, failing, fleet  # noqa: F401
+from tests.unit.controllers.kinds.bundle.test_replicas import SHOP, declare_lost, deploy, running, service
+from tests.unit.controllers.kinds.volume.test_volume_controller import BACKUP, clouds, failing, fleet  # noqa: F401
 
 pytestmark = pytest.mark.slow
 OLD, NEW = frozenset({1}), frozenset({1, 2})

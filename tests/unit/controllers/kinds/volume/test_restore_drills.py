@@ -16,9 +16,9 @@ from rmctl.resources.records.effect import NO_IMAGE, Applied, Deferred, Rejected
 from rmctl.resources.validation import Invalid, parse
 from tests.support.builders import a_job_entry, a_pool
 from tests.support.elastic_fleet import DRIVERS, ElasticFleet, a_tier, ref_of
-from tests.unit.controllers.test_replicas import declare_lost, deploy, running, service
-from tests.unit.controllers.test_volume_backups import YEARLY, doctor
-from tests.unit.controllers.test_volume_controller import (  # noqa: F401 - fixtures
+from tests.unit.controllers.kinds.bundle.test_replicas import declare_lost, deploy, running, service
+from tests.unit.controllers.kinds.volume.test_volume_backups import YEARLY, doctor
+from tests.unit.controllers.kinds.volume.test_volume_controller import (  # noqa: F401 - fixtures
     DATA,
     DB,
     PG,

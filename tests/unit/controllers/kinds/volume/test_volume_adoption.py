@@ -14,8 +14,8 @@ from rmctl.store import resources
 from rmctl.store.maintenance import removal
 from tests.support.copies import FakeCopy
 from tests.support.elastic_fleet import ElasticFleet, ref_of
-from tests.unit.controllers.test_replicas import declare_lost, running
-from tests.unit.controllers.test_volume_controller import (  # noqa: F401
+from tests.unit.controllers.kinds.bundle.test_replicas import declare_lost, running
+from tests.unit.controllers.kinds.volume.test_volume_controller import (  # noqa: F401
     DATA,
     PG,
     clouds,

@@ -20,7 +20,7 @@ from rmctl.resources.records.effect import Deferred, Rejected
 from rmctl.resources.validation import parse
 from rmctl.store import resources
 from tests.support.elastic_fleet import DRIVERS, ElasticFleet, ref_of
-from tests.unit.controllers.test_volume_controller import (  # noqa: F401 - fixtures
+from tests.unit.controllers.kinds.volume.test_volume_controller import (  # noqa: F401 - fixtures
     BACKUP,
     DATA,
     DB,

@@ -29,7 +29,15 @@ from tests.support.builders import a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.copies import COPY_DRIVERS, FakeCopy
 from tests.support.elastic_fleet import DRIVERS, ElasticFleet, a_tier, elastic_fleet, ref_of
-from tests.unit.controllers.test_replicas import DB, SHOP, declare_lost, delay_stops, deploy, running, service
+from tests.unit.controllers.kinds.bundle.test_replicas import (
+    DB,
+    SHOP,
+    declare_lost,
+    delay_stops,
+    deploy,
+    running,
+    service,
+)
 
 PG = "volume/shop/pg"
 BACKUP = {"to": "/backups", "secret": "backups"}

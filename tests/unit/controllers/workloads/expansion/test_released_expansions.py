@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,9 +14,10 @@ from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.kinds.template import TemplateSpec
+from tests.architecture.tree import ROOT
 
 # The jobs in these files are the output of the release in the name. Never regenerate them.
-FILES = sorted((Path(__file__).parents[2] / "data").glob("expansions-*.json"))
+FILES = sorted((ROOT / "tests" / "data").glob("expansions-*.json"))
 CASES = [case for path in FILES for case in json.loads(path.read_text(encoding="utf-8"))]
 
 

@@ -10,7 +10,7 @@ from tests.support.array_fleet import array_fleet
 from tests.support.builders import a_job_entry, a_pool
 from tests.support.cloud_stage import clouds_in
 from tests.support.rollout_stage import RolloutStage
-from tests.unit.controllers.test_bundle_edits import V2, apply, patch, serving, set_ready
+from tests.unit.controllers.kinds.bundle.test_bundle_edits import V2, apply, patch, serving, set_ready
 
 pytestmark = pytest.mark.slow
 MEMBERS = ["web", "web-2", "web-3"]

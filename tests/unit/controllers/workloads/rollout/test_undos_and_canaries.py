@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.disruptions import variants
-from tests.unit.controllers.test_members_added_in_rollouts import (
+from tests.unit.controllers.workloads.rollout.test_members_added_in_rollouts import (
     BUNDLE,
     SMALL,
     clouds,

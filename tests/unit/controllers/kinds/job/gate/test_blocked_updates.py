@@ -11,7 +11,7 @@ from tests.support.cloud_stage import clouds_in
 from tests.support.disruptions import BACKUP, active_role, alive, protect, silence, variants, waits_for
 from tests.support.elastic_fleet import ref_of
 from tests.support.traffic_fleet import TRAFFIC_DRIVERS, traffic_fleet
-from tests.unit.controllers.test_indirect_stops import (
+from tests.unit.controllers.kinds.job.gate.test_indirect_stops import (
     DB,
     FAILOVER,
     PG,

@@ -30,7 +30,7 @@ from tests.support.disruptions import BACKUP, active_role, has_stop, protect, si
 from tests.support.elastic_fleet import ref_of
 from tests.support.job_stage import a_peer
 from tests.support.traffic_fleet import traffic_fleet
-from tests.unit.controllers.test_replicas import service
+from tests.unit.controllers.kinds.bundle.test_replicas import service
 
 SHOP, DB, WEB, PG = "bundle/shop", "job/shop/primary/db", "job/shop/primary/web", "volume/shop/primary/pg"
 REPLICAS = {"resiliencePolicy": {"sameNode": "forbid"}, "failover": {"enabled": True, "afterSeconds": 60}}

@@ -31,7 +31,7 @@ from tests.support.disruptions import (
 )
 from tests.support.elastic_fleet import ref_of
 from tests.support.traffic_fleet import IP, TRAFFIC_DRIVERS, traffic_fleet
-from tests.unit.controllers.test_replicas import service, set_active
+from tests.unit.controllers.kinds.bundle.test_replicas import service, set_active
 
 pytestmark = pytest.mark.slow
 SHOP, DB, WEB, PG = "bundle/shop", "job/shop/primary/db", "job/shop/primary/web", "volume/shop/primary/pg"

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from rmctl.resources.names import Ref
 from tests.support.job_stage import JobStage, complete_start, stage
-from tests.unit.controllers.test_job_recovery import lacks_program
+from tests.unit.controllers.kinds.job.core.test_job_recovery import lacks_program
 
 
 def beside_log(*nodes: str) -> JobStage:

@@ -23,7 +23,7 @@ from tests.support.array_fleet import ARRAY, array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import DRIVERS, a_tier, ref_of
-from tests.unit.controllers.test_job_control import control, intercept, starts, state
+from tests.unit.controllers.kinds.job.replace.test_job_control import control, intercept, starts, state
 
 JOB, BUNDLE = "job/a/primary/run", "bundle/a"
 DONE = ("completed", "Completed")

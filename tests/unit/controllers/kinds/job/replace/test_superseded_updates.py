@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 
 from tests.support.disruptions import protect, variants
-from tests.unit.controllers.test_members_added_in_rollouts import BUNDLE, WEB, clouds, entry, fleet, site, user
+from tests.unit.controllers.workloads.rollout.test_members_added_in_rollouts import (
+    BUNDLE,
+    WEB,
+    clouds,
+    entry,
+    fleet,
+    site,
+    user,
+)
 
 pytestmark = pytest.mark.slow
 __all__ = ["clouds", "fleet", "user"]

@@ -12,7 +12,17 @@ from rmctl.resources.records.effect import Applied
 from rmctl.store import events, pauses, resources
 from tests.support.disruptions import protect
 from tests.support.elastic_fleet import Agent, ref_of
-from tests.unit.controllers.test_replicas import DB, INIT, SHOP, WEB, clouds, deploy, fleet, running, service  # noqa: F401
+from tests.unit.controllers.kinds.bundle.test_replicas import (  # noqa: F401
+    DB,
+    INIT,
+    SHOP,
+    WEB,
+    clouds,
+    deploy,
+    fleet,
+    running,
+    service,
+)
 
 pytestmark = pytest.mark.slow
 PROXY = "job/shop/primary/proxy"

@@ -9,7 +9,7 @@ from tests.support.array_fleet import array_fleet
 from tests.support.builders import a_job_entry, a_pool
 from tests.support.cloud_stage import clouds_in
 from tests.support.disruptions import protect
-from tests.unit.controllers.test_bundle_edits import V2, apply, patch, serving, sized
+from tests.unit.controllers.kinds.bundle.test_bundle_edits import V2, apply, patch, serving, sized
 
 pytestmark = pytest.mark.slow
 WEB = "job/w/primary/web"
