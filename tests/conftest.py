@@ -10,6 +10,7 @@ import signal
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 import structlog
@@ -20,7 +21,11 @@ from structlog.dev import ConsoleRenderer, plain_traceback
 from rmctl.resources import registry
 from rmctl.store.db.schema import Schema
 from tests.support import schema_template
+from tests.support.fake_environment import FakeClock
 from tests.support.sampling import WHOLE
+
+if TYPE_CHECKING:
+    from tests.support.cloud_stage import Clouds
 
 pytest_plugins = ["tests.support.selection", "tests.support.timings"]
 settings.register_profile("rmctl", deadline=None, derandomize=not WHOLE)
@@ -83,6 +88,20 @@ _kinds_of_a_test = pytest.fixture(_restore_custom_kinds, autouse=True, name="_ki
 @pytest.fixture
 def anyio_backend() -> str:
     return "asyncio"
+
+
+@pytest.fixture
+def clock() -> FakeClock:
+    return FakeClock()
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
+    """The mock EC2 and OCI servers, and their SDK clients."""
+    from tests.support.cloud_stage import clouds_in  # takes seconds to import
+
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
 
 
 @pytest.fixture

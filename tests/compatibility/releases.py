@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.resources.version import VERSION
-from tests.architecture.test_releases import RELEASES
+from tests.architecture.release_table import RELEASES
 from tests.architecture.tree import PACKAGES, ROOT
 from tests.support.fleet import Fleet
 

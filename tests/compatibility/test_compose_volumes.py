@@ -3,27 +3,20 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 
 import pytest
 
 from tests.compatibility.releases import COMMITS, output, released
-from tests.compatibility.test_everyday_commands import current  # noqa: F401  a fixture
+from tests.fixtures.releases import current_with_manifests, release_0_2  # noqa: F401
 from tests.support.fleet import Fleet
 from tests.support.http_serving import serving
-from tests.unit.api.http.test_old_clients_and_volumes import put_volume
+from tests.support.stored_volumes import put_volume
 
 pytestmark = [pytest.mark.night, pytest.mark.slow]
 SHOP = ("-f", "shop/compose.yaml", "--pool", "default")
 
 
-@pytest.fixture
-def old(current: Fleet) -> Iterator[Fleet]:  # noqa: F811
-    with released("0.2.0", current) as fleet:
-        yield fleet
-
-
-def test_an_old_server_gets_the_bundle_that_its_own_client_sends(current: Fleet, old: Fleet) -> None:  # noqa: F811
+def test_an_old_server_gets_the_bundle_that_its_own_client_sends(current: Fleet, old: Fleet) -> None:
     old.server()
     old.agent("a", "--capacity", "4", "--no-gpus", "--engine", "none")
     output(old, "apply", *SHOP)
@@ -36,7 +29,7 @@ def test_an_old_server_gets_the_bundle_that_its_own_client_sends(current: Fleet,
 
 
 @pytest.mark.parametrize("version", [version for version in COMMITS if version != "0.2.0"])
-def test_a_released_client_and_this_one_send_the_same_bundle(current: Fleet, version: str) -> None:  # noqa: F811
+def test_a_released_client_and_this_one_send_the_same_bundle(current: Fleet, version: str) -> None:
     current.server()
     with released(version, current) as previous:
         for project in ("shop", "plain"):
@@ -45,7 +38,7 @@ def test_a_released_client_and_this_one_send_the_same_bundle(current: Fleet, ver
             assert output(current, *arguments).endswith(" unchanged\n")
 
 
-def test_an_old_clients_delete_volumes_fails_if_it_would_keep_data(current: Fleet, old: Fleet) -> None:  # noqa: F811
+def test_an_old_clients_delete_volumes_fails_if_it_would_keep_data(current: Fleet, old: Fleet) -> None:
     with serving() as served:
         served.put_pool("default")
         server = ("--server", f"unix:{served.store.directory.parent}/rmctl.sock")

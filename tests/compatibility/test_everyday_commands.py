@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import NamedTuple
 
@@ -11,33 +10,8 @@ import pytest
 
 from rmctl.resources.version import VERSION
 from tests.compatibility.releases import COMMITS, released
-from tests.support.fleet import Fleet, a_fleet
-
-SITE = """\
-apiVersion: rmctl/v1
-kind: bundle
-metadata: {name: site, annotations: {owner: web-team}}
-spec:
-  jobs:
-    - jobName: web
-      command: [sh, -c, 'cat greeting; echo; touch started; exec sleep 1000']
-      files: {greeting: hello, assets: {from: assets}}
-      secretEnv: {TOKEN: {secret: api, key: token}}
-      readiness: {exec: [test, -e, started], periodSeconds: 0.2}
-      requirements: {requiredCapacity: 0.1}
-"""
-FILES = {
-    "site.yaml": SITE,
-    "changed.yaml": SITE.replace("hello", "goodbye"),
-    "invalid.yaml": SITE.replace("command:", "comand:"),
-    "assets/index.html": "index\n",
-    "plain/compose.yaml": 'name: cmp\nservices:\n  w: {image: "busybox:1", command: sleep 9}\n',
-    "shop/compose.yaml": """\
-services:
-  db: {image: "postgres:17", volumes: ["pg:/data", "cache:/cache", /scratch], ports: ["31000-31040:1000-1040/udp"]}
-volumes: {pg: {name: shop-data}, cache: {}}
-""",
-}
+from tests.fixtures.releases import current_with_manifests  # noqa: F401
+from tests.support.fleet import Fleet
 
 
 class Step(NamedTuple):
@@ -144,17 +118,6 @@ STEPS = (
     Step("secret delete api", "api"),
 )
 PAIRS = [pair for version in COMMITS for pair in ((version, VERSION), (VERSION, version))]
-
-
-@pytest.fixture
-def current() -> Iterator[Fleet]:
-    with a_fleet() as fleet:
-        fleet.nodes += ["a", "b"]  # stop their jobs last, whichever version the agents have
-        fleet.cwd = fleet.directory / "work"
-        for name, text in FILES.items():
-            (fleet.cwd / name).parent.mkdir(parents=True, exist_ok=True)
-            (fleet.cwd / name).write_text(text)
-        yield fleet
 
 
 @pytest.mark.night

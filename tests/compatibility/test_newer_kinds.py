@@ -12,7 +12,8 @@ import pytest
 from rmctl.resources.names import BUILT_IN_KINDS
 from rmctl.resources.version import is_older
 from tests.architecture.tree import ROOT
-from tests.compatibility.releases import COMMITS, output, released
+from tests.compatibility.releases import COMMITS, output
+from tests.fixtures.releases import release_0_2  # noqa: F401
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.released_data import write_definition
 
@@ -28,12 +29,6 @@ def current() -> Iterator[Fleet]:
             write_definition(fleet.cwd, kind)
             manifest = {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": "disk"}, "spec": {"text": kind}}
             (fleet.cwd / f"{kind}.yaml").write_text(json.dumps(manifest))
-        yield fleet
-
-
-@pytest.fixture
-def old(current: Fleet) -> Iterator[Fleet]:
-    with released("0.2.0", current) as fleet:
         yield fleet
 
 

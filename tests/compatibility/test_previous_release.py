@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 
 import pytest
 
 from rmctl.resources.version import VERSION
-from tests.compatibility.releases import EVERY_RELEASE, output, released
-from tests.support.fleet import Fleet, a_fleet
+from tests.compatibility.releases import EVERY_RELEASE, output
+from tests.fixtures.releases import current_with_one_node, previous_release  # noqa: F401
+from tests.support.fleet import Fleet
 from tests.support.waiting import until
 
 BUNDLE = """\
@@ -24,19 +24,6 @@ spec:
       secretEnv: {TOKEN: {secret: api, key: token, mask: false}}
       readiness: {exec: [test, -e, greeting], periodSeconds: 0.2}
 """
-
-
-@pytest.fixture
-def current() -> Iterator[Fleet]:
-    with a_fleet() as fleet:
-        fleet.nodes.append("box")  # stop its jobs last, whichever agent has them
-        yield fleet
-
-
-@pytest.fixture
-def previous(current: Fleet, version: str) -> Iterator[Fleet]:
-    with released(version, current) as fleet:
-        yield fleet
 
 
 @pytest.mark.slow

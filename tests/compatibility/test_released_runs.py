@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.releases import EVERY_RELEASE
-from tests.compatibility.test_previous_release import current, previous  # noqa: F401  fixtures
+from tests.fixtures.releases import current_with_one_node, previous_release  # noqa: F401
 from tests.support.fleet import Fleet
 from tests.support.workflow_site import WorkflowSite
 
@@ -28,7 +28,7 @@ BODY = """
 @pytest.mark.slow
 @pytest.mark.parametrize("version", EVERY_RELEASE)
 @pytest.mark.parametrize("engine", ["store", pytest.param("dbos", marks=pytest.mark.night)])
-def test_a_waiting_run_resumes_after_an_upgrade(current: Fleet, previous: Fleet, tmp_path: Path, engine: str) -> None:  # noqa: F811
+def test_a_waiting_run_resumes_after_an_upgrade(current: Fleet, previous: Fleet, tmp_path: Path, engine: str) -> None:
     project = tmp_path / "project"
     site = WorkflowSite([current], project, engine)
     previous.cwd = project

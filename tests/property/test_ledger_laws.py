@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -23,6 +22,7 @@ from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import FakeClock
+from tests.support.overbooking import overbooked
 from tests.support.sampling import share
 
 NODES = ("n1", "n2")
@@ -120,17 +120,3 @@ def test_the_view_and_the_totals_match_the_ledger(store: Store, seed: int) -> No
         booked = {(node, device, name, units) for node, device, name, units in device_bookings.all_bookings(tx)}
     assert booked == {(a.node, b.device, a.id, b.units) for a in claimed for b in a.devices}
     assert not overbooked([a for a in claimed if a.inside is None])
-
-
-def overbooked(claimed: list[Allocation]) -> list[tuple[str, str, float]]:
-    """Return the overbooked devices. Usage peaks at the start of a booking, so only those times are checked."""
-    starts = {a.starts_at for a in claimed if a.devices}
-    overbookings = []
-    for at in starts:
-        units: Counter[tuple[str, str]] = Counter()
-        for a in claimed:
-            if a.starts_at is not None and at is not None and a.starts_at <= at < (a.ends_at or 1e18):
-                for booking in a.devices:
-                    units[a.node, booking.device] += booking.units
-        overbookings += [(node, device, at) for (node, device), sum_ in units.items() if sum_ > WHOLE]
-    return overbookings

@@ -16,21 +16,11 @@ from rmctl.placement.filters import FILTERS
 from rmctl.placement.reservations import reserved_shares
 from tests.support.placement_brute import reference_place
 from tests.support.placement_random import Source, World, sources
+from tests.support.placement_results import plain
 from tests.support.sampling import share
 from tests.support.traces import trace
 
 thorough = settings(max_examples=share(1500), deadline=None)
-
-
-def plain(result):
-    match result:
-        case Placed(node=node, tier=tier, violated=violated, devices=devices, inside=inside):
-            reservation = None if inside is None else (inside.reservation, inside.end)
-            return ("placed", node, tier, violated, tuple((device.id, device.units) for device in devices), reservation)
-        case Provision(tier=tier, shape=shape, zones=zones, violated=violated):
-            return ("machine", tier, shape.instance_type, zones, violated)
-        case Unschedulable(reason=reason):
-            return ("no", reason)
 
 
 @pytest.mark.req("F152", "F169", "F180")

@@ -9,9 +9,9 @@ from rmctl.placement import Unschedulable, place, plan
 from rmctl.placement.explain.trace import summary
 from rmctl.placement.index import bookings
 from rmctl.placement.result import MAX_REASONS
-from tests.property.test_placement import plain
 from tests.support.placement_adversarial import adversaries
 from tests.support.placement_brute import reference_place
+from tests.support.placement_results import plain
 from tests.support.sampling import share
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,7 @@ from rmctl.resources.names import job_display_name
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import ElasticFleet, elastic_fleet, ref_of
 
 pytestmark = pytest.mark.slow
@@ -29,12 +28,6 @@ TRAITS = {
     "dependent": lambda job: a_bundle(job("db"), job("web", after={"db": "ready"})),
     "volume": lambda job: a_bundle(job("db", image="db:1", container={"volumes": {"/data": "data"}})),
 }
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 def planned_nodes(fleet: ElasticFleet, name: str, document: dict) -> dict[str, str | None]:

@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
+from unittest.mock import patch
 
+from rmctl.api.http import sandboxes
+from rmctl.api.http.explain.why import build_report
+from rmctl.api.http.presenters.base import Sources
+from rmctl.api.http.sandboxes import explain_instance
 from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper
 from rmctl.controllers.providers.machines.cloud import NODE_TAG
+from rmctl.resources.durations import HOUR
+from rmctl.resources.names import job_display_name
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, ElasticFleet, a_tier
 
@@ -15,6 +23,7 @@ DOUBLE = {"instanceType": "m5.2xlarge", "totalCapacity": 8, "totalCores": 8, "me
 OVERLAP = {"migrationStrategy": "overlap"}
 NEW_IMAGE = {"image": "ami-03cf127a", "containers": True}
 PATIENT = {"silentSeconds": 1e6, "lostSeconds": 2e6}
+DATABASE = {"image": "db:1", "container": {"volumes": {"/data": "data"}}}
 
 
 def set_tier(fleet: ElasticFleet, *types: Any, **tier: Any) -> None:
@@ -85,3 +94,19 @@ def cost(fleet: ElasticFleet) -> float:
     """The hourly price of the instances that are running at the provider."""
     nodes = (fleet.get(f"node/{instance.tags[NODE_TAG]}") for instance in fleet.cloud.live_instances)
     return round(sum(node.spec.instance.shape.price_per_hour for node in nodes), 6)
+
+
+def run(fleet: ElasticFleet, name: str, vcpu: float = 1, *, requirements: Any = None, **entry: Any) -> None:
+    requirements = {"requiredCapacity": vcpu, **(requirements or {})}
+    fleet.apply(f"bundle/{name}", a_bundle(a_job_entry(requirements=requirements, **entry)))
+
+
+def nodes_of(fleet: ElasticFleet) -> dict[str, str | None]:
+    return {job_display_name(job.name): job.status.node for job in fleet.list("job")}
+
+
+def why_it_stays(fleet: ElasticFleet, node: str) -> Any:
+    resource = fleet.get(f"node/{node}")
+    with patch.object(sandboxes, "BRIEF_SECONDS", HOUR), fleet.store.read() as tx:
+        sources = Sources(explain_instance=partial(explain_instance, tx, fleet.manager.fleet.copy()))
+        return next(section.rows for section in build_report(tx, resource, sources).sections if section.id == "stays")

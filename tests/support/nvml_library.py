@@ -49,6 +49,8 @@ async def main():
 anyio.run(main)
 """
 """Runs the monitor until its first report."""
+UUIDS = [f"GPU-0000000{index}-aaaa-bbbb-cccc-0123456789ab" for index in range(3)]
+GPUS = [f"card {uuid} 00000000:{index + 1}A:00.0 81559 NVIDIA H100 80GB HBM3" for index, uuid in enumerate(UUIDS)]
 
 
 def build(directory: Path) -> Path:

@@ -12,7 +12,7 @@ from tests.support.programs import is_available
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="./dev transcripts")
-    parser.add_argument("version", choices=RECORDED_RELEASES, help="a release in tests/architecture/test_releases.py")
+    parser.add_argument("version", choices=RECORDED_RELEASES, help="a release in tests/architecture/release_table.py")
     parser.add_argument("scripts", nargs="*", default=NAMES, metavar="SCRIPT", help="default: every script")
     arguments = parser.parse_args()
     if unknown := [name for name in arguments.scripts if name not in NAMES]:

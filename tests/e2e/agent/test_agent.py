@@ -7,7 +7,6 @@ import shutil
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,16 +21,11 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Applied, Rejected
 from rmctl.resources.version import VERSION
 from rmctl.store import nodes, resources
+from tests.fixtures.processes import agent_world  # noqa: F401
 from tests.support.agent_world import World, a_world, alive, attempt, file_probe, gone
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path) as instance:
-        yield instance
 
 
 async def test_a_job_runs_becomes_ready_and_reports_its_exit_code(world: World):

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import socket
 import sys
-from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from rmctl.resources.records.agent_report import Instance
 from rmctl.store import nodes
-from tests.support.agent_world import World, a_world
+from tests.fixtures.processes import agent_world  # noqa: F401
+from tests.support.agent_world import World
 
 pytestmark = pytest.mark.anyio
 
@@ -32,12 +31,6 @@ import os, socket
 socket.create_connection((os.environ["RM_NODE_ADDRESS"], int(open("port").read()))).close()
 """
 FAST_PROBE = {"periodSeconds": 0.1, "graceSeconds": 60, "failures": 2}
-
-
-@pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path) as instance:
-        yield instance
 
 
 async def test_a_successful_exec_probe_makes_a_job_ready(world: World):

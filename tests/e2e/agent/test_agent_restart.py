@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,7 +11,8 @@ import pytest
 from rmctl.controllers.providers.agent_commands import ExecJob, StartJob
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import Applied
-from tests.support.agent_world import World, a_world, alive
+from tests.fixtures.processes import agent_world  # noqa: F401
+from tests.support.agent_world import World, alive
 
 pytestmark = [pytest.mark.anyio]
 
@@ -41,12 +41,6 @@ del os.memfd_create, os.pidfd_open, signal.pidfd_send_signal
 """
 SHOW_SIGNALS = ["grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status"]
 NO_SIGNALS = "SigBlk:\t0000000000000000\nSigIgn:\t0000000000000000\n"
-
-
-@pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path) as instance:
-        yield instance
 
 
 async def start_with_secret(world: World, command: list[str]) -> StartJob:

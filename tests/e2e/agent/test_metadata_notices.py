@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -21,6 +20,7 @@ from rmctl.agent.notices import (
 )
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.instants import instant
+from tests.fixtures.processes import metadata_server  # noqa: F401
 from tests.support.metadata_service import MetadataServer, metadata_service
 
 pytestmark = pytest.mark.anyio
@@ -28,17 +28,11 @@ NOW = 1_000.0
 AT, LATER = "2026-12-23T10:00:00Z", "2026-12-23T10:05:00Z"
 
 
-@pytest.fixture
-def server() -> Iterator[MetadataServer]:
-    with metadata_service() as running:
-        yield running
-
-
 class Watched:
-    def __init__(self, server: MetadataServer, **options: Any) -> None:
+    def __init__(self, service: MetadataServer, **options: Any) -> None:
         self.reported: list[wire.Notice] = []
         self.now = NOW
-        service = MetadataService(parse_address(server.url), now=lambda: self.now, **options)
+        service = MetadataService(parse_address(service.url), now=lambda: self.now, **options)
         self._watch = NoticeWatcher(service, self.reported.append)
 
     async def check(self) -> list[str]:
@@ -49,16 +43,16 @@ class Watched:
 
 
 @pytest.mark.req("F410")
-async def test_each_notice_is_reported_once_and_an_interruption_outranks_a_recommendation(server: MetadataServer):
-    watcher = Watched(server)
+async def test_each_notice_is_reported_once_and_an_interruption_outranks_a_recommendation(service: MetadataServer):
+    watcher = Watched(service)
     assert (await watcher.check(), watcher.reported) == ([], [])
-    server.advise(AT)
+    service.advise(AT)
     await watcher.check()
     await watcher.check()
-    server.interrupt(AT)
+    service.interrupt(AT)
     await watcher.check()
     await watcher.check()
-    server.interrupt(LATER)
+    service.interrupt(LATER)
     await watcher.check()
     assert watcher.reported == [
         wire.Notice(kind="rebalanceRecommendation", at=instant(AT)),
@@ -68,12 +62,12 @@ async def test_each_notice_is_reported_once_and_an_interruption_outranks_a_recom
 
 
 @pytest.mark.parametrize("code", ["instance-retirement", "instance-stop", "instance-reboot", "system-reboot"])
-async def test_maintenance_is_reported_an_hour_ahead_and_until_its_window_closes(server: MetadataServer, code: str):
-    server.schedule(
+async def test_maintenance_is_reported_an_hour_ahead_and_until_its_window_closes(service: MetadataServer, code: str):
+    service.schedule(
         {"Code": code, "NotBefore": "9 Jan 2027 09:00:00 GMT"},
         {"Code": code, "NotBefore": "23 Dec 2026 10:00:00 GMT", "NotAfter": "23 Dec 2026 10:05:00 GMT"},
     )
-    watcher, start = Watched(server), instant(AT)
+    watcher, start = Watched(service), instant(AT)
     for watcher.now in (start - 3601, start - 3600, start - 1, start, start + 3600):
         assert await watcher.check() == []
     assert watcher.reported == [
@@ -83,19 +77,19 @@ async def test_maintenance_is_reported_an_hour_ahead_and_until_its_window_closes
 
 
 @pytest.mark.parametrize("change", [{"Code": "system-maintenance"}, {"State": "canceled"}, {"State": "completed"}])
-async def test_an_event_that_leaves_the_instance_running_is_ignored(server: MetadataServer, change: dict[str, str]):
-    server.schedule({"Code": "instance-stop", "NotBefore": "1 Jan 1970 00:20:00 GMT", **change})
-    watcher = Watched(server)
+async def test_an_event_that_leaves_the_instance_running_is_ignored(service: MetadataServer, change: dict[str, str]):
+    service.schedule({"Code": "instance-stop", "NotBefore": "1 Jan 1970 00:20:00 GMT", **change})
+    watcher = Watched(service)
     assert (await watcher.check(), watcher.reported) == ([], [])
 
 
-async def test_maintenance_ranks_between_a_recommendation_and_a_spot_interruption(server: MetadataServer):
-    watcher = Watched(server)
-    server.advise(AT)
+async def test_maintenance_ranks_between_a_recommendation_and_a_spot_interruption(service: MetadataServer):
+    watcher = Watched(service)
+    service.advise(AT)
     await watcher.check()
-    server.schedule({"Code": "instance-stop", "NotBefore": "1 Jan 1970 00:20:00 GMT"})
+    service.schedule({"Code": "instance-stop", "NotBefore": "1 Jan 1970 00:20:00 GMT"})
     await watcher.check()
-    server.interrupt(AT)
+    service.interrupt(AT)
     await watcher.check()
     kinds = ["rebalanceRecommendation", "scheduledMaintenance", "spotInterruption"]
     assert [notice.kind for notice in watcher.reported] == kinds
@@ -104,11 +98,11 @@ async def test_maintenance_ranks_between_a_recommendation_and_a_spot_interruptio
 @pytest.mark.parametrize(
     "body", [b"<html>", b"null", b"[5]", b"[{}]", b'[{"State": "active", "Code": "instance-stop", "NotBefore": 5}]']
 )
-async def test_malformed_events_are_logged_and_do_not_hide_a_recommendation(server: MetadataServer, body: bytes):
-    server.pages[MAINTENANCE] = body
-    watcher = Watched(server)
+async def test_malformed_events_are_logged_and_do_not_hide_a_recommendation(service: MetadataServer, body: bytes):
+    service.pages[MAINTENANCE] = body
+    watcher = Watched(service)
     assert (await watcher.check(), watcher.reported) == ([f"{MAINTENANCE} returned an invalid event list"], [])
-    server.advise(AT)
+    service.advise(AT)
     await watcher.check()
     assert [notice.kind for notice in watcher.reported] == ["rebalanceRecommendation"]
 
@@ -126,15 +120,15 @@ async def test_the_test_suite_points_ec2_to_loopback():
     assert parse_address("ec2").host == "127.0.0.1"
 
 
-async def test_a_token_is_reused_until_it_expires(server: MetadataServer):
-    watcher = Watched(server)
+async def test_a_token_is_reused_until_it_expires(service: MetadataServer):
+    watcher = Watched(service)
     await watcher.check()
     await watcher.check()
-    server.tokens.clear()
-    server.interrupt(AT)
+    service.tokens.clear()
+    service.interrupt(AT)
     assert await watcher.check() == []
     poll = [f"GET {SPOT}", f"GET {MAINTENANCE}", f"GET {REBALANCE}"]
-    assert server.requests == [f"PUT {TOKEN}", *poll, *poll, f"GET {SPOT}", f"PUT {TOKEN}", f"GET {SPOT}"]
+    assert service.requests == [f"PUT {TOKEN}", *poll, *poll, f"GET {SPOT}", f"PUT {TOKEN}", f"GET {SPOT}"]
     assert len(watcher.reported) == 1
 
 
@@ -151,20 +145,20 @@ async def test_a_token_is_reused_until_it_expires(server: MetadataServer):
     ],
 )
 async def test_a_failure_is_not_a_notice_and_is_logged_once(
-    server: MetadataServer, path: str, fault: int | str, reason: str
+    service: MetadataServer, path: str, fault: int | str, reason: str
 ):
-    server.advise(AT)
-    server.faults[path] = fault
-    watcher = Watched(server)
+    service.advise(AT)
+    service.faults[path] = fault
+    watcher = Watched(service)
     assert ([await watcher.check(), await watcher.check()], watcher.reported) == ([[reason], []], [])
-    server.faults.clear()
+    service.faults.clear()
     await watcher.check()
     assert [notice.kind for notice in watcher.reported] == ["rebalanceRecommendation"]
 
 
-async def test_a_trickling_response_times_out(server: MetadataServer):
-    server.faults[TOKEN] = "trickle"
-    watcher = Watched(server, timeout_seconds=0.1)
+async def test_a_trickling_response_times_out(service: MetadataServer):
+    service.faults[TOKEN] = "trickle"
+    watcher = Watched(service, timeout_seconds=0.1)
     assert await watcher.check() == [f"{TOKEN} timed out"]
 
 
@@ -183,15 +177,15 @@ async def test_a_trickling_response_times_out(server: MetadataServer):
         b"\xff\xfe",
     ],
 )
-async def test_a_malformed_body_is_not_a_notice(server: MetadataServer, body: bytes):
-    server.pages[SPOT] = body
-    watcher = Watched(server)
+async def test_a_malformed_body_is_not_a_notice(service: MetadataServer, body: bytes):
+    service.pages[SPOT] = body
+    watcher = Watched(service)
     assert (await watcher.check(), watcher.reported) == ([f"{SPOT} returned no valid time"], [])
 
 
 async def test_an_unreachable_service_is_logged_once_and_polled_again():
-    with metadata_service() as server:
-        watcher = Watched(server)
+    with metadata_service() as service:
+        watcher = Watched(service)
     assert await watcher.check() == [f"request to {TOKEN} failed: ConnectionRefusedError"]
     assert await watcher.check() == []
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import AsyncIterator
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -13,16 +11,11 @@ from rmctl.agent.errors import NOT_PREPARED, PORT_TAKEN
 from rmctl.agent.files.secret_memory import SecretMemory
 from rmctl.controllers.providers.agent_commands import StartJob, StartPrepared
 from rmctl.resources.records.effect import NO_CAPACITY, STOPPED_FIRST, Applied, Rejected
-from tests.support.agent_world import World, a_world
+from tests.fixtures.processes import agent_world  # noqa: F401
+from tests.support.agent_world import World
 
 pytestmark = [pytest.mark.anyio, pytest.mark.req("F407")]
 COMMAND = ["sh", "-c", 'echo "$WORD" >> starts; exec sleep 1000']
-
-
-@pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path) as world:
-        yield world
 
 
 def prepared(job: StartJob) -> StartJob:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Effect, Rejected, Unknown
 from rmctl.store import effects, nodes, queue, resources
 from rmctl.store.auth.secrets import SecretFiles
+from tests.fixtures.api_servers import api_with_pool  # noqa: F401
 from tests.support.builders import a_bundle
 from tests.support.http_serving import API, ApiServer, a_document, serving
 from tests.support.stores import bypass_writer
@@ -23,13 +23,6 @@ from tests.support.stores import bypass_writer
 pytestmark = pytest.mark.quick
 START = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="node-a")
 BUNDLE = Ref("bundle", "ch-1", "default")
-
-
-@pytest.fixture
-def served() -> Iterator[ApiServer]:
-    with serving() as server:
-        server.put_pool()
-        yield server
 
 
 def create_indeterminate_effect(served: ApiServer) -> str:

@@ -2,23 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
 from rmctl.resources.names import Ref
 from rmctl.store import resources
+from tests.fixtures.api_servers import api_with_pool  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.http_serving import API, ApiServer, a_document, serving
+from tests.support.http_serving import API, a_document, serving
 
 pytestmark = pytest.mark.quick
-
-
-@pytest.fixture
-def served() -> Iterator[ApiServer]:
-    with serving() as server:
-        server.put_pool()
-        yield server
 
 
 def outcomes(response):

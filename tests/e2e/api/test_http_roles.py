@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import pwd
-from collections.abc import Iterator
 from contextlib import suppress
 
 import anyio
@@ -20,6 +19,7 @@ from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.store.auth import api_tokens, node_credentials
 from rmctl.store.store import Store
+from tests.fixtures.api_servers import api_with_pool  # noqa: F401
 from tests.support.http_serving import API, ApiServer, a_document, serving
 
 PATH_PARAMETERS = {
@@ -38,13 +38,6 @@ PATH_PARAMETERS = {
 CALLERS = (*roles.ROLES, "agent")
 CLIENT = httpx.Client(timeout=30)
 """Shared, because every new client loads the system's CA certificates."""
-
-
-@pytest.fixture
-def served() -> Iterator[ApiServer]:
-    with serving() as server:
-        server.put_pool()
-        yield server
 
 
 def issue_token(store: Store, role: str) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-from collections.abc import Iterator
 
 import httpx
 import pytest
@@ -21,7 +20,8 @@ from rmctl.resources.version import VERSION
 from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger
-from tests.support.http_serving import API, TOKEN, ApiServer, a_document, serving
+from tests.fixtures.api_servers import api_with_pool  # noqa: F401
+from tests.support.http_serving import API, TOKEN, a_document, serving
 from tests.support.queue_keys import lease_ready
 
 METRIC = "rm_queue_oldest_due_seconds "
@@ -29,13 +29,6 @@ METRIC = "rm_queue_oldest_due_seconds "
 TABLE = (
     "application/json;as=Table;v=v1;g=meta.k8s.io,application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json"
 )
-
-
-@pytest.fixture
-def served() -> Iterator[ApiServer]:
-    with serving() as server:
-        server.put_pool()
-        yield server
 
 
 def put_node(served, name="node-a", **spec):

@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from getpass import getuser
 
 import pytest
 
 from rmctl.store import changes
+from tests.fixtures.api_servers import api_with_pool  # noqa: F401
 from tests.support.builders import a_bundle
-from tests.support.http_serving import API, ApiServer, a_document, serving
+from tests.support.http_serving import API, a_document
 
 pytestmark = pytest.mark.quick
-
-
-@pytest.fixture
-def served() -> Iterator[ApiServer]:
-    with serving() as server:
-        server.put_pool()
-        yield server
 
 
 def seen(event):

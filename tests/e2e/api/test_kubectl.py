@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.bundle_manifest import a_bundle
 from tests.support.cli_runs import CliResult
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.waiting import until
@@ -53,17 +54,6 @@ class Kubectl:
 def kubectl() -> Iterator[Kubectl]:
     with a_fleet() as fleet:
         yield Kubectl(fleet)
-
-
-def a_bundle(name: str, *, priority: int = 0, **labels: str) -> dict[str, Any]:
-    requirements = {"requiredCapacity": 0.1, "onRuntimeFailure": "avoidSpare"}
-    job = {"jobName": "web", "command": ["sleep", "100000"], "requirements": requirements}
-    return {
-        "apiVersion": "rmctl/v1",
-        "kind": "bundle",
-        "metadata": {"name": name, **({"labels": labels} if labels else {})},
-        "spec": {"pool": "default", "priority": priority, "jobs": [job]},
-    }
 
 
 def test_get_prints_the_servers_table_and_plain_values(kubectl):

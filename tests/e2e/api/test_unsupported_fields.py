@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from rmctl.resources.names import Ref
 from rmctl.store import resources
+from tests.fixtures.api_servers import api_with_pool  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.http_serving import API, ApiServer, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document
 
 BUNDLES = "namespaces/default/bundles"
 FIELDS: dict[str, Any] = {"runAs": "nobody"}
-
-
-@pytest.fixture
-def served() -> Iterator[ApiServer]:
-    with serving() as server:
-        server.put_pool()
-        yield server
 
 
 def rejected_fields(response: Any) -> list[str]:

@@ -23,8 +23,8 @@ from rmctl.resources.names import Ref
 from rmctl.store import events, queue, resources
 from rmctl.store.auth.secrets import SecretFiles
 from tests.support.http_serving import ApiServer, serving
+from tests.support.webhook_signatures import SECRET, github
 
-SECRET = "correct horse"
 TARGET = Ref("template", "site", "default")
 PAYLOAD = {"action": "opened", "name": "site"}
 
@@ -66,10 +66,6 @@ def signed_at(body: bytes, instant: str) -> dict[str, str | bytes]:
     digest = hmac.new(SECRET.encode(), f"1.{instant}.".encode() + body, hashlib.sha256).digest()
     signature = f"v1,{base64.b64encode(digest).decode()}"
     return {"webhook-id": "1", "webhook-timestamp": instant.encode("latin-1"), "webhook-signature": signature}
-
-
-def github(body: bytes, secret: str = SECRET) -> dict[str, str]:
-    return {"x-hub-signature-256": "sha256=" + hmac.new(secret.encode(), body, hashlib.sha256).hexdigest()}
 
 
 def post(served: ApiServer, name: str, body: bytes, headers: Mapping[str, str | bytes]) -> httpx.Response:

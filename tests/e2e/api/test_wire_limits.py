@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -13,16 +12,10 @@ from rmctl.resources.records.event import Event
 from rmctl.store import events
 from rmctl.store.db.tables import metadata
 from rmctl.store.errors import TooLarge
-from tests.support.http_serving import API, ApiServer, a_document, serving
+from tests.fixtures.api_servers import shared_api_with_pool  # noqa: F401
+from tests.support.http_serving import API, ApiServer, a_document
 
 MIB = 1024 * 1024
-
-
-@pytest.fixture(scope="module")
-def served() -> Iterator[ApiServer]:
-    with serving() as server:
-        server.put_pool()
-        yield server
 
 
 def a_job(name: str = "web", *, requirements: Any = None, **more: Any) -> dict[str, Any]:

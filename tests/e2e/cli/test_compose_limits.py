@@ -1,5 +1,4 @@
 """The `cpus` and `pids_limit` that 0.3.0 ignored take effect only if the user changes them or asks for them."""
-# ruff: noqa: F811
 
 from __future__ import annotations
 
@@ -9,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.releases import output, released
-from tests.e2e.cli.test_compose_verbs import Shop, shop, write  # noqa: F401
+from tests.fixtures.compose_server import served_compose_project  # noqa: F401
+from tests.support.compose_project import Shop, write
 from tests.support.fleet import a_fleet
 
 pytestmark = pytest.mark.quick

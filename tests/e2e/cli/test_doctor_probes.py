@@ -9,14 +9,14 @@ import sys
 
 import pytest
 
-from tests.e2e.agent.hardware.test_gpu_driver import GPUS, UUIDS
-from tests.e2e.cloud.test_elastic_pools import get
-from tests.e2e.cloud.test_launched_spot_instance import FLEET, boot
 from tests.support import nvml_library
 from tests.support.cloud_servers import launches
 from tests.support.container_nodes import IMAGE, NETWORK_PROGRAMS, a_container_fleet
+from tests.support.elastic_pool import get
 from tests.support.fleet import a_fleet
 from tests.support.metadata_service import metadata_service
+from tests.support.nvml_library import GPUS, UUIDS
+from tests.support.spot_instance import FLEET, boot
 from tests.support.waiting import until
 
 POOL = FLEET.partition("---")[0]

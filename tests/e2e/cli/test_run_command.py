@@ -4,18 +4,10 @@ from __future__ import annotations
 
 import signal
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
-from tests.support.fleet import COMMAND, Fleet, a_fleet
-
-
-@pytest.fixture
-def fleet() -> Iterator[Fleet]:
-    with a_fleet() as fleet:
-        yield fleet
+from tests.fixtures.processes import fleet_without_server  # noqa: F401
+from tests.support.fleet import COMMAND, Fleet
 
 
 def start_run(fleet: Fleet, *args: str) -> subprocess.Popen[str]:

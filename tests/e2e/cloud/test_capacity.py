@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,26 +15,14 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, Rejected
 from rmctl.store.capacity import ledger
 from rmctl.store.capacity.machines import list_unavailable
+from tests.fixtures.controller_fleets import empty_fleet  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
-from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet
+from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, SMALL, ZONES, ElasticFleet, a_tier
 
 POOL, BUNDLE, JOB = "pool/local", "bundle/b", "job/b/primary/web"
 FULL_INSTANCE = {"requiredCapacity": 2}
 DATABASE = {"image": "db:1", "container": {"volumes": {"/data": "data"}}}
 ONE_PER_HOUR = {"machinesPerJobPerHour": 1}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
-    with elastic_fleet(tmp_path, clouds) as instance:
-        yield instance
 
 
 def start(fleet: ElasticFleet, pool: dict[str, Any], *entries: dict[str, Any], **bundle: Any) -> str:

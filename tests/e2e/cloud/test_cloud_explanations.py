@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,27 +16,16 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.catalog_status import CatalogStatus
 from rmctl.resources.kinds.pool import TierStatus
 from rmctl.resources.wire import to_wire
+from tests.fixtures.controller_fleets import empty_fleet  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_sites import ec2_error
-from tests.support.cloud_stage import REGIONS, Clouds, clouds_in
-from tests.support.elastic_fleet import BOOT_SECONDS, SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet
+from tests.support.cloud_stage import REGIONS
+from tests.support.elastic_fleet import BOOT_SECONDS, SMALL, ZONES, ElasticFleet, a_tier
 from tests.support.presenting import summarize
 
 POOL, BUNDLE, JOB = "pool/local", "bundle/b", "job/b/primary/web"
 LARGE = {**SMALL, "instanceType": "m5.xlarge", "totalCapacity": 4}
 BACKOFFS = "Backing off after failed launches"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
-    with elastic_fleet(tmp_path, clouds) as instance:
-        yield instance
 
 
 def submit(fleet: ElasticFleet, **tier: Any) -> None:

@@ -23,7 +23,7 @@ from tests.simulation.cloud import Fault
 from tests.support.builders import POOL, a_job_entry
 from tests.support.cascade_stage import BUNDLE, JOB, CascadeStage, cascade
 from tests.support.cloud_sites import OCI_BUSY, OCI_NOT_AUTHORIZED, Reply, ec2_error
-from tests.support.cloud_stage import Clouds, clouds_in, join_token
+from tests.support.cloud_stage import Clouds, join_token
 
 TIMEOUT = 100
 QUICK = {"provisionTimeoutMs": TIMEOUT * 1000, "startupGraceMs": (TIMEOUT + 20) * 1000}
@@ -36,12 +36,6 @@ both = pytest.mark.parametrize("stage", ["aws", "oci"], indirect=True)
 
 def by_title(report: Report) -> dict[str, tuple[Row, ...]]:
     return {section.title: section.rows for section in report.sections}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -16,37 +16,8 @@ from rmctl.controllers.runtime.environment import Threads
 from tests.simulation.cloud import Fault
 from tests.support.cloud_servers import boot, launches, server_of
 from tests.support.cloud_sites import Ec2
-from tests.support.fleet import Fleet
+from tests.support.elastic_pool import FLEET, get
 from tests.support.waiting import until
-
-FLEET = """\
-apiVersion: rmctl/v1
-kind: pool
-metadata: {name: cloud}
-spec:
-  tiers:
-    - name: spot
-      kind: aws
-      scaleOut: elastic
-      region: eu-central-1
-      zones: [eu-central-1a]
-      launchMode: spot
-      maxNodes: 3
-      idleSeconds: 2
-      machine: {image: ami-12c6146b}
-      candidateInstanceTypes:
-        - {instanceType: m5.large, totalCapacity: 2, totalCores: 2, memoryMiB: 8192, pricePerHour: 0.1}
----
-apiVersion: rmctl/v1
-kind: bundle
-metadata: {name: web}
-spec:
-  pool: cloud
-  jobs:
-    - {jobName: app, command: [sleep, "1000"], requirements: {requiredCapacity: 1, onRuntimeFailure: avoidSpare}}
-    - {jobName: log, command: [sleep, "1000"], requirements: {requiredCapacity: 1, onRuntimeFailure: avoidSpare}}
-"""
-
 
 PLANNED = """\
   job/web/primary/app  → new machine 1  a new m5.large in tier spot
@@ -55,10 +26,6 @@ instances that would be launched
   1  m5.large  spot  aws in eu-central-1a  tier spot  0.1 per hour each
 pool/cloud would spend 0.1 per hour; currently 0 per hour
 """.splitlines()
-
-
-def get(fleet: Fleet, *args: str):
-    return json.loads(fleet.rmctl("get", *args, "-o", "json").out or "{}")
 
 
 @pytest.mark.req("F9", "F12", "F29", "F251", "F252")

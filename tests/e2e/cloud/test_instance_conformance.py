@@ -17,11 +17,11 @@ import pytest
 from rmctl.agent.notices import ENDPOINT_VARIABLE
 from rmctl.controllers.providers.machines.cloud import NODE_TAG
 from rmctl.controllers.runtime.environment import Threads
-from tests.e2e.cloud.test_elastic_pools import get
 from tests.simulation.cloud import SimInstance
 from tests.support import fake_engine
 from tests.support.catalog_sites import AMI, CatalogEc2, CatalogOci
 from tests.support.cloud_servers import server_of
+from tests.support.elastic_pool import get
 from tests.support.first_boot import Instance
 from tests.support.fleet import Fleet
 from tests.support.metadata_service import MetadataServer, metadata_service

@@ -16,16 +16,10 @@ from tests.simulation.cloud import Odds
 from tests.support.builders import POOL, a_job_entry
 from tests.support.cascade_stage import JOB, Agent, CascadeStage, cascade
 from tests.support.cloud_sites import OCI_NOT_AUTHORIZED
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.cloud_stage import Clouds
 
 SHUTDOWN_SECONDS = 30
 both = pytest.mark.parametrize("stage", ["aws", "oci"], indirect=True)
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 import os
 import signal
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from rmctl.agent.notices import TOKEN
+from tests.fixtures.processes import fleet_with_server, metadata_server  # noqa: F401
 from tests.support.fleet import Fleet, a_fleet
-from tests.support.metadata_service import MetadataServer, metadata_service
+from tests.support.metadata_service import MetadataServer
 from tests.support.waiting import until
 
 JOB = """\
@@ -21,19 +21,6 @@ JOB = """\
       requirements: {{requiredCapacity: {size}, onRuntimeFailure: avoidSpare}}
 """
 FAR_FUTURE = "2100-01-01T00:00:00Z"
-
-
-@pytest.fixture
-def fleet() -> Iterator[Fleet]:
-    with a_fleet() as fleet:
-        fleet.server()
-        yield fleet
-
-
-@pytest.fixture
-def service() -> Iterator[MetadataServer]:
-    with metadata_service() as running:
-        yield running
 
 
 def apply_bundle(fleet: Fleet, **sizes: float) -> None:

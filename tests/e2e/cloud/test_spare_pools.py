@@ -11,8 +11,8 @@ import pytest
 from anyio.from_thread import start_blocking_portal
 
 from rmctl.api.proto import agent_pb2 as wire
-from tests.e2e.cloud.test_elastic_pools import get
 from tests.support.cloud_servers import boot, launches
+from tests.support.elastic_pool import get
 from tests.support.fake_agents import FakeAgents, a_hello
 from tests.support.fleet import Fleet
 from tests.support.waiting import until

@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 
 import pytest
 
+from tests.fixtures.processes import fleet_without_server  # noqa: F401
 from tests.support import container_engine
 from tests.support.container_engine import CONTAINER_PROGRAMS, Site
-from tests.support.fleet import Fleet, a_fleet
+from tests.support.fleet import Fleet
 
 pytestmark = pytest.mark.needs(*CONTAINER_PROGRAMS)
 site = container_engine.site
 TEMPLATE = "apiVersion: rmctl/v1\nkind: template\nmetadata: {name: web}\nspec: {images: [IMAGE]}\n"
-
-
-@pytest.fixture
-def fleet() -> Iterator[Fleet]:
-    with a_fleet() as fleet:
-        yield fleet
 
 
 def wait(fleet: Fleet, reason: str) -> str:

@@ -13,9 +13,9 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.e2e.api.test_webhooks import SECRET, github
 from tests.support.definition_host import has_exited
 from tests.support.waiting import until
+from tests.support.webhook_signatures import SECRET, github
 from tests.support.workflow_site import WorkflowSite, a_site
 
 pytestmark = pytest.mark.night

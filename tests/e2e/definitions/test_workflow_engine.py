@@ -14,22 +14,12 @@ from rmctl.api.http.problems import Problem
 from rmctl.controllers.definitions.workflows.scheduler import MAX_DEATHS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.workflow_run import RunRecord, RunRequest
-from rmctl.resources.resource import ManagedResource
 from rmctl.store import pauses, queue, resources, workflow_runs, workflow_steps
+from tests.support.build_workflow import SLOW, put, request_run, run, seen
+from tests.support.database_limit import limit
 from tests.support.definition_host import HostHarness, a_host_harness, has_exited, run_until_second_step
 from tests.support.waiting import until
-from tests.unit.store.test_full_disk import limit
 
-HEAD = """
-import os, signal, sys, threading, time
-from pathlib import Path
-from rmctl import workflow
-
-def note(directory, text):
-    with open(Path(directory, "seen"), "a") as file:
-        file.write(text + "\\n")
-    return text.upper()
-"""
 STEPS = """
 @workflow("build")
 def build(ctx, params):
@@ -38,20 +28,6 @@ def build(ctx, params):
     b = ctx.step("b", lambda: {body})
     c = ctx.step("c", lambda: note(directory, "c"))
     return {{"made": [a, b, c]}}
-"""
-SLOW = """
-@workflow("build")
-def build(ctx, params):
-    directory = Path(params["directory"])
-    ctx.step("a", lambda: note(directory, "a"))
-    def wait():
-        (directory / "pid").write_text(str(os.getpid()))
-        while not (directory / "go").exists():
-            time.sleep(0.01)
-        return note(directory, "b")
-    ctx.step("b", wait)
-    approval = ctx.checkpoint("approval")
-    return approval
 """
 
 
@@ -62,38 +38,9 @@ def harness(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[HostHarn
         yield opened
 
 
-def put(harness: HostHarness, text: str) -> None:
-    (harness.workflows / "build.workflow.py").write_text(HEAD + text)
-
-
-def request_run(harness: HostHarness, **more: Any) -> str:
-    """Creates a site, requests a `build` run for it, and returns the run ID."""
-    ref = harness.create("site", "s")
-    owner: ManagedResource[Any, Any] = harness.get(ref)
-    harness.store.write(lambda tx: queue.remove(tx, ref))
-    request = RunRequest("k", "build", {"directory": str(harness.directory), **more})
-    return harness.store.write(lambda tx: workflow_runs.ensure(tx, owner, request)).run_id
-
-
-def run(harness: HostHarness, run_id: str) -> RunRecord:
-    with harness.store.read() as tx:
-        record = workflow_runs.by_id(tx, run_id)
-    assert record is not None
-    return record
-
-
 def steps(harness: HostHarness, run_id: str) -> list[tuple[str, str]]:
     with harness.store.read() as tx:
         return [(step.name, step.state) for step in workflow_steps.list_of(tx, run_id)]
-
-
-def seen(harness: HostHarness) -> list[str]:
-    return seen_in(harness.directory)
-
-
-def seen_in(directory: Path) -> list[str]:
-    path = directory / "seen"
-    return path.read_text().split() if path.exists() else []
 
 
 def enqueue_count(harness: HostHarness) -> int:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.definitions.test_workflow_engine import HEAD, SLOW, seen_in
+from tests.support.build_workflow import HEAD, SLOW, seen_in
 from tests.support.fleet import Fleet
 from tests.support.waiting import until
 

@@ -30,7 +30,7 @@ from rmctl.store import pauses, workflow_runs, workflow_steps
 from rmctl.store.db.tables import workflow_runs as table
 from rmctl.store.maintenance import backups, restore
 from tests.architecture.tree import ROOT
-from tests.e2e.definitions.test_workflow_engine import put, request_run, run, seen
+from tests.support.build_workflow import put, request_run, run, seen
 from tests.support.definition_host import HostHarness, a_host_harness, has_exited, run_until_second_step
 from tests.support.waiting import until
 

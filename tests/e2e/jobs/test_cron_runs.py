@@ -18,7 +18,8 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.flags import Flags
-from tests.support.fleet import Fleet, a_fleet
+from tests.fixtures.processes import fleet_without_server  # noqa: F401
+from tests.support.fleet import Fleet
 from tests.support.sampling import WHOLE
 from tests.support.waiting import until
 from tests.support.wall_clock import WallClock
@@ -81,12 +82,6 @@ class Stage:
     def kill(self) -> None:
         self.server.popen.kill()
         self.server.popen.wait()
-
-
-@pytest.fixture
-def fleet() -> Iterator[Fleet]:
-    with a_fleet() as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import json
 import signal
-from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support.fleet import Fleet, a_fleet
+from tests.fixtures.processes import fleet_with_server  # noqa: F401
+from tests.support.fleet import Fleet
 from tests.support.waiting import until
 
 JOBS = """\
@@ -28,13 +28,6 @@ JOB = """\
       command: {command}
       requirements: {{requiredCapacity: 1, onRuntimeFailure: avoidSpare}}
 """
-
-
-@pytest.fixture
-def fleet() -> Iterator[Fleet]:
-    with a_fleet() as instance:
-        instance.server()
-        yield instance
 
 
 def apply_bundle(fleet: Fleet, name: str, jobs: int, *, command: list[str] | None = None, policy: str = "") -> None:

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
-import signal
 import sys
-from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -23,39 +19,17 @@ from rmctl.controllers.providers.agent_commands import Handover, StartJob, StopJ
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Applied, ApplyResult, Rejected, Unknown
 from tests.architecture.tree import ROOT
-from tests.support.agent_world import AgentProcess, World, a_world
+from tests.fixtures.processes import agent_world  # noqa: F401
+from tests.support.agent_world import AgentProcess, World
+from tests.support.handover_counter import COUNTER, frozen
 from tests.support.sampling import WHOLE
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.req("F316", "F317", "F318", "F319", "F408")]
-COUNTER = """
-import os, sys, time
-from rmctl.handover import Handover
-
-handover = Handover()
-number = int(handover.start(os.environ["RM_INSTANCE"]) or 1)
-sink = os.open(sys.argv[1], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-while True:
-    os.write(sink, b"%d\\n" % number)
-    time.sleep(0.001)
-    number += 1
-    handover.checkpoint(lambda payload: f"{number}")
-"""
 
 
 PHASES = ("starting", "ready", "pausing", "paused", "applying", "applied")
 """The phases of a move in which the acting instance's agent is killed."""
-
-
-@contextlib.contextmanager
-def frozen(pid: int) -> Iterator[None]:
-    """Suspend a process for the duration of the block."""
-    os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGCONT)
 
 
 class Moves:
@@ -188,12 +162,6 @@ def a_target(source: StartJob, attempt: int) -> StartJob:
     instance = f"{source.job_uid[-12:]}-1-{attempt}"
     effect = f"{source.job_uid}:start/1/{attempt}"
     return replace(source, instance=instance, attempt=attempt, effect=effect, takes_over=True)
-
-
-@pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path) as instance:
-        yield instance
 
 
 async def a_counter(world: World) -> Moves:

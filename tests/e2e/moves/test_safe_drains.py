@@ -3,32 +3,24 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import httpx
-import pytest
 
-from tests.e2e.cloud.test_elastic_pools import FLEET
+from tests.fixtures.processes import fleet_with_server  # noqa: F401
 from tests.support import postgres
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.cloud_servers import boot, launches
 from tests.support.cloud_sites import Ec2
-from tests.support.fleet import Fleet, a_fleet
+from tests.support.elastic_pool import FLEET
+from tests.support.fleet import Fleet
 from tests.support.http_serving import a_document
 from tests.support.servers import PROJECT, some_servers
 from tests.support.waiting import until
 
 FORCE = ("--force", "--reason", "smoke")
-
-
-@pytest.fixture
-def fleet() -> Iterator[Fleet]:
-    with a_fleet() as fleet:
-        fleet.server()
-        yield fleet
 
 
 def add_nodes(fleet: Fleet, names: str) -> None:

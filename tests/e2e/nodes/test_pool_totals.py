@@ -16,16 +16,10 @@ from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.resources.devices import Device
 from rmctl.store.capacity import usage
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import ElasticFleet, elastic_fleet
 
 POOL = "pool/local"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests.e2e.moves.test_handover_moves import COUNTER, frozen
 from tests.support.fleet import a_fleet
+from tests.support.handover_counter import COUNTER, frozen
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.night

@@ -2,19 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from functools import partial
-from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 
-from rmctl.api.http import sandboxes
-from rmctl.api.http.explain.why import build_report
-from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.resources.hooks import hooks_of
-from rmctl.api.http.sandboxes import explain_instance
 from rmctl.cli.views.improvements import improvement_lines
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.planning.improvement.planner import Planner
@@ -32,9 +24,8 @@ from rmctl.resources.validation import Invalid, parse
 from rmctl.resources.values import changed
 from rmctl.store import changes, resources
 from rmctl.store.auth import node_credentials
-from tests.e2e.planning.test_losses import DATABASE, POOL, XLARGE, nodes_of, run
+from tests.fixtures.controller_fleets import fleet_that_tolerates_silence  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import (
     DRIVERS,
     FIXED,
@@ -44,40 +35,32 @@ from tests.support.elastic_fleet import (
     ElasticFleet,
     Inventory,
     a_tier,
-    elastic_fleet,
     ref_of,
 )
 from tests.support.improving import (
+    DATABASE,
     NEW_IMAGE,
     OVERLAP,
     PATIENT,
+    POOL,
+    XLARGE,
     boot,
     cordoned,
     findings,
     history,
     improve,
     instances,
+    nodes_of,
     play,
     rent,
+    run,
     set_tier,
     state,
     sweep,
+    why_it_stays,
 )
 
 INSTALL = {"url": "https://example.com/rmctl_fleet-1-py3-none-any.whl", "sha256": "0" * 64}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
-    with elastic_fleet(tmp_path, clouds) as instance:
-        instance.apply(POOL, {"tiers": [FIXED], "disconnect": PATIENT})
-        yield instance
 
 
 def plan(fleet: ElasticFleet) -> list[str]:
@@ -85,13 +68,6 @@ def plan(fleet: ElasticFleet) -> list[str]:
         pool = fleet.get(POOL)
         preview = preview_improvement(Planner(tx, fleet.manager.fleet.copy(), pool), pool)
     return [" ".join(line.split()) for line in improvement_lines(preview)]
-
-
-def why_it_stays(fleet: ElasticFleet, node: str) -> Any:
-    resource = fleet.get(f"node/{node}")
-    with patch.object(sandboxes, "BRIEF_SECONDS", HOUR), fleet.store.read() as tx:
-        sources = Sources(explain_instance=partial(explain_instance, tx, fleet.manager.fleet.copy()))
-        return next(section.rows for section in build_report(tx, resource, sources).sections if section.id == "stays")
 
 
 def join_with_gpus(fleet: ElasticFleet, name: str) -> None:

@@ -11,23 +11,23 @@ import pytest
 
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.resources.records.floating import Rank
-from tests.e2e.planning.test_improvement import (
+from tests.simulation.cloud import SimInstance
+from tests.support.cloud_stage import Clouds
+from tests.support.elastic_fleet import FIXED, Agent
+from tests.support.improving import (
     NEW_IMAGE,
     OVERLAP,
     PATIENT,
+    POOL,
     boot,
-    clouds,  # noqa: F401
     history,
     improve,
     play,
     rent,
+    run,
     set_tier,
     why_it_stays,
 )
-from tests.e2e.planning.test_losses import POOL, run
-from tests.simulation.cloud import SimInstance
-from tests.support.cloud_stage import Clouds
-from tests.support.elastic_fleet import FIXED, Agent
 from tests.support.traffic_fleet import IP, TRAFFIC_DRIVERS, TrafficFleet
 
 
@@ -48,7 +48,7 @@ class EdgeInstances(TrafficFleet):
 
 
 @pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[EdgeInstances]:  # noqa: F811
+def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[EdgeInstances]:
     fleet = EdgeInstances(tmp_path, clouds)
     fleet.apply(POOL, {"tiers": [FIXED], "disconnect": PATIENT})
     set_tier(fleet)

@@ -2,21 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-import pytest
-
-from tests.e2e.planning.test_losing_nodes import a_service, send, set_up
+from tests.fixtures.processes import fleet_with_server  # noqa: F401
 from tests.support.builders import a_pool
-from tests.support.fleet import Fleet, a_fleet
+from tests.support.default_pool import a_service, send, set_up
+from tests.support.fleet import Fleet
 from tests.support.waiting import until
-
-
-@pytest.fixture
-def fleet() -> Iterator[Fleet]:
-    with a_fleet() as fleet:
-        fleet.server()
-        yield fleet
 
 
 def words(fleet: Fleet, *arguments: str) -> str:

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
 
 from tests.architecture.tree import ROOT
 from tests.support import postgres
-from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.builders import a_pool
+from tests.support.default_pool import a_service, fetch, send, set_up
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.http_serving import a_document
 from tests.support.waiting import until
@@ -32,26 +32,9 @@ def fleet() -> Iterator[Fleet]:
         yield fleet
 
 
-def send(fleet: Fleet, verb: str, kind: str, name: str, spec: Any, *flags: str) -> Any:
-    return fleet.rmctl(verb, "-f", "-", *flags, stdin=json.dumps(a_document(kind, name, spec)))
-
-
-def a_service(vcpu: float = 1, requirements: Any = None, **entry: Any) -> Any:
-    return a_bundle(
-        a_job_entry(requirements={"requiredCapacity": vcpu, **(requirements or {})}, **entry), pool="default"
-    )
-
-
 def run(fleet: Fleet, name: str, vcpu: float = 1, **entry: Any) -> None:
     result = send(fleet, "apply", "bundle", name, a_service(vcpu, **entry), "--wait")
     assert result.code == 0, result
-
-
-def set_up(fleet: Fleet, *capacities: int, zones: str = "a", **pool: Any) -> None:
-    result = send(fleet, "apply", "pool", "default", a_pool(**pool))
-    assert result.code == 0, result
-    for number, vcpu in enumerate(capacities):
-        fleet.agent(f"n{number + 1}", "--capacity", str(vcpu), "--zone", zones[number % len(zones)])
 
 
 def lose(fleet: Fleet, *losses: str) -> tuple[int, list[Any]]:
@@ -79,11 +62,6 @@ def await_promise(fleet: Fleet, reason: str) -> str:
         return next((each for each in conditions if each["type"] == "Survives"), {})
 
     return until(read, lambda condition: condition.get("reason") == reason)["message"]
-
-
-def fetch(fleet: Fleet, path: str) -> str:
-    with httpx.Client(transport=httpx.HTTPTransport(uds=str(fleet.directory / "rmctl.sock"), verify=False)) as client:
-        return client.get(f"http://localhost{path}").raise_for_status().text
 
 
 def test_a_broken_promise_is_reported_everywhere_and_a_loss_happens_as_predicted(fleet: Fleet) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,49 +19,27 @@ from rmctl.controllers.planning.loss_preview import Loss, NothingToLose, preview
 from rmctl.controllers.planning.survival_sweep import SurvivalSweeper
 from rmctl.resources.kinds.volume import Backup
 from rmctl.resources.model import updated
-from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.names import Ref
 from rmctl.store import changes, resources
 from rmctl.store.auth import secrets
+from tests.fixtures.controller_fleets import empty_fleet  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
-from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, ZONES, ElasticFleet, a_tier, elastic_fleet
+from tests.support.cloud_stage import Clouds
+from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, ZONES, ElasticFleet, a_tier
+from tests.support.improving import DATABASE, POOL, XLARGE, nodes_of, run
 from tests.support.previews import run_previews, sandbox_of
 from tests.support.traffic_fleet import traffic_fleet
 
-POOL = "pool/local"
-XLARGE = {"instanceType": "c6i.xlarge", "totalCapacity": 4, "totalCores": 4, "memoryMiB": 4096, "pricePerHour": 0.17}
 SPREAD = [{**FIXED, "packingStrategy": "spread"}]
-DATABASE = {"image": "db:1", "container": {"volumes": {"/data": "data"}}}
 ASSUMED = "the node stops responding for good, and no server fails with it"
 SURVIVES = f"would survive losing any node, assuming that {ASSUMED}"
 LATE_BOOT = "no job in a/web will be ready if no new instance has booted when the drain ends in 10m"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
-    with elastic_fleet(tmp_path, clouds) as instance:
-        yield instance
 
 
 def set_up(fleet: ElasticFleet, nodes: int, vcpu: int = 4, zones: Sequence[str] = "", **pool: Any) -> None:
     fleet.apply(POOL, a_pool(**pool))
     for number in range(nodes):
         fleet.join(f"n{number + 1}", vcpu, zone=zones[number % len(zones)] if zones else "")
-
-
-def run(fleet: ElasticFleet, name: str, vcpu: float = 1, *, requirements: Any = None, **entry: Any) -> None:
-    requirements = {"requiredCapacity": vcpu, **(requirements or {})}
-    fleet.apply(f"bundle/{name}", a_bundle(a_job_entry(requirements=requirements, **entry)))
-
-
-def nodes_of(fleet: ElasticFleet) -> dict[str, str | None]:
-    return {job_display_name(job.name): job.status.node for job in fleet.list("job")}
 
 
 def targets(loss: Any) -> dict[str, str | None]:

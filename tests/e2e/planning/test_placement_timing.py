@@ -7,27 +7,15 @@ from random import Random
 import pytest
 
 from rmctl.controllers.planning import sandbox
+from tests.fixtures.controller_fleets import empty_fleet  # noqa: F401
 from tests.simulation.prediction_laws import draw_bundle
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
-from tests.support.elastic_fleet import FIXED, a_tier, elastic_fleet
+from tests.support.elastic_fleet import FIXED, a_tier
 from tests.support.sampling import share
 
 BACKUP = {"resiliencePolicy": {"sameNode": "forbid"}}
 SPEEDS = [(0.000_001, 64), (0.000_4, 2), (0.001_3, 1), (0.000_7, 7)]
 """The duration of a reconcile in seconds, and the number of reconciles per transaction."""
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    with elastic_fleet(tmp_path, clouds) as instance:
-        yield instance
 
 
 def plans_at_every_speed(fleet, monkeypatch, bundles):

@@ -14,16 +14,10 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.store import changes, resources
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import FIXED, SMALL, ElasticFleet, a_tier, elastic_fleet, ref_of
 from tests.support.improving import DOUBLE, NEW_IMAGE, PATIENT, POOL, boot, cost, improve, rent, roll, set_tier
 from tests.support.previews import preview_replacement
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from rmctl.resources.devices import Device
 from rmctl.resources.durations import HOUR
+from tests.fixtures.controller_fleets import fleet_that_tolerates_silence  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.cloud_stage import Clouds, clouds_in
-from tests.support.elastic_fleet import FIXED, SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet
+from tests.support.elastic_fleet import FIXED, SMALL, ZONES, ElasticFleet, a_tier
 from tests.support.improving import (
     DOUBLE,
     NEW_IMAGE,
     OVERLAP,
-    PATIENT,
     POOL,
     boot,
     cost,
@@ -35,19 +32,6 @@ from tests.support.improving import (
 A, B, C = ZONES
 NIGHT = pytest.mark.night
 LAST_MEMBER = f"its entry's last member outside zone {A}"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
-    with elastic_fleet(tmp_path, clouds) as instance:
-        instance.apply(POOL, {"tiers": [FIXED], "disconnect": PATIENT})
-        yield instance
 
 
 def places(fleet: ElasticFleet) -> list[str]:

@@ -25,7 +25,7 @@ from rmctl.store import events, resources
 from rmctl.store.pauses import PAUSED
 from rmctl.store.specs import generations
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import FIXED, SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet, ref_of
 
 POOL = "pool/local"
@@ -122,12 +122,6 @@ class Stage:
 
 def tier(name: str, image: str, **fields: Any) -> Any:
     return a_tier(name, machine={"image": image, "containers": True}, **fields)
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import signal
-from collections.abc import Iterator
 
 import pytest
 
-from tests.support.fleet import Fleet, a_fleet
+from tests.fixtures.processes import fleet_without_server  # noqa: F401
+from tests.support.fleet import Fleet
 
 POINTS = ("after-placement", "after-intent", "before-apply", "after-apply", "after-receipt")
 BUNDLE = {
@@ -26,12 +26,6 @@ BUNDLE = {
         ],
     },
 }
-
-
-@pytest.fixture
-def fleet() -> Iterator[Fleet]:
-    with a_fleet() as fleet:
-        yield fleet
 
 
 @pytest.mark.parametrize("point", POINTS)

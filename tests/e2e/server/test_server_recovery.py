@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.fixtures.processes import fleet_without_server  # noqa: F401
 from tests.support import postgres
-from tests.support.fleet import SLEEPER, Fleet, Process, a_fleet
+from tests.support.fleet import SLEEPER, Fleet, Process
 from tests.support.restic import PASSWORD, an_s3_server, create_repository, damage_packs
 from tests.support.waiting import until
 from tests.support.web_hook import a_hook
@@ -19,12 +20,6 @@ pytestmark = pytest.mark.needs("restic")
 WITH_SECRET = SLEEPER.replace("NAME", "shop").replace(
     "      requirements", "      secretEnv: {WORD: {secret: shop, key: word}}\n      requirements"
 )
-
-
-@pytest.fixture
-def fleet() -> Iterator[Fleet]:
-    with a_fleet() as fleet:
-        yield fleet
 
 
 @pytest.fixture

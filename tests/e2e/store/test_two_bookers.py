@@ -15,8 +15,8 @@ from rmctl.controllers.runtime.environment import Threads
 from rmctl.store.capacity import capacity_audit, ledger
 from rmctl.store.store import Store
 from tests.architecture.tree import ROOT
-from tests.property.test_ledger_laws import overbooked
 from tests.support.forks import start_python
+from tests.support.overbooking import overbooked
 from tests.support.two_bookers import prepare
 
 WORKER = "import sys, pathlib, tests.support.two_bookers as w; print(*w.main(pathlib.Path(sys.argv[1]), *sys.argv[2:]))"

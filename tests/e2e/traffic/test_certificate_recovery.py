@@ -17,12 +17,11 @@ from rmctl.resources.names import route_name
 from rmctl.store import events
 from rmctl.store.auth.certificates import KEY, PROJECT
 from rmctl.store.auth.secrets import SecretFiles
-from tests.e2e.traffic.test_failover import ACME, HOST, clouds, run
 from tests.support.acme_server import an_acme_server
 from tests.support.elastic_fleet import ref_of
+from tests.support.failover_bundle import ACME, HOST, run
 from tests.support.traffic_fleet import TrafficFleet
 
-__all__ = ["clouds"]
 pytestmark = pytest.mark.quick
 ROUTE = f"route/{HOST}"
 DAY = 86400

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,7 +14,6 @@ from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.incident_text import describe
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.names import Ref
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.proxies import CONFIG
 from rmctl.resources.status.health import health_of
@@ -26,45 +23,34 @@ from rmctl.store import queue, resources
 from rmctl.store.auth import certificates, secrets
 from rmctl.store.auth.certificates import name_for
 from rmctl.store.db.transaction import Tx
-from tests.e2e.traffic.test_failover import (
+from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.elastic_fleet import ref_of
+from tests.support.failover_bundle import (
     ACME,
     BACKUP,
+    DAY,
+    EDGE,
+    FRONT,
     HOST,
     PRIMARY,
+    ROUTE,
     active,
-    clouds,
     first_alert,
+    label,
     node_of,
     run,
     switch,
 )
-from tests.support.builders import a_bundle, a_job_entry
-from tests.support.cloud_stage import Clouds
-from tests.support.elastic_fleet import ref_of
-from tests.support.traffic_fleet import IP, TrafficFleet, traffic_fleet
+from tests.support.traffic_fleet import IP, TrafficFleet
 
-__all__ = ["clouds"]
-EDGE, FRONT, ROUTE = "edge/edge", "address/front", "route/7000-tcp"
 SITE = "job/shop/primary/web"
-DAY = 86400
 LISTEN = [{"listen": "7000/tcp"}]
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[TrafficFleet]:
-    with traffic_fleet(tmp_path, clouds) as instance:
-        instance.set_up(3)
-        yield instance
 
 
 def a_site(port: int) -> Document:
     requirements = {"requiredCapacity": 0.5, "requiredHostPorts": [f"{port}/tcp"]}
     return a_bundle(a_job_entry(node="c", requirements=requirements, routes=LISTEN))
-
-
-def label(tx: Tx, name: str) -> None:
-    node = resources.get(tx, Ref("node", name))
-    resources.replace(tx, node, labels={**node.labels, "edge": "yes"})
 
 
 def serve(fleet: TrafficFleet, nodes: str = "ab", **edge: Any) -> None:

@@ -5,63 +5,22 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import boto3
 import pytest
 
-from rmctl.api.http.operations.switching import request_switch
 from rmctl.api.http.problems import Problem
 from rmctl.cli.views.losses import loss_lines
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.providers.machines.cloud import CallFailed
-from rmctl.resources.kinds.failover import SwitchRequest
 from rmctl.resources.records.floating import Rank
-from tests.support.alert_stage import AlertStage
+from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.ec2_addresses import strict_addresses
-from tests.support.elastic_fleet import a_tier, ref_of
-from tests.support.indexed import problems_of
-from tests.support.traffic_fleet import IP, TrafficFleet, traffic_fleet
-
-PRIMARY, BACKUP = "job/tv/primary/web", "job/tv/backup/web"
-PORT = {"requiredCapacity": 0.5, "requiredHostPorts": ["8101/tcp"]}
-HOST = "app.example.com"
-ACME = {"agreeToTerms": True, "directory": "https://ca.invalid/"}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[TrafficFleet]:
-    with traffic_fleet(tmp_path, clouds) as instance:
-        instance.set_up(3)
-        yield instance
-
-
-def run(fleet: TrafficFleet, bundle: Any = None, **entry: Any) -> None:
-    fields = {"resiliencePolicy": {"sameNode": "forbid"}, **({"failover": {}} if bundle is None else bundle)}
-    fleet.apply("bundle/tv", a_bundle(a_job_entry(requirements=PORT, **entry), **fields))
-    fleet.advance(3)
-
-
-def active(fleet: TrafficFleet) -> tuple[str, int, str]:
-    state = fleet.get("bundle/tv").status.active
-    return state.role, state.term, state.reason
-
-
-def node_of(fleet: TrafficFleet, job: str) -> str:
-    return fleet.get(job).status.node
-
-
-def switch(fleet: TrafficFleet, role: Any, *, force: bool = False) -> None:
-    fleet.write(lambda tx: request_switch(tx, ref_of("bundle/tv"), SwitchRequest(role=role, force=force)))
+from tests.support.elastic_fleet import a_tier
+from tests.support.failover_bundle import ACME, BACKUP, HOST, PORT, PRIMARY, active, first_alert, node_of, run, switch
+from tests.support.traffic_fleet import IP, TrafficFleet
 
 
 def test_an_exit_switches_and_nothing_fails_back(fleet: TrafficFleet) -> None:
@@ -154,19 +113,6 @@ def test_an_address_stays_until_its_demoted_job_has_left_the_routes_and_can_clos
         (node_of(fleet, BACKUP),),
         2,
     )
-
-
-def first_alert(fleet: TrafficFleet, name: str) -> tuple[str, int]:
-    """Return what a default alert reports about the resource as it is now, and after how many half minutes."""
-    watch = AlertStage()
-    watch.now = fleet.clock.time - 600
-    watch.run()  # its test message
-    watch.problems = list(problems_of(fleet.get(name)))
-    for step in range(1, 150):
-        watch.now = fleet.clock.time + step * 30
-        for item in (item for effect in watch.run() for item in effect.request["items"]):
-            return item["reason"], step
-    return "", 0
 
 
 def test_traffic_problems_raise_alerts(fleet: TrafficFleet) -> None:

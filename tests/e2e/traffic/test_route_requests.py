@@ -13,8 +13,8 @@ import psutil
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.e2e.planning.test_losing_nodes import fetch
 from tests.support import traffic_scenarios as scenarios
+from tests.support.default_pool import fetch
 from tests.support.fleet import CliResult
 from tests.support.lan import SERVER, Lan, a_lan
 from tests.support.traffic_clients import a_site

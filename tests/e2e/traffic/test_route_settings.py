@@ -15,13 +15,12 @@ from rmctl.store import queue, resources
 from rmctl.store.auth import certificates, secrets
 from rmctl.store.auth.certificates import name_for
 from rmctl.store.db.transaction import Tx
-from tests.e2e.traffic.test_client_path import DAY, EDGE, label
-from tests.e2e.traffic.test_failover import ACME, HOST, clouds, fleet
+from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.elastic_fleet import ref_of
+from tests.support.failover_bundle import ACME, DAY, EDGE, HOST, label
 from tests.support.traffic_fleet import TrafficFleet
 
-__all__ = ["clouds", "fleet"]
 ROOT, API = f"route/{HOST}", f"route/{HOST}/api"
 PLAIN = {"host": HOST, "tls": False}
 PORT = "15433/tcp"

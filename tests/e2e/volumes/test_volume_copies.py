@@ -1,5 +1,4 @@
 """With real engines: which copy a new server adopts, how a bundle is restored, and what deleting its files does."""
-# ruff: noqa: F811
 
 from __future__ import annotations
 
@@ -10,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.volumes.test_volume_scenarios import empty, site  # noqa: F401
+from tests.fixtures.databases import empty_database_site, filled_database_site  # noqa: F401
 from tests.support.database_site import IMAGE, VOLUME_PROGRAMS, DatabaseSite, a_bundle, a_compose_file
 from tests.support.restic import PASSWORD, create_repository, damage_packs
 from tests.support.waiting import until

@@ -9,7 +9,6 @@ import shutil
 import subprocess
 import sys
 import tarfile
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,13 +17,13 @@ from threading import Event
 import pytest
 
 from tests.architecture.tree import PACKAGES, ROOT
+from tests.fixtures.databases import empty_database_site, filled_database_site  # noqa: F401
 from tests.support.database_site import (
     BASE_BACKUP,
     VOLUME_PROGRAMS,
     DatabaseSite,
     a_bundle,
     a_compose_file,
-    a_database_site,
 )
 from tests.support.fleet import COMMAND
 from tests.support.restic import add_snapshot, damage_packs, snapshots_in
@@ -38,22 +37,6 @@ SCOPED_RELEASE = "2f76bd06"
 """A release whose compose volumes were deleted with their bundle."""
 BACKUP_RELEASE = "864079f0"
 """A release in which every backup applied `keep`."""
-
-
-@pytest.fixture
-def empty() -> Iterator[DatabaseSite]:
-    with a_database_site() as site:
-        yield site
-
-
-@pytest.fixture
-def site(empty: DatabaseSite) -> DatabaseSite:
-    """Node a has 1,000 rows in the persistent volume shop/pg."""
-    empty.process = empty.server()
-    empty.add_node("a")
-    empty.apply(a_compose_file())
-    empty.insert(1000)
-    return empty
 
 
 def await_waiting(site: DatabaseSite) -> str:

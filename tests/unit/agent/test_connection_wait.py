@@ -12,9 +12,9 @@ import pytest
 from anyio import to_thread
 
 from rmctl.agent.shim.connections import BLIND_WAIT_SECONDS, ConnectionWait, Drain
+from tests.support.supervised_node import a_node
 from tests.support.waiting import until
 from tests.unit.agent.orders import an_order
-from tests.unit.agent.test_supervisor import a_node
 
 pytestmark = pytest.mark.anyio
 ECHO = """

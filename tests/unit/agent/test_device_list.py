@@ -18,9 +18,9 @@ from rmctl.agent.hardware.device_list import DeviceList
 from rmctl.agent.hardware.local_device import DeviceAccess, LocalDevice
 from rmctl.agent.hardware.sysfs_devices import discover
 from rmctl.agent.jobs.containers import settings_of
-from rmctl.agent.settings import AgentSettings
 from rmctl.api.proto.translate import device_to_wire
 from rmctl.resources.devices import Device
+from tests.support.device_lists import device_list
 from tests.support.sysfs import Machine, an_encoder
 from tests.unit.agent.orders import an_order
 
@@ -33,11 +33,6 @@ def links() -> Iterator[Path]:
     """A directory below /dev that needs no privileges."""
     with TemporaryDirectory(dir="/dev/shm") as directory:
         yield Path(directory)
-
-
-def device_list(root: Path, *entries: Any, flag: str = "add_devices", **fields: Any) -> DeviceList:
-    (root / "devices.json").write_text(json.dumps(entries))
-    return DeviceList(AgentSettings("a", "unix:/s", root, **{flag: root / "devices.json"}, **fields), root)
 
 
 def ids(devices: DeviceList) -> list[str]:

@@ -20,8 +20,8 @@ from rmctl.agent.jobs.cleanup import stop_all
 from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.watchdog import WatchedCommand
 from tests.support.agent_world import alive
+from tests.support.shim_jobs import SLEEP, Jobs
 from tests.support.waiting import until
-from tests.unit.agent.test_fork_server import SLEEP, Jobs
 
 
 class SocketUnit:

@@ -27,9 +27,9 @@ from rmctl.agent.start_request import Applied, Rejected, from_document
 from rmctl.cli.agent_options import check_owner_options
 from rmctl.cli.errors import UsageError
 from rmctl.resources.records.effect import NO_PROGRAM
+from tests.support.device_lists import device_list
+from tests.support.supervised_node import RESOURCES, a_node, touching
 from tests.unit.agent.orders import an_order
-from tests.unit.agent.test_device_list import device_list
-from tests.unit.agent.test_supervisor import RESOURCES, a_node, touching
 
 ANA = Account(2001, 2001, [2001, 2000], "/home/ana", "/bin/sh")
 OWNER_NODE = Permissions(containers_only=True, owner_group="lab")

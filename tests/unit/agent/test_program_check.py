@@ -11,8 +11,8 @@ import pytest
 from rmctl.agent.start_request import Applied, JobFile, Rejected
 from rmctl.resources.records.effect import NO_PATH, NO_PROGRAM
 from tests.support.archives import member, packed, symlink
+from tests.support.supervised_node import Node, a_node
 from tests.unit.agent.orders import an_order
-from tests.unit.agent.test_supervisor import Node, a_node
 
 pytestmark = pytest.mark.anyio
 SCRIPT = b"#!/bin/sh\n"

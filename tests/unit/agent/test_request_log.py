@@ -17,20 +17,15 @@ from rmctl.agent.proxy_programs import command_of
 from rmctl.agent.shim.output import Writer
 from rmctl.controllers.providers.proxy_config import proxy_files
 from rmctl.resources.records.requests import parse_requests, without_requests
+from tests.support.request_lines import START, a_line
 from tests.support.waiting import until
 
-START = 1_700_000_000
 APP = """
 frontend app
     bind fd@{fd}
     http-request return status 500 if {{ path /broken }}
     http-request return status 200 content-type text/plain string ok
 """
-
-
-def a_line(route="shop", *, at=1, job="shop.primary.web", weight=1, status=200, ms=7, state="----", path="/"):
-    fields = (f"rq {(START + at) * 1000}", route, f"{job}_0", weight, status, ms, 80, state)
-    return " ".join(map(str, (*fields, f'192.0.2.1 GET "{path}"\n'))).encode()
 
 
 @contextmanager

@@ -44,11 +44,6 @@ INVENTORY = Inventory(4000, 4, 1024, address="127.0.0.11", zone="zone-a", capabi
 
 
 @pytest.fixture
-def clock() -> FakeClock:
-    return FakeClock()
-
-
-@pytest.fixture
 def store(tmp_path: Path, clock: FakeClock) -> Iterator[Store]:
     opened = Store.open(tmp_path / "data", clock, WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))

@@ -19,7 +19,6 @@ from rmctl.store import catalogs, nodes, resources
 from rmctl.store.specs import managed_fields
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.catalog_sites import AMI
-from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import DRIVERS, FIXED, elastic_fleet, ref_of
 from tests.support.http_serving import API, serving
 
@@ -31,12 +30,6 @@ STRANDED = (
     "job b/web in project default: MIG instances no longer satisfy `topology: nvlink-all`, so it cannot be placed on "
     "them again; set `topology: any`"
 )
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as clouds:
-        yield clouds
 
 
 @pytest.fixture

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator
-from datetime import UTC, datetime
+from collections.abc import Callable
 
 import pytest
-from freezegun import freeze_time
 
+from tests.fixtures.frozen_time import frozen_time  # noqa: F401
 from tests.support.cli_objects import (
     NO_FIT,
     NOW,
@@ -76,12 +75,6 @@ REASONS = {
     ],
     "next": ["rmctl node join node-d --cpu 8 --capability nvenc", "rmctl edit bundle/ultra-hd"],
 }
-
-
-@pytest.fixture(autouse=True)
-def _now() -> Iterator[None]:
-    with freeze_time(datetime.fromtimestamp(NOW, UTC)):
-        yield
 
 
 @pytest.fixture

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from rmctl.resources.canonical_json import Document
+from tests.fixtures.compose_files import compose_directory  # noqa: F401
 from tests.support.compose_conversion import PLAIN_JOB, Shop, fields, findings
 
 DB = "  db: {image: app}\n"
 CHECK = {"exec": ["/bin/sh", "-c", "check"], "periodSeconds": 30, "timeoutSeconds": 30, "failures": 3}
-
-
-@pytest.fixture
-def shop(tmp_path: Path) -> Shop:
-    return Shop(tmp_path)
 
 
 def test_a_project_becomes_one_private_bundle(shop: Shop) -> None:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
-
-import pytest
 
 from rmctl.cli.compose.translation.keys import TOP_LEVEL, Each, Table
+from tests.fixtures.compose_files import compose_directory  # noqa: F401
 from tests.support.compose_conversion import Shop, findings
 
 FIELD, WARNING, ERROR, NOTHING = "field", "warning", "error", "no effect"
@@ -69,11 +67,6 @@ NESTED_KEYS = {
     "services.configs": "source target uid gid mode",
     "services.ulimits": "soft hard",
 }
-
-
-@pytest.fixture
-def shop(tmp_path: Path) -> Shop:
-    return Shop(tmp_path)
 
 
 def tables(table: Table = TOP_LEVEL, path: str = "") -> Iterator[tuple[str, Table]]:

@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 
+from tests.fixtures.compose_files import compose_directory  # noqa: F401
 from tests.support.compose_conversion import Shop, fields, findings
-
-
-@pytest.fixture
-def shop(tmp_path: Path) -> Shop:
-    return Shop(tmp_path)
 
 
 def test_mappings_are_merged_and_other_values_are_replaced(shop: Shop) -> None:

@@ -14,6 +14,7 @@ from rmctl.cli.manifests.compose import read_project_file
 from rmctl.controllers.workloads.expansion.bundle_jobs import expand
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.validation import parse
+from tests.fixtures.compose_files import compose_directory  # noqa: F401
 from tests.support.compose_conversion import Shop, fields, findings
 
 WEB_PORT = 26835
@@ -24,11 +25,6 @@ SERVER = "traefik.http.services.app.loadbalancer.server"
 PROXY = "networks: {proxy: {external: true}}"
 REDIRECT = "traefik.http.middlewares.secure.redirectScheme.scheme=https"
 IGNORED_PROXY = "warning 7 networks.proxy.external: ignored: the edge replaces Traefik, and serves its hosts over HTTPS"
-
-
-@pytest.fixture
-def shop(tmp_path: Path) -> Shop:
-    return Shop(tmp_path)
 
 
 def routed(conversion: Conversion, index: int = 0) -> tuple[list[str], list[str]]:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from datetime import UTC, datetime
+from collections.abc import Callable
 
 import pytest
-from freezegun import freeze_time
 
+from tests.fixtures.frozen_time import frozen_time  # noqa: F401
 from tests.support.cli_moves import ORDER, a_drain, a_migration, a_moving_job, an_interruption, moves_in_progress
 from tests.support.cli_objects import NOW, a_node, ago, all_kinds, the_demo
 from tests.support.cli_runs import Rmctl
@@ -15,12 +14,6 @@ from tests.support.fake_api import FakeApi, Response
 from tests.support.presenting import sentence, summarize
 
 Golden = Callable[[str, str], None]
-
-
-@pytest.fixture(autouse=True)
-def _now() -> Iterator[None]:
-    with freeze_time(datetime.fromtimestamp(NOW, UTC)):
-        yield
 
 
 @pytest.fixture

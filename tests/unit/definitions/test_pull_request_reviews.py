@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -10,21 +9,11 @@ import pytest
 
 from rmctl.controllers.providers.github import Checks
 from rmctl.testing import Trial
-from tests.support.fake_forge import KEY, NEW, OLD, SPEC, InMemoryForge, a_trial
+from tests.fixtures.pull_requests import in_memory_forge, pull_request_trial  # noqa: F401
+from tests.support.fake_forge import KEY, NEW, OLD, SPEC, InMemoryForge
 
 REVIEWED = {**SPEC, "review": "read-it"}
 REVIEW = f"review:1:{OLD}"
-
-
-@pytest.fixture
-def forge() -> InMemoryForge:
-    return InMemoryForge()
-
-
-@pytest.fixture
-def trial(forge: InMemoryForge) -> Iterator[Trial]:
-    with a_trial(forge) as trial:
-        yield trial
 
 
 def ready_condition(trial: Trial) -> tuple[str, str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,28 +11,13 @@ import pytest
 
 from rmctl.controllers.providers.github import Checks
 from rmctl.testing import Invalid, Trial
-from tests.support.fake_forge import KEY, SPEC, InMemoryForge, a_trial
+from tests.fixtures.pull_requests import git_site, in_memory_forge, pull_request_trial  # noqa: F401
+from tests.support.fake_forge import KEY, SPEC, InMemoryForge
 from tests.support.git_site import PAGE, Site, git
 
 pytestmark = pytest.mark.slow
 
 FINALIZER = "pull-request/worktree"
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> Site:
-    return Site(tmp_path)
-
-
-@pytest.fixture
-def forge() -> InMemoryForge:
-    return InMemoryForge()
-
-
-@pytest.fixture
-def trial(forge: InMemoryForge) -> Iterator[Trial]:
-    with a_trial(forge) as trial:
-        yield trial
 
 
 class Story:

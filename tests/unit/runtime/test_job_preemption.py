@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from functools import partial
 from random import Random
 
 import pytest
 
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.store import events
-from tests.support.array_fleet import ArrayFleet, SlotAgent, array_fleet
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.fixtures.array_fleets import fleet_holding_tasks, queue_stage_factory  # noqa: F401
+from tests.support.array_fleet import ArrayFleet, SlotAgent
 from tests.support.elastic_fleet import FIXED, a_tier
 from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
 
@@ -24,24 +22,6 @@ GANG = {"gang": True, "count": 2}
 
 def limited(**limits: float) -> dict:
     return {**BACKFILL, "projects": {"*": {"limits": limits}}}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds) -> Iterator[ArrayFleet]:
-    with array_fleet(tmp_path, clouds) as instance:
-        instance.hold_tasks()
-        yield instance
-
-
-@pytest.fixture
-def pool(fleet):
-    return partial(QueueStage, fleet)
 
 
 @pytest.fixture

@@ -13,8 +13,7 @@ from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.effect import NO_ACCOUNT, Rejected
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
-from tests.support.array_fleet import array_fleet
-from tests.support.cloud_stage import clouds_in
+from tests.fixtures.array_fleets import fleet_holding_tasks  # noqa: F401
 from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
 
 pytestmark = pytest.mark.slow
@@ -63,19 +62,6 @@ class Lab(QueueStage):
         with self.fleet.store.read() as tx:
             jobs = [allocation.owner for allocation in ledger.list_allocations(tx)]
         return sorted({f"{job.project}/{job.name.partition('.')[0]}" for job in jobs})
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    with array_fleet(tmp_path, clouds) as instance:
-        instance.hold_tasks()
-        yield instance
 
 
 def crash(lab):

@@ -11,7 +11,6 @@ from rmctl.controllers.scheduling import charges
 from rmctl.store.capacity import ledger
 from rmctl.store.db import meta
 from tests.support.array_fleet import array_fleet
-from tests.support.cloud_stage import clouds_in
 from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
 
 pytestmark = pytest.mark.slow
@@ -19,12 +18,6 @@ pytestmark = pytest.mark.slow
 
 def shares(*units):
     return {"devices": [{"class": "gpu", "units": each} for each in units]}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

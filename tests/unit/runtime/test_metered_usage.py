@@ -13,24 +13,11 @@ from rmctl.resources.records.daily_usage import DailyUsage
 from rmctl.resources.validation import Invalid, parse
 from rmctl.store.capacity import project_usage
 from rmctl.store.capacity.usage import DAY_SECONDS
+from tests.fixtures.controller_fleets import empty_fleet  # noqa: F401
 from tests.support.builders import a_pool
-from tests.support.cloud_stage import clouds_in
-from tests.support.elastic_fleet import elastic_fleet
 from tests.support.queue_stage import QueueStage
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    with elastic_fleet(tmp_path, clouds) as instance:
-        yield instance
 
 
 def planned_writes(fleet):

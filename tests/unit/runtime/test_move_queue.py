@@ -13,17 +13,11 @@ from rmctl.store import queue, resources
 from rmctl.store.capacity.move_slots import FALLBACK_SECONDS
 from rmctl.store.pauses import PAUSED
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import FIXED, ElasticFleet, elastic_fleet, ref_of
 
 pytestmark = pytest.mark.slow
 JOBS = 5
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
 
 import pytest
 
@@ -19,11 +18,11 @@ from rmctl.resources.records.local_times import format_local_time
 from rmctl.resources.status.health import health_of
 from rmctl.resources.validation import Invalid, parse
 from rmctl.resources.wire import to_wire
+from tests.fixtures.array_fleets import queue_stage_factory  # noqa: F401
 from tests.support.array_fleet import ArrayFleet, array_fleet
 from tests.support.builders import a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import FIXED, ElasticFleet, a_tier
-from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
+from tests.support.queue_stage import a_gpu_bundle, ready
 
 pytestmark = pytest.mark.slow
 
@@ -34,21 +33,10 @@ def limited(**limits: float) -> dict:
     return {"projects": {"*": {"limits": limits}}}
 
 
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
 @pytest.fixture
 def fleet(tmp_path, clouds) -> Iterator[ArrayFleet]:
     with array_fleet(tmp_path, clouds) as instance:
         yield instance
-
-
-@pytest.fixture
-def pool(fleet):
-    return partial(QueueStage, fleet)
 
 
 def problems(fleet: ElasticFleet) -> tuple[set[str], set[str]]:

@@ -10,18 +10,11 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.store import resources
 from tests.support.array_fleet import array_fleet
-from tests.support.cloud_stage import clouds_in
 from tests.support.queue_stage import QueueStage, a_gpu_bundle
 
 pytestmark = pytest.mark.slow
 
 JOB = "tv.primary.j"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

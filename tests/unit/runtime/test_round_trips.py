@@ -16,17 +16,12 @@ from benchmarks.one_thread import SingleThreadedServer
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.maintenance import memory_audit
+from tests.fixtures.postgres_relay import postgres_relay  # noqa: F401
 from tests.support import postgres
 from tests.support.proxies import Relay
 
 pytestmark = pytest.mark.needs("postgres")
 JOBS = 40
-
-
-@pytest.fixture
-def relay() -> Iterator[Relay]:
-    with closing(Relay(postgres.emptied())) as relay:
-        yield relay
 
 
 @pytest.fixture

@@ -14,14 +14,8 @@ from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
-from tests.support.fake_environment import FakeClock
 
 DRAIN = Ref("drain", "m1")
-
-
-@pytest.fixture
-def clock():
-    return FakeClock()
 
 
 @pytest.fixture

@@ -18,17 +18,10 @@ from rmctl.store import queue, resources
 from rmctl.store.errors import Full
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_job_entry, a_pool
+from tests.support.database_limit import limit
 from tests.support.fake_environment import FakeClock
 
 PUT = text("INSERT INTO meta VALUES (:name, :value)")
-NO_LIMIT = 1 << 30
-
-
-def limit(store: Store, pages: int | None) -> None:
-    """Lets the writer connection grow the database by at most `pages`. None removes the limit."""
-    driver = store.writer._connection.driver
-    (now,) = driver.execute("PRAGMA page_count").fetchone()
-    driver.execute(f"PRAGMA max_page_count={NO_LIMIT if pages is None else now + pages}")
 
 
 @pytest.mark.req("B113")

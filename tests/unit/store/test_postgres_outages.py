@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -22,6 +21,7 @@ from rmctl.store.cluster.postgres.store import Limits, PostgresStore
 from rmctl.store.db import meta
 from rmctl.store.errors import Failed, OutcomeUnknown, Refused
 from rmctl.store.maintenance import backups
+from tests.fixtures.postgres_relay import postgres_relay  # noqa: F401
 from tests.support import postgres
 from tests.support.builders import a_pool
 from tests.support.proxies import Relay, pgbouncer
@@ -56,12 +56,6 @@ def read_concurrently(store: PostgresStore, readers: int) -> list[int]:
 
     with ThreadPoolExecutor(readers) as pool:
         return list(pool.map(read, range(readers)))
-
-
-@pytest.fixture
-def relay() -> Iterator[Relay]:
-    with closing(Relay(postgres.emptied())) as relay:
-        yield relay
 
 
 def test_unresponsive_connections_are_replaced_and_the_outage_is_logged_once(relay: Relay, tmp_path: Path) -> None:

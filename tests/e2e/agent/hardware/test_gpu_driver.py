@@ -11,12 +11,10 @@ import pytest
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.http_serving import a_document
-from tests.support.nvml_library import Machine, build
+from tests.support.nvml_library import GPUS, UUIDS, Machine, build
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.needs("cc")
-UUIDS = [f"GPU-0000000{index}-aaaa-bbbb-cccc-0123456789ab" for index in range(3)]
-GPUS = [f"card {uuid} 00000000:{index + 1}A:00.0 81559 NVIDIA H100 80GB HBM3" for index, uuid in enumerate(UUIDS)]
 LINKED = ["link 0 1", "link 1 0"]
 REPLACED = "replaced with all of the job's GPUs, because it is not a list of their indices (0) or UUIDs"
 JOB = """\

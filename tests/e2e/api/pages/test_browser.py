@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.e2e.api.test_kubectl import a_bundle
 from tests.support.browser import browser
+from tests.support.bundle_manifest import a_bundle
 from tests.support.fleet import Fleet, a_fleet
 
 pytestmark = pytest.mark.needs("chromium")

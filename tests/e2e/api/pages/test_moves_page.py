@@ -2,25 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-import pytest
-
 from rmctl.resources.conditions import condition, merge
 from rmctl.resources.kinds.drain import DrainCounts, DrainedJob
 from rmctl.resources.kinds.migration import PhaseTimes
 from rmctl.resources.names import Ref
 from rmctl.store import resources
-from tests.e2e.api.pages.test_web_pages import see
-from tests.support.http_serving import ApiServer, serving
+from tests.fixtures.api_servers import empty_api  # noqa: F401
+from tests.support.html_pages import see
+from tests.support.http_serving import ApiServer
 
 HOSTILE = "<script>alert(1)</script>"
-
-
-@pytest.fixture
-def served() -> Iterator[ApiServer]:
-    with serving() as server:
-        yield server
 
 
 def put(

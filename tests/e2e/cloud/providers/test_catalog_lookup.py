@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -13,27 +12,16 @@ from rmctl.controllers.cloud.instance_types import obstacle_of, shapes_of
 from rmctl.controllers.providers.machines.catalog_fetch import look_up, merge
 from rmctl.resources.kinds.pool import GpuShape, InstanceShape, Tier
 from rmctl.resources.tier_catalog import Offering, TierCatalog, query_of
+from tests.fixtures.providers import ec2_with_catalog  # noqa: F401
 from tests.support.catalog_sites import AMI, DEBIAN, NEWER_AMI, ZONES, CatalogEc2, CatalogOci, denied
 from tests.support.cloud_sites import Reply, oci_error
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.cloud_stage import Clouds
 from tests.support.fake_environment import FakeClock
 
 NOW = 1_800_000_000.0
 INSTALL = {"url": "https://example.com/rmctl.whl", "sha256": "0" * 64}
 STOCK = {"stockImage": "debian-12", "install": INSTALL}
 UNAUTHORIZED = "UnauthorizedOperation: You are not authorized to perform this operation"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def ec2(clouds: Clouds) -> CatalogEc2:
-    site = clouds.proxies["aws"].site = CatalogEc2(FakeClock())
-    return site
 
 
 @pytest.fixture

@@ -30,11 +30,12 @@ from rmctl.store import catalogs, events, nodes, resources
 from rmctl.store.capacity import machines
 from rmctl.store.maintenance import memory_audit
 from rmctl.store.store import Store
+from tests.fixtures.providers import ec2_with_catalog  # noqa: F401
 from tests.support import postgres
 from tests.support.builders import POOL, a_bundle, a_job_entry
 from tests.support.catalog_sites import AMI, DEBIAN, NEWER_AMI, REGION, ZONES, CatalogEc2, denied
 from tests.support.cloud_sites import ec2_error
-from tests.support.cloud_stage import FLEET, Clouds, clouds_in
+from tests.support.cloud_stage import FLEET, Clouds
 from tests.support.fake_environment import FakeClock
 from tests.support.waiting import until
 
@@ -108,18 +109,6 @@ class Server:
             records = events.list_for(tx, JOB)
             replays = (replay(tx, record.id, self.manager.fleet) for record in sorted(records, key=lambda e: e.id))
             return [(result.equal, result.reason) for result in replays if result is not None]
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def ec2(clouds: Clouds) -> CatalogEc2:
-    site = clouds.proxies["aws"].site = CatalogEc2(FakeClock())
-    return site
 
 
 @pytest.fixture

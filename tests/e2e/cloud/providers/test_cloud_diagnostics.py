@@ -10,17 +10,11 @@ import pytest
 
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, MAX_CONSOLE_CHARS, CallFailed, Cloud
 from tests.support.cloud_sites import EC2_BUSY, OCI_BUSY, OCI_NOT_AUTHORIZED, Reply, oci_error
-from tests.support.cloud_stage import Clouds, CloudStage, cloud_stage, clouds_in
+from tests.support.cloud_stage import Clouds, CloudStage, cloud_stage
 
 BOTH = pytest.mark.parametrize("stage", ["aws", "oci"], indirect=True)
 AWS = pytest.mark.parametrize("stage", ["aws"], indirect=True)
 OCI = pytest.mark.parametrize("stage", ["oci"], indirect=True)
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl
@@ -14,8 +13,9 @@ import pytest
 
 from rmctl.resources.kinds.pool import RootVolume
 from rmctl.store import effects, events
+from tests.fixtures.providers import aws_stage, oci_stage  # noqa: F401
 from tests.support.cloud_sites import Ec2, Reply, ec2_error, served
-from tests.support.cloud_stage import SECRET_KEY, Clouds, CloudStage, cloud_stage, clouds_in, join_token, private_key
+from tests.support.cloud_stage import SECRET_KEY, CloudStage, join_token, private_key
 
 UNKNOWN, LATER = "indeterminate", "pending"
 EC2 = [
@@ -99,24 +99,6 @@ OCI = [
     (429, "TooManyRequests", "", LATER),
     (503, "ServiceUnavailable", "", UNKNOWN),
 ]
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def aws(tmp_path: Path, clouds: Clouds) -> Iterator[CloudStage]:
-    with cloud_stage("aws", tmp_path, clouds) as stage:
-        yield stage
-
-
-@pytest.fixture
-def oci(tmp_path: Path, clouds: Clouds) -> Iterator[CloudStage]:
-    with cloud_stage("oci", tmp_path, clouds) as stage:
-        yield stage
 
 
 @pytest.fixture(params=["aws", "oci"])

@@ -6,7 +6,6 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,33 +15,16 @@ from rmctl.controllers.providers.machines.cloud import CallFailed, tags_of
 from rmctl.resources.kinds.pool import LaunchTemplate, RootVolume
 from rmctl.resources.validation import parse
 from tests.architecture.tree import ROOT
+from tests.fixtures.providers import aws_stage, oci_stage  # noqa: F401
 from tests.simulation.cloud import Fault
 from tests.support.cloud_models import ec2_model
 from tests.support.cloud_sites import Reply, Reservation, ec2_error, oci_error
-from tests.support.cloud_stage import FLEET, Clouds, CloudStage, cloud_stage, clouds_in
+from tests.support.cloud_stage import FLEET, Clouds, CloudStage
 
 IMAGE, OTHER_IMAGE, ROOT_DEVICE = "ami-12c6146b", "ami-03cf127a", "/dev/sda1"
 RESERVATIONS = {"aws": "cr-0123456789abcdef0", "oci": "ocid1.capacityreservation.oc1..a"}
 RELEASED_LAUNCHES = json.loads((ROOT / "tests" / "data" / "launches-2f846c80.json").read_text())
 """Stored requests, with the token and the HTTP body that the release sent for each."""
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as clouds:
-        yield clouds
-
-
-@pytest.fixture
-def aws(tmp_path: Path, clouds: Clouds) -> Iterator[CloudStage]:
-    with cloud_stage("aws", tmp_path, clouds) as stage:
-        yield stage
-
-
-@pytest.fixture
-def oci(tmp_path: Path, clouds: Clouds) -> Iterator[CloudStage]:
-    with cloud_stage("oci", tmp_path, clouds) as stage:
-        yield stage
 
 
 @pytest.fixture(params=["aws", "oci"])

@@ -18,16 +18,10 @@ from rmctl.store import effects, resources
 from rmctl.store.capacity.capacity_audit import Finding
 from tests.simulation.cloud import Fault, Odds
 from tests.support.cloud_sites import Reply
-from tests.support.cloud_stage import FLEET, Clouds, CloudStage, cloud_stage, clouds_in
+from tests.support.cloud_stage import FLEET, Clouds, CloudStage, cloud_stage
 
 LOST_UID = "0a5f3c52-6d0c-4a8e-9d61-3f2b8f0c7a11"
 """The UID of a node that is missing from the store."""
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as clouds:
-        yield clouds
 
 
 @pytest.fixture(params=["simulated", "aws", "oci"])

@@ -16,15 +16,9 @@ from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
 from rmctl.resources.records.effect import Effect
 from rmctl.store import effects, events
 from tests.simulation.cloud import Fault, Odds
-from tests.support.cloud_stage import FLEET, Clouds, CloudStage, cloud_stage, clouds_in, join_token
+from tests.support.cloud_stage import FLEET, Clouds, CloudStage, cloud_stage, join_token
 
 PROVIDERS = ("simulated", "aws", "oci")
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as clouds:
-        yield clouds
 
 
 @pytest.fixture(params=PROVIDERS)

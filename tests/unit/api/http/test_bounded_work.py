@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import math
 import threading
-from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -23,17 +22,11 @@ from rmctl.resources.spec_index import target_of
 from rmctl.store import queue, referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
+from tests.fixtures.api_servers import shared_api_with_pool  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.http_serving import API, ApiServer, a_document, serving
+from tests.support.http_serving import API, a_document, serving
 from tests.support.previews import read_fleet
 from tests.support.stores import bypass_writer
-
-
-@pytest.fixture(scope="module")
-def served() -> Iterator[ApiServer]:
-    with serving() as server:
-        server.put_pool()
-        yield server
 
 
 def bundles(name: str, number: int, *, backup: bool = False, **entry: Any) -> list[dict[str, Any]]:

@@ -6,17 +6,11 @@ import json
 
 import pytest
 
+from tests.fixtures.api_servers import shared_api_with_pool  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.http_serving import a_document, serving
+from tests.support.http_serving import a_document
 
 PEM = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
-
-
-@pytest.fixture(scope="module")
-def served():
-    with serving() as served:
-        served.put_pool()
-        yield served
 
 
 def warnings(served, field, *documents):

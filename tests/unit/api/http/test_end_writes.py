@@ -4,26 +4,18 @@ from __future__ import annotations
 
 import time
 
-import pytest
-
 from rmctl.api.http.presenters.bundle import BundlePresenter
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.names import Ref
 from rmctl.store import resources
+from tests.fixtures.api_servers import api_with_pool  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.http_serving import a_document, serving
+from tests.support.http_serving import a_document
 
 PAST, START, END = "2001-01-01T00:00:00Z", "2999-01-01T12:00:00Z", "2999-01-01T15:00:00+02:00"
 BUNDLE = Ref("bundle", "ch-1", "default")
-
-
-@pytest.fixture
-def served():
-    with serving() as server:
-        server.put_pool()
-        yield server
 
 
 def apply(served, entry=(), **bundle):

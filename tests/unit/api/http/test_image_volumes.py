@@ -1,5 +1,4 @@
 """An image's `VOLUME` and incomplete backups, with the real command line, API and controllers."""
-# ruff: noqa: F811
 
 from __future__ import annotations
 
@@ -18,20 +17,12 @@ from rmctl.resources.records.copy_requests import BackUp
 from rmctl.resources.records.effect import Applied
 from rmctl.resources.records.image_volumes import mount_name, stored_name
 from rmctl.resources.validation import Invalid, parse
+from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
+from tests.fixtures.volume_cli import volume_cli  # noqa: F401
 from tests.support.copies import FakeCopy
 from tests.support.elastic_fleet import ElasticFleet, ref_of
-from tests.unit.api.http.test_volume_deletion import WEEK, Rmctl, rmctl  # noqa: F401
-from tests.unit.controllers.kinds.bundle.test_replicas import DB, declare_lost, deploy, running, service
-from tests.unit.controllers.kinds.volume.test_volume_controller import (  # noqa: F401
-    BACKUP,
-    DATA,
-    PG,
-    clouds,
-    copies,
-    fleet,
-    run,
-    shop,
-)
+from tests.support.shop_bundle import DB, declare_lost, deploy, running, service
+from tests.support.shop_volume import BACKUP, DATA, PG, WEEK, Rmctl, copies, run, shop
 
 pytestmark = pytest.mark.slow
 PATH, NESTED = "/var/db", "/mnt/0/data"

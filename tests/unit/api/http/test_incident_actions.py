@@ -23,7 +23,7 @@ from rmctl.resources.model import updated
 from rmctl.resources.records.effect import Rejected
 from rmctl.store import resources
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import ref_of
 from tests.support.incident_scene import BACKUP, DB, HOST, PG, PRIMARY, IncidentScene, incident_scene
 
@@ -68,12 +68,6 @@ class User:
         preview = self.preview(path)
         assert self.submit(path, preview, **fields) == ""
         return preview
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

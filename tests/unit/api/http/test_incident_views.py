@@ -22,11 +22,10 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import DISK_FULL, Deferred
 from rmctl.store import effects, resources
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import ref_of
 from tests.support.http_serving import API, serving
+from tests.support.shop_volume import BACKUP, failing
 from tests.support.traffic_fleet import TrafficFleet, traffic_fleet
-from tests.unit.controllers.kinds.volume.test_volume_controller import BACKUP, failing
 
 pytestmark = pytest.mark.slow
 CALLERS = {
@@ -38,12 +37,6 @@ PG = "volume/shop/primary/pg"
 MEMBERS = Members("lab", lambda name: name == "ana")
 MAIL = {"to": [{"mail": "ops@example.org"}]}
 DATABASE = a_job_entry("database", image="pg:1", container={"volumes": {"/data": "pg"}}, node="b")
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -6,18 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from rmctl.resources.kinds.volume import Copy, VolumeStatus
-from rmctl.resources.names import Ref
-from rmctl.store import resources
 from tests.support.http_serving import API, ApiServer, a_document, serving
+from tests.support.stored_volumes import put_volume
 
 OLD, NEW = {"User-Agent": "rmctl/0.2.0"}, {"User-Agent": "rmctl/0.3.0"}
-
-
-def put_volume(served: ApiServer, name: str, *, persistent: bool = True, **labels: str) -> None:
-    copy = Copy(id="c1", node="n", name="data", state="current", since=1.0)
-    ref, status = Ref("volume", name, "default"), VolumeStatus(copies=(copy,), persistent=persistent)
-    served.store.write(lambda tx: resources.create(tx, ref, {"implicit": True}, status=status, labels=labels))
 
 
 def a_shop(*volumes: str | dict[str, str], image: str = "db:1") -> dict[str, object]:

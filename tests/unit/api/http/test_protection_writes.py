@@ -8,16 +8,11 @@ import pytest
 
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
+from tests.fixtures.api_servers import empty_api  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.http_serving import a_document, serving
+from tests.support.http_serving import a_document
 
 BUNDLE = "bundles/ch-1"
-
-
-@pytest.fixture
-def served():
-    with serving() as server:
-        yield server
 
 
 def protection(value: str | None) -> dict:

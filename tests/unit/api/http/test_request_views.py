@@ -18,7 +18,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Applied, Unknown
 from rmctl.store import job_usage, resources
 from tests.support.http_serving import serving
-from tests.unit.agent.test_request_log import START, a_line
+from tests.support.request_lines import START, a_line
 
 OUTPUT = {
     "a": a_line(at=1, path="/1") + a_line("blog", at=2, path="/theirs") + a_line(at=4, path="/4"),

@@ -10,16 +10,10 @@ from rmctl.resources.kinds import route
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.draft import Draft
+from tests.fixtures.api_servers import api_with_pool  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.http_serving import API, a_document, serving
+from tests.support.http_serving import API, a_document
 from tests.support.work import counted_calls
-
-
-@pytest.fixture
-def served():
-    with serving() as served:
-        served.put_pool()
-        yield served
 
 
 def a_site(name, *route_lists, ports=1, project="default", **fields):

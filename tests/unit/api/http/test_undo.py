@@ -118,11 +118,6 @@ def state(store: Store, ref: Ref) -> tuple[Any, ...]:
 
 
 @pytest.fixture
-def clock() -> FakeClock:
-    return FakeClock()
-
-
-@pytest.fixture
 def fleet(tmp_path: Path, clock: FakeClock) -> Iterator[Store]:
     """A store with a pool and a secret."""
     with closing(Store.open(tmp_path, clock, WATCHES)) as store:

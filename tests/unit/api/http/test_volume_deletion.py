@@ -1,65 +1,26 @@
 """What `rmctl delete` and `volume adopt --all` say and do to volumes, with the real API and controllers."""
-# ruff: noqa: F811
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from rmctl.api.http.services import Caller
-from rmctl.cli.main import main
 from rmctl.resources.records.copies import CopyRef, Snapshot
+from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
+from tests.fixtures.volume_cli import volume_cli  # noqa: F401
 from tests.support.builders import a_pool
-from tests.support.cli_runs import CliResult
 from tests.support.copies import FakeCopy
 from tests.support.disruptions import protect
 from tests.support.elastic_fleet import ElasticFleet, a_tier
-from tests.support.http_serving import serving
+from tests.support.shop_bundle import DB, delay_stops, running, service
+from tests.support.shop_volume import BACKUP, DATA, PG, WEEK, Rmctl, copies, mounted, run
 from tests.support.waiting import until
-from tests.unit.controllers.kinds.bundle.test_replicas import DB, delay_stops, running, service
-from tests.unit.controllers.kinds.volume.test_volume_controller import (  # noqa: F401
-    BACKUP,
-    DATA,
-    PG,
-    clouds,
-    copies,
-    fleet,
-    mounted,
-    run,
-)
 
 pytestmark = pytest.mark.slow
-WEEK = 7 * 86_400
 DELETE = ("delete", "--no-wait", "--yes", "-f")
-Rmctl = Callable[..., CliResult]
-
-
-@pytest.fixture
-def rmctl(fleet: ElasticFleet, capsys, monkeypatch, tmp_path: Path) -> Iterator[Rmctl]:
-    """Run a command in a directory whose `site` has a bundle, and the volume with its backup policy."""
-    monkeypatch.setenv("RMCTL_CONFIG", str(tmp_path / "no-contexts.toml"))
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setenv("RMCTL_TOKEN", "admin")
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "site").mkdir()
-    bundle = {"pool": "local", "volumes": ["pg"], "persistentVolumes": True, "jobs": [service("db", "pg")]}
-    for kind, name, spec in (("bundle", "shop", bundle), ("volume", "shop/pg", {"backup": BACKUP})):
-        document = {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
-        (tmp_path / f"site/{kind}.json").write_text(json.dumps(document))
-    with serving(store=fleet.store, now=lambda: fleet.clock.time, tokens={"admin": Caller("ada")}) as served:
-
-        def run_command(*args: str, advance: bool = True) -> CliResult:
-            capsys.readouterr()
-            code = main(["--server", f"http://127.0.0.1:{served.port}", *args])
-            output = capsys.readouterr()
-            fleet.advance(2 if advance else 0)
-            return CliResult(code, output.out, output.err)
-
-        yield run_command
 
 
 @pytest.fixture

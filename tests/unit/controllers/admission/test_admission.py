@@ -1,65 +1,16 @@
 """Admission checks that involve other resources."""
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 import pytest
 
 from rmctl.api.http.resources.hooks import admit
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.resources.names import Ref
-from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import Invalid
-
-
-@dataclass(frozen=True)
-class FakeCluster:
-    """A fake of the cluster state that admission consults."""
-
-    pool_documents: dict = field(default_factory=lambda: {"local": {"tiers": [{"name": "own"}]}})
-    templates: dict = field(default_factory=dict)
-    bundles: dict = field(default_factory=dict)
-    secrets: frozenset = frozenset()
-    stopped: tuple = ()
-    named: tuple = ()
-    before: object = None
-    experiments: tuple = ("nodeServices",)
-
-    def pool(self, name):
-        return self.pool_documents.get(name)
-
-    def pools(self):
-        return self.pool_documents
-
-    def template(self, project, name):
-        return self.templates.get((project, name))
-
-    def template_names(self):
-        return [name for _, name in self.templates]
-
-    def bundle(self, project, name):
-        return self.bundles.get((project, name))
-
-    def secret(self, project, name, key):
-        return (project, name, key) in self.secrets
-
-    def criteria(self):
-        return self.named
-
-    def stored(self, ref):
-        return self.before
-
-    def experiment(self, name):
-        return name in self.experiments
-
-    def fenced_jobs(self, pool):
-        return self.stopped if pool == "local" else ()
-
+from tests.support.admission_cluster import FakeCluster, an_entry, spec_of
 
 NOTHING_ELSE = FakeCluster()
-
-
-def spec_of(kind, document):
-    return BY_NAME[kind].spec.model_validate(document)
 
 
 def problems(kind, document, known=NOTHING_ELSE):
@@ -67,16 +18,6 @@ def problems(kind, document, known=NOTHING_ELSE):
     with pytest.raises(Invalid) as raised:
         admit(Ref(kind, "x", "default"), spec_of(kind, document), known)
     return [(error.path, error.message) for error in raised.value.errors]
-
-
-def an_entry(**fields):
-    """Return a job entry with all required fields."""
-    return {
-        "jobName": "encode",
-        "command": ["true"],
-        "requirements": {"requiredCapacity": 1, "onRuntimeFailure": "drop"},
-        **fields,
-    }
 
 
 def test_a_complete_bundle_is_admitted():

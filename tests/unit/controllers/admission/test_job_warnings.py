@@ -8,7 +8,7 @@ import pytest
 
 from rmctl.api.http.resources.hooks import admit
 from rmctl.resources.names import Ref
-from tests.unit.controllers.admission.test_admission import FakeCluster, an_entry, spec_of
+from tests.support.admission_cluster import FakeCluster, an_entry, spec_of
 
 ENV = {"env": {"CUDA_VISIBLE_DEVICES": "0"}}
 EFFECTS = {

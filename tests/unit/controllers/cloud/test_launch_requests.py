@@ -10,7 +10,7 @@ from rmctl.controllers.cloud.instance_description import launch_request
 from rmctl.controllers.cloud.provider_requests import MachineRequest
 from rmctl.resources.kinds.node import InstanceDescription
 from rmctl.resources.kinds.pool import LaunchTemplate
-from tests.unit.controllers.kinds.job.place.test_instance_provisioning import a_machine
+from tests.support.job_situations import a_machine
 
 SHAPE = {"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 1, "memoryMiB": 7600}
 

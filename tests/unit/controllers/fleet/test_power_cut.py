@@ -1,12 +1,12 @@
 """A node that comes back from a power cut, with a clock that is behind."""
-# ruff: noqa: F811
 
 from __future__ import annotations
 
 from dataclasses import replace
 
 from rmctl.store.nodes import KEEP_ENDED
-from tests.unit.controllers.kinds.bundle.test_replicas import DB, clouds, deploy, fleet, service, set_active  # noqa: F401
+from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
+from tests.support.shop_bundle import DB, deploy, service, set_active
 
 
 def test_an_exit_that_is_dated_before_the_retained_ones_is_not_lost(fleet) -> None:

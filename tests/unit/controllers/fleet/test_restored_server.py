@@ -1,5 +1,4 @@
 """A server that was restored from a backup does not reuse the IDs of the instances that its nodes have run since."""
-# ruff: noqa: F811
 
 from __future__ import annotations
 
@@ -12,10 +11,11 @@ import pytest
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER
 from rmctl.store import pauses, resources
 from rmctl.store.maintenance import restore
+from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
 from tests.support.builders import a_pool
 from tests.support.elastic_fleet import a_tier, ref_of
-from tests.unit.controllers.kinds.bundle.test_replicas import DB, clouds, deploy, fleet, running, service, set_active  # noqa: F401
-from tests.unit.controllers.kinds.job.gang.test_gangs import FOLLOWER, LEADER, a_gang
+from tests.support.gang_bundle import FOLLOWER, LEADER, a_gang
+from tests.support.shop_bundle import DB, deploy, running, service, set_active
 
 
 def back_up(directory: Path) -> None:

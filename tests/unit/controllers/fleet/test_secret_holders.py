@@ -11,7 +11,6 @@ from rmctl.store.auth import secrets
 from rmctl.store.db import meta
 from tests.support.array_fleet import array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
 from tests.support.disruptions import protect
 from tests.support.elastic_fleet import DRIVERS, Driver
 
@@ -20,12 +19,6 @@ SOURCE = {"secret": "db", "key": "word"}
 VARIABLE = {"secretEnv": {"WORD": SOURCE}}
 RELOADED = SOURCE | {"reload": True, "mask": False}
 WEB, WEB_2 = "job/shop/primary/web", "job/shop/primary/web-2"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -2,34 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
-
-import pytest
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import NO_IMAGE, Rejected
-from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
-from tests.support.elastic_fleet import ElasticFleet, elastic_fleet
+from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.elastic_fleet import ElasticFleet
 
 UNSCHEDULABLE = None
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
-    """One node that has capacity for two jobs."""
-    with elastic_fleet(tmp_path, clouds) as fleet:
-        fleet.apply("pool/local", a_pool())
-        fleet.join("a")
-        yield fleet
 
 
 def run(fleet: ElasticFleet, name: str, document: Document) -> None:

@@ -12,21 +12,12 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.migration import JOB_UID_LABEL
 from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, PULL_REFUSED, Deferred, Rejected
 from rmctl.store import resources
+from tests.fixtures.traffic_fleets import traffic_fleet_with_backup_secret  # noqa: F401
+from tests.support.disrupted_shop import DB, NO_SECRET, PG, apply, check_programs, drain, process, shop
 from tests.support.disruptions import alive, protect, silence, variants, waits_for
 from tests.support.elastic_fleet import ref_of
-from tests.unit.controllers.kinds.job.gate.test_blocked_updates import NO_SECRET, clouds, fleet
-from tests.unit.controllers.kinds.job.gate.test_indirect_stops import (
-    DB,
-    PG,
-    apply,
-    check_programs,
-    drain,
-    process,
-    shop,
-)
 
 pytestmark = pytest.mark.slow
-__all__ = ["clouds", "fleet"]
 
 FORCED = {"force": True, "reason": "fire"}
 PROBLEMS = {

@@ -348,9 +348,11 @@ def test_child_exits_when_the_server_is_killed(tmp_path):
     path = tmp_path / "plugin.py"
     path.write_text(HEAD + a_filter(f"Path({str(fifo)!r}).write_text(str(os.getpid())); sum(range(10**12))"))
     server = f"""
-from tests.unit.controllers.plugins.test_plugin_host import *
-host = PluginHost([{str(path)!r}], lambda: 0.0, replace(LONG_TIMEOUTS, response_seconds=1e6))
-plan(a_request(), FLEET, under(host.load()))
+from rmctl.controllers.plugins.host import PluginHost, PluginLimits
+from rmctl.placement import PoolPolicy, plan
+from tests.support.placement_worlds import LOCAL, a_fleet, a_node, a_request
+host = PluginHost([{str(path)!r}], lambda: 0.0, PluginLimits(response_seconds=1e6, load_seconds=60))
+plan(a_request(), a_fleet(a_node("a")), PoolPolicy(tiers=(LOCAL,), plugins=host.load()))
 """
     with subprocess.Popen([sys.executable, "-c", server]) as popen:
         child = os.pidfd_open(int(fifo.read_text()))

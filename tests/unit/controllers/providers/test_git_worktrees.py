@@ -19,6 +19,7 @@ from rmctl.controllers.providers.git_worktrees import (
     worktree_path,
 )
 from rmctl.resources.records.effect import Absent, Applied, Rejected
+from tests.fixtures.pull_requests import git_site  # noqa: F401
 from tests.support.git_site import PAGE, Site, git
 
 pytestmark = pytest.mark.slow
@@ -29,11 +30,6 @@ for word in "$@"; do printf '%s\\n' "$word" >> '{log}'; done
 [ -e '{refuse}' ] && [ "$3 $4" = "worktree remove" ] && {{ echo "it is in use" >&2; exit 1; }}
 PATH='{path}' exec git "$@"
 """
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> Site:
-    return Site(tmp_path)
 
 
 @pytest.fixture

@@ -13,19 +13,12 @@ from rmctl.resources.kinds.pool_improvement import IMPROVES_LABEL
 from rmctl.resources.records.effect import Applied, Deferred
 from rmctl.store import resources
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
 from tests.support.disruptions import alive, protect, variants, waits_for
 from tests.support.elastic_fleet import elastic_fleet, ref_of
 from tests.support.previews import read_fleet
 
 pytestmark = pytest.mark.slow
 WEB = "job/svc/primary/web"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -14,17 +14,10 @@ from rmctl.resources.validation import Invalid, parse
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import FIXED, a_tier, elastic_fleet, ref_of
 
 SHOP, WEB = "bundle/shop", "job/shop/primary/web"
 SSD = a_job_entry(nodeSelector="disk=ssd")
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

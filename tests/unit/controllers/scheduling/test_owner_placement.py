@@ -11,16 +11,9 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Driver
 from rmctl.store import resources
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import elastic_fleet
 
 PERSONAL = {"labels": {"rmctl/personal": "true"}, "annotations": {"rmctl/user": "ana"}}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as running:
-        yield running
 
 
 @pytest.mark.parametrize("entry", [{}, {"tasks": 2}, {"gang": True, "count": 2}])

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,25 +10,13 @@ import pytest
 from rmctl.controllers.cloud.instance_description import agent_flags
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.effect import NOT_ALLOWED, Rejected
+from tests.fixtures.controller_fleets import empty_fleet  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
-from tests.support.elastic_fleet import ElasticFleet, a_tier, elastic_fleet
+from tests.support.elastic_fleet import ElasticFleet, a_tier
 
 JOB = "job/b/primary/web"
 CONTAINERS_ONLY = (Driver("container"), Driver("container-options"))
 MACHINE = {"image": "ami-12c6146b", "containers": True}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as running:
-        yield running
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
-    with elastic_fleet(tmp_path, clouds) as instance:
-        yield instance
 
 
 def restart_agent(fleet: ElasticFleet, **inventory: Any) -> None:

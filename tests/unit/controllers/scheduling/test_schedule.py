@@ -12,14 +12,8 @@ from rmctl.controllers.planning.explanation import explain
 from rmctl.controllers.planning.replay import DECISIONS, replay
 from rmctl.store import events
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import DRIVERS, ElasticFleet, elastic_fleet
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -15,28 +15,15 @@ from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.migration import JOB_UID_LABEL
 from rmctl.resources.records.effect import NOT_CONNECTED, Deferred, Rejected
 from rmctl.store import resources
-from tests.support.cloud_stage import clouds_in
+from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401
+from tests.support.disrupted_shop import FAILOVER, SHOP, WEB, apply, drain, process
 from tests.support.disruptions import active_role, protect, variants
 from tests.support.elastic_fleet import ref_of
 from tests.support.previews import sandbox_of
-from tests.support.traffic_fleet import TRAFFIC_DRIVERS, traffic_fleet
-from tests.unit.controllers.kinds.job.gate.test_indirect_stops import FAILOVER, SHOP, WEB, apply, drain, process
+from tests.support.traffic_fleet import TRAFFIC_DRIVERS
 
 pytestmark = pytest.mark.slow
 UNSWITCHED, PLANNED = ("primary", "Initial"), ("backup", "Planned")
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    with traffic_fleet(tmp_path, clouds) as instance:
-        instance.set_up(3)
-        yield instance
 
 
 def channel(fleet, *others, **fields):

@@ -8,31 +8,21 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch, patches, writes
-from rmctl.api.http.resources.references import References
 from rmctl.cli.manifests.one_off import OneOff, Resolved, bundle_of
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.kinds.bundle.view import Peers
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.registry import BY_NAME
 from tests.support.array_fleet import ArrayFleet, array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.bundle_writes import V2, apply, apply_all, patch, serving, set_ready, sized
+from tests.support.cloud_stage import Clouds
 from tests.support.controllers_bundle import BundleStage
-from tests.support.elastic_fleet import Agent, ref_of
+from tests.support.elastic_fleet import Agent
 from tests.support.http_serving import a_document
 
-V2 = {"env": {"V": "2"}}
 WEB, RUN = "job/w/primary/web", "job/w/primary/run"
 KEPT = "w/primary/web-2, w/primary/web-3 are no longer in the spec, but keep running until the rollout is complete"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture
@@ -43,45 +33,8 @@ def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ArrayFleet]:
         yield instance
 
 
-def apply_all(fleet: ArrayFleet, *documents: Any) -> list[str]:
-    """Apply the documents as the API does, and return the warnings."""
-    results: list[writes.WriteResult] = []
-    submissions = batch.read_submissions(documents)
-    fleet.write(lambda tx: results.extend(batch.apply(tx, submissions, WriteOptions("test"))))
-    fleet.advance(2)
-    return [text for result in results for text in result.warnings]
-
-
-def apply(fleet: ArrayFleet, *entries: Any, name: str = "w", **fields: Any) -> list[str]:
-    return apply_all(fleet, a_document("bundle", name, a_bundle(*entries, **fields)))
-
-
-def patch(fleet: ArrayFleet, name: str, **spec: Any) -> list[str]:
-    results: list[writes.WriteResult] = []
-    ref = ref_of(name)
-    change = patches.read_patch(patches.MERGE, {"spec": spec}, BY_NAME[ref.kind])
-    fleet.write(lambda tx: results.append(writes.change(tx, ref, change, WriteOptions("test"), References(tx))))
-    fleet.advance(2)
-    return [*results[0].warnings, *results[0].interrupted.warnings()]
-
-
-def serving(fleet: ArrayFleet) -> list[str]:
-    return sorted(job.name.removeprefix("w.").removeprefix("primary.") for job in fleet.list("job") if is_serving(job))
-
-
-def set_ready(fleet: ArrayFleet, name: str, ready: bool = True) -> None:
-    status = fleet.get(name).status
-    agent = fleet.agents[status.node]
-    agent.report(status.instance_id, state="ready", ready_at=fleet.clock.time, ready=ready)
-    fleet.advance(2)
-
-
 def starts(fleet: ArrayFleet) -> int:
     return sum(len(agent.starts) for agent in fleet.agents.values())
-
-
-def sized(vcpu: float, *ports: str) -> dict[str, Any]:
-    return {"requirements": {"requiredCapacity": vcpu, "requiredHostPorts": list(ports)}}
 
 
 # Surplus jobs

@@ -19,20 +19,13 @@ from rmctl.resources.status.health import health_of
 from rmctl.resources.wire import to_wire
 from tests.support.array_fleet import array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import DRIVERS, elastic_fleet
-from tests.unit.controllers.kinds.bundle.test_replicas import DB, SHOP, declare_lost, deploy, running, service
-from tests.unit.controllers.kinds.job.replace.test_job_control import control
-from tests.unit.controllers.kinds.volume.test_volume_controller import BACKUP, PG, run, shop_with_data
+from tests.support.job_controls import control
+from tests.support.shop_bundle import DB, SHOP, declare_lost, deploy, running, service
+from tests.support.shop_volume import BACKUP, PG, run, shop_with_data
 
 JOB, BUNDLE = "job/a/primary/run", "bundle/a"
 PG_REF = "volume/shop/primary/pg"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

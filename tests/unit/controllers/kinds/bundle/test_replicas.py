@@ -2,63 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
-
 import pytest
 
-from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
-from rmctl.controllers.providers.agent_commands import Command, StopJob
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.volume import Copy
-from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Rejected
-from rmctl.store import events, resources
+from rmctl.resources.records.effect import NO_PROGRAM, Rejected
+from rmctl.store import events
+from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
 from tests.support.builders import a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
-from tests.support.elastic_fleet import ElasticFleet, a_tier, elastic_fleet, ref_of
-
-SHOP = "bundle/shop"
-DB, WEB, INIT = (f"job/shop/primary/{name}" for name in ("db", "web", "init"))
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
-    """One node, `a`. Tests add `b` once the bundle is running."""
-    with elastic_fleet(tmp_path, clouds) as fleet:
-        fleet.apply("pool/local", a_pool())
-        fleet.join("a")
-        yield fleet
-
-
-def service(name: str, *volumes: str, vcpu: float = 0.25, **fields: Any) -> Document:
-    mounts = {f"/mnt/{index}": volume for index, volume in enumerate(volumes)}
-    requirements = {"requiredCapacity": vcpu, "essential": False}
-    return a_job_entry(name, **{"image": "app:1", **fields}, container={"volumes": mounts}, requirements=requirements)
-
-
-def deploy(fleet: ElasticFleet, *entries: Document, **spec: Any) -> None:
-    fleet.apply(SHOP, {"pool": "local", "network": "private", "volumes": [], "jobs": list(entries), **spec})
-
-
-def running(fleet: ElasticFleet) -> dict[str, list[str]]:
-    """The jobs that have a process, by node."""
-    nodes = {
-        name: sorted(
-            instance.job.removeprefix("shop.").removeprefix("primary.")
-            for instance in agent.instances.values()
-            if instance.alive and instance.state != "prepared"
-        )
-        for name, agent in fleet.agents.items()
-    }
-    return {name: jobs for name, jobs in nodes.items() if jobs}
+from tests.support.elastic_fleet import ElasticFleet, a_tier, ref_of
+from tests.support.shop_bundle import (
+    DB,
+    INIT,
+    SHOP,
+    WEB,
+    declare_lost,
+    delay_stops,
+    deploy,
+    running,
+    service,
+    set_active,
+)
 
 
 def volume(fleet: ElasticFleet, name: str = "data", role: str = "primary") -> Copy:
@@ -69,35 +34,6 @@ def volume(fleet: ElasticFleet, name: str = "data", role: str = "primary") -> Co
 def is_retired(fleet: ElasticFleet, copy: Copy) -> bool:
     states = {other.id: other.state for stored in fleet.list("volume") for other in stored.status.copies}
     return states[copy.id] == "retired"
-
-
-def set_active(fleet: ElasticFleet, *, active: bool) -> None:
-    """Run `rmctl start shop` or `rmctl stop shop --now`."""
-    fleet.clock.time += 1
-    for job in fleet.list("job"):
-        now = {} if active else {"restartedAt": rfc3339(fleet.clock.time)}
-        fleet.apply(f"job/{job.name.replace('.', '/')}", {"active": active, **now})
-
-
-def declare_lost(fleet: ElasticFleet, node: str) -> None:
-    fleet.disconnect(node)
-    fleet.advance(20, step=5)
-    lost = {LOST_ANNOTATION: rfc3339(fleet.clock.time)}
-    fleet.write(lambda tx: resources.replace(tx, resources.get(tx, ref_of(f"node/{node}")), annotations=lost))
-    fleet.advance(35, step=5)
-
-
-def delay_stops(fleet: ElasticFleet, node: str, job: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    agent, instance = fleet.agents[node], fleet.get(job).status.instance_id
-    execute = agent.execute
-
-    def slowly(command: Command) -> ApplyResult:
-        if isinstance(command, StopJob) and command.instance == instance:
-            agent.report(instance, state="stopping")
-            return Applied(instance)
-        return execute(command)
-
-    monkeypatch.setattr(agent, "execute", slowly)
 
 
 @pytest.mark.parametrize("strategy", [{}, {"strategy": "overlap"}])

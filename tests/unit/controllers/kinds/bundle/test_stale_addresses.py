@@ -6,17 +6,10 @@ import pytest
 
 from rmctl.controllers.fleet.volumes import requests as volume_requests
 from tests.support.builders import a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import elastic_fleet, ref_of
-from tests.unit.controllers.kinds.bundle.test_replicas import SHOP, WEB, declare_lost
+from tests.support.shop_bundle import SHOP, WEB, declare_lost
 
 PROXY = "job/front/primary/proxy"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

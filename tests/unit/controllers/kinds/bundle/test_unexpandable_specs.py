@@ -6,7 +6,6 @@ import pytest
 
 from tests.support import previews
 from tests.support.builders import a_bundle
-from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import ref_of
 from tests.support.traffic_fleet import IP, TRAFFIC_DRIVERS, traffic_fleet
 
@@ -23,12 +22,6 @@ def delete_template(fleet):
 
 def add_conflict(fleet):
     fleet.apply("template/base", {"workingDir": "/needs/an/image"})
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -5,15 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.controllers.kinds.drain.jobs import ObservedJob, departed_job
-from tests.unit.controllers.kinds.drain.test_drain_controller import (
-    a_drain,
-    a_job,
-    a_move,
-    a_view,
-    decide,
-    here,
-    job_states,
-)
+from tests.support.drain_views import a_drain, a_job, a_move, a_view, decide, here, job_states
 
 
 def test_a_job_that_is_starting_on_its_target_counts_as_migrated() -> None:

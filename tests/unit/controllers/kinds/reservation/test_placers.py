@@ -21,7 +21,7 @@ from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.names import Ref
 from tests.support.builders import a_pool
-from tests.unit.controllers.kinds.reservation.test_reservation_controller import a_node, a_reservation
+from tests.support.reservation_builders import a_node, a_reservation
 
 POLICY = policy_of(PoolSpec.model_validate(a_pool()))
 

@@ -23,21 +23,9 @@ from rmctl.resources.records.allocation import Allocation
 from tests.support.builders import a_pool
 from tests.support.placement_gpus import a_gpu_node
 from tests.support.placement_worlds import a_claim
+from tests.support.reservation_builders import a_node, a_reservation
 
 NOW = 1_000_000.0
-GPUS = [{"class": "gpu", "count": 8, "topology": "nvlink-all"}]
-LIMITS = {"rmctl/cap.devices.limits": "1"}
-
-
-def a_reservation(**spec: Any) -> Reservation:
-    document = {"pool": "local", **({} if spec.keys() & {"amounts", "wholeNode"} else {"devices": GPUS}), **spec}
-    parsed = ReservationSpec.model_validate(document)
-    return Reservation(Ref("reservation", "big", "default"), "r", 1, 1, parsed, ReservationStatus(), document)
-
-
-def a_node(name: str, **fields: Any):
-    labels = {**LIMITS, **fields.pop("labels", {})}
-    return replace(a_gpu_node(name, labels=labels, **fields), pool="local")
 
 
 @dataclass

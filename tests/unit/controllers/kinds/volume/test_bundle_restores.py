@@ -1,5 +1,4 @@
 """The volumes of a bundle are restored in one operation: all of them switch, or none."""
-# ruff: noqa: F811
 
 from __future__ import annotations
 
@@ -12,10 +11,11 @@ from rmctl.controllers.fleet.volumes.requests import VolumeRefused
 from rmctl.resources.kinds.volume import Operation
 from rmctl.resources.records.copy_requests import FillCopy
 from rmctl.resources.records.effect import Deferred
+from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.support.elastic_fleet import ElasticFleet, ref_of
 from tests.support.http_serving import API, serving
-from tests.unit.controllers.kinds.bundle.test_replicas import SHOP, declare_lost, deploy, running, service
-from tests.unit.controllers.kinds.volume.test_volume_controller import BACKUP, clouds, failing, fleet  # noqa: F401
+from tests.support.shop_bundle import SHOP, declare_lost, deploy, running, service
+from tests.support.shop_volume import BACKUP, failing
 
 pytestmark = pytest.mark.slow
 OLD, NEW = frozenset({1}), frozenset({1, 2})

@@ -14,25 +14,13 @@ from rmctl.resources.records.copies import VOLUMES_DRIVER, CheckResult
 from rmctl.resources.records.copy_requests import CheckCopy, FillCopy
 from rmctl.resources.records.effect import NO_IMAGE, Applied, Deferred, Rejected
 from rmctl.resources.validation import Invalid, parse
+from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.support.builders import a_job_entry, a_pool
 from tests.support.elastic_fleet import DRIVERS, ElasticFleet, a_tier, ref_of
-from tests.unit.controllers.kinds.bundle.test_replicas import declare_lost, deploy, running, service
-from tests.unit.controllers.kinds.volume.test_volume_backups import YEARLY, doctor
-from tests.unit.controllers.kinds.volume.test_volume_controller import (  # noqa: F401 - fixtures
-    DATA,
-    DB,
-    PG,
-    clouds,
-    copies,
-    fleet,
-    mounted,
-    run,
-    set_status,
-    shop,
-)
+from tests.support.shop_bundle import declare_lost, deploy, running, service
+from tests.support.shop_volume import DATA, PG, YEARLY, copies, doctor, mounted, run, set_status, shop
 
 pytestmark = pytest.mark.slow
-# ruff: noqa: F811
 
 VERIFY = {"command": ["count"], "schedule": {"cron": "0 5 * * *"}}
 

@@ -1,5 +1,4 @@
 """Which copy an adoption takes after a server was lost or a machine has rejoined, and when it refuses to choose."""
-# ruff: noqa: F811
 
 from __future__ import annotations
 
@@ -12,20 +11,11 @@ from rmctl.controllers.fleet.volumes.requests import VolumeRefused
 from rmctl.resources.records.copies import CopyRef, CopyState
 from rmctl.store import resources
 from rmctl.store.maintenance import removal
+from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.support.copies import FakeCopy
 from tests.support.elastic_fleet import ElasticFleet, ref_of
-from tests.unit.controllers.kinds.bundle.test_replicas import declare_lost, running
-from tests.unit.controllers.kinds.volume.test_volume_controller import (  # noqa: F401
-    DATA,
-    PG,
-    clouds,
-    copies,
-    fleet,
-    mounted,
-    run,
-    shop,
-    shop_with_data,
-)
+from tests.support.shop_bundle import declare_lost, running
+from tests.support.shop_volume import DATA, PG, copies, mounted, run, shop, shop_with_data
 
 pytestmark = pytest.mark.slow
 STALE = frozenset({1})

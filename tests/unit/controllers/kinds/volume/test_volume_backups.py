@@ -7,8 +7,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from rmctl.api.http.operations.diagnosis import describe_volumes
-from rmctl.cli import diagnosis
 from rmctl.controllers.admission.volume import validate_volume
 from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.resources.kinds.volume import VolumeSpec
@@ -19,26 +17,14 @@ from rmctl.resources.records.copy_requests import BackUp
 from rmctl.resources.records.effect import Deferred, Rejected
 from rmctl.resources.validation import parse
 from rmctl.store import resources
+from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.support.elastic_fleet import DRIVERS, ElasticFleet, ref_of
-from tests.unit.controllers.kinds.volume.test_volume_controller import (  # noqa: F401 - fixtures
-    BACKUP,
-    DATA,
-    DB,
-    PG,
-    SHOP,
-    clouds,
-    fleet,
-    mounted,
-    run,
-    shop,
-    shop_with_data,
-)
+from tests.support.shop_bundle import DB, SHOP
+from tests.support.shop_volume import BACKUP, DATA, PG, YEARLY, doctor, mounted, run, shop, shop_with_data
 
 pytestmark = pytest.mark.slow
-# ruff: noqa: F811
 
 URL = "/backups/default/shop.primary.pg"
-YEARLY = {**BACKUP, "schedule": {"cron": "0 0 1 6 *"}, "maxAgeHours": 9000}
 
 
 def backups(fleet: ElasticFleet, url: str = URL) -> int:
@@ -67,10 +53,6 @@ def advance_to_next_backup(fleet: ElasticFleet) -> None:
 def back_up_another_fleet(fleet: ElasticFleet) -> None:
     snapshot = Snapshot(f"f{backups(fleet):07x}", fleet.clock.time, 1, "files", "staging")
     fleet.storage.snapshots.setdefault(URL, []).append((snapshot, frozenset({7})))
-
-
-def doctor(fleet: ElasticFleet) -> list[str]:
-    return [finding.told for finding in diagnosis.volumes(fleet.store.write(describe_volumes))]
 
 
 def test_a_new_policy_takes_one_backup_once_the_users_are_ready(fleet: ElasticFleet) -> None:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,89 +16,21 @@ from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.controllers.fleet.volumes.requests import VolumeRefused
 from rmctl.controllers.kinds.volume import operations
 from rmctl.controllers.providers.agent_commands import PullImage
-from rmctl.resources.kinds.volume import Action, Operation, VolumeStatus
+from rmctl.resources.kinds.volume import Action
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.copies import VOLUMES_DRIVER, CopyRef, Snapshot
 from rmctl.resources.records.copy_requests import BackUp, FillCopy
-from rmctl.resources.records.effect import PULL_REFUSED, Applied, Deferred, Rejected
-from rmctl.store import events, queue, resources
+from rmctl.resources.records.effect import PULL_REFUSED, Applied, Deferred
+from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
+from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.support.builders import a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.copies import COPY_DRIVERS, FakeCopy
-from tests.support.elastic_fleet import DRIVERS, ElasticFleet, a_tier, elastic_fleet, ref_of
-from tests.unit.controllers.kinds.bundle.test_replicas import (
-    DB,
-    SHOP,
-    declare_lost,
-    delay_stops,
-    deploy,
-    running,
-    service,
-)
+from tests.support.elastic_fleet import DRIVERS, ElasticFleet, a_tier, ref_of
+from tests.support.shop_bundle import DB, SHOP, declare_lost, delay_stops, deploy, running, service
+from tests.support.shop_volume import BACKUP, DATA, PG, copies, failing, mounted, run, set_status, shop, shop_with_data
 
-PG = "volume/shop/pg"
-BACKUP = {"to": "/backups", "secret": "backups"}
 OLD_DRIVERS = tuple(driver for driver in DRIVERS if driver not in COPY_DRIVERS)
-DATA = frozenset({1, 2, 3})
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
-    with elastic_fleet(tmp_path, clouds) as fleet:
-        fleet.secrets["default", "backups", "password"] = "hunter2"
-        fleet.apply("pool/local", a_pool())
-        fleet.join("a")
-        yield fleet
-
-
-def shop(fleet: ElasticFleet, *others: Any, persistent: bool = True, **fields: Any) -> None:
-    deploy(fleet, service("db", "pg", **fields), *others, volumes=["pg"], persistentVolumes=persistent)
-
-
-def shop_with_data(fleet: ElasticFleet, *others: Any, **options: Any) -> None:
-    """Run the database on `a`, write to it, and add the node `b`."""
-    shop(fleet, *others, **options)
-    mounted(fleet).writes = DATA
-    fleet.join("b")
-
-
-def mounted(fleet: ElasticFleet) -> FakeCopy:
-    status = fleet.get(DB).status
-    agent = fleet.agents[status.node]
-    (start,) = {start.instance: start for start in agent.starts if start.instance == status.instance_id}.values()
-    return agent.copies.by_name[start.mounts["pg"].copy.name]
-
-
-def copies(fleet: ElasticFleet, name: str = PG) -> list[tuple[str, str]]:
-    return [(copy.node, copy.state) for copy in fleet.get(name).status.copies]
-
-
-def run(fleet: ElasticFleet, action: Action, **options: Any) -> Operation:
-    operation = fleet.store.write(lambda tx: volume_requests.begin(tx, ref_of(PG), action, **options))
-    fleet.advance(3)
-    return fleet.get(PG).status.find_operation(operation.id)
-
-
-def set_status(fleet: ElasticFleet, status: VolumeStatus) -> None:
-    """Put back a status from before a restore of the server's database."""
-
-    def write(tx: Tx) -> None:
-        resources.replace_status(tx, resources.get(tx, ref_of(PG)), status.model_copy(update={"epoch": -1}))
-        queue.enqueue(tx, ref_of(PG))
-
-    fleet.write(write)
-    fleet.advance(3)
-
-
-def failing(condition: Callable[[Any], bool]) -> Callable[..., Rejected | None]:
-    return lambda _, command: Rejected("disk full") if condition(command.request) else None
 
 
 def is_last_pass(request: Any) -> bool:

@@ -9,70 +9,19 @@ from rmctl.api.http.resources.references import EXPERIMENTS
 from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.resources.records.effect import INVALID_SPEC, Deferred, Rejected
 from rmctl.store.db import meta
+from tests.fixtures.controller_fleets import api_user, one_node_fleet  # noqa: F401
 from tests.support import previews
-from tests.support.api_user import ApiUser
-from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.canary_bundle import BUNDLE, SERVICE, SMALL, WEB, entry, fail, pause, site, started_with
 from tests.support.disruptions import variants
-from tests.support.elastic_fleet import elastic_fleet, ref_of
+from tests.support.elastic_fleet import ref_of
 
 pytestmark = pytest.mark.slow
-BUNDLE, WEB, SERVICE = "bundle/ca", "job/ca/primary/web", "node-service/logs"
-SMALL = {"requiredCapacity": 0.1}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    with elastic_fleet(tmp_path, clouds) as fleet:
-        fleet.apply("pool/local", a_pool())
-        fleet.join("a")
-        yield fleet
-
-
-@pytest.fixture
-def user(fleet):
-    return ApiUser(fleet)
-
-
-def entry(version, count=3, name="web", **fields):
-    requirements = {**SMALL, **fields.pop("requirements", {})}
-    return a_job_entry(name, count=count, files={"conf": version}, requirements=requirements, **fields)
-
-
-def site(*entries, **fields):
-    return a_bundle(*entries, **{"update": {"canary": 1}, **fields})
-
-
-def fail(user, name, spec, job=WEB):
-    """Apply a change that crashes this job."""
-    user.fleet.becomes_ready = False
-    user.apply(name, spec)
-    user.fleet.exit(job, 1)
-    user.fleet.becomes_ready = True
 
 
 def halt(user):
     user.apply(BUNDLE, site(entry("good")))
     fail(user, BUNDLE, site(entry("new")))
-
-
-def pause(user):
-    user.apply(BUNDLE, site(entry("good")))
-    user.apply(BUNDLE, site(entry("new")))
-    assert user.fleet.get(BUNDLE).status.rollout.is_paused
-
-
-def started_with(fleet):
-    """The configuration file of each job's latest start, in the order of the jobs' names."""
-    starts = (start for agent in fleet.agents.values() for start in agent.starts)
-    latest = {start.job: start.files[0].text for start in starts}
-    return [latest[job] for job in sorted(latest)]
 
 
 @pytest.mark.parametrize(("stop", "state"), [(halt, "halted"), (pause, "paused")])

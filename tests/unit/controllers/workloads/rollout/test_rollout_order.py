@@ -5,26 +5,11 @@ from __future__ import annotations
 import pytest
 
 from rmctl.resources.conditions import find
-from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
+from tests.fixtures.traffic_fleets import one_node_traffic_fleet  # noqa: F401
+from tests.support.builders import a_bundle, a_job_entry
 from tests.support.disruptions import protect, silence
-from tests.support.traffic_fleet import traffic_fleet
 
 BUNDLE = "bundle/site"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    with traffic_fleet(tmp_path, clouds) as fleet:
-        fleet.apply("pool/local", a_pool())
-        fleet.join("a")
-        yield fleet
 
 
 def site(version, count=3, **update):

@@ -6,29 +6,13 @@ import pytest
 
 from rmctl.controllers.workloads.rollout.batches import Policy
 from rmctl.resources.instants import rfc3339
-from tests.support.array_fleet import array_fleet
-from tests.support.builders import a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
+from tests.fixtures.array_fleets import fleet_running_three_members  # noqa: F401
+from tests.support.builders import a_job_entry
+from tests.support.bundle_writes import V2, apply, patch, serving, set_ready
 from tests.support.rollout_stage import RolloutStage
-from tests.unit.controllers.kinds.bundle.test_bundle_edits import V2, apply, patch, serving, set_ready
 
 pytestmark = pytest.mark.slow
 MEMBERS = ["web", "web-2", "web-3"]
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    with array_fleet(tmp_path, clouds) as instance:
-        instance.apply("pool/local", a_pool())
-        instance.join("n1", vcpu=8)
-        apply(instance, a_job_entry(count=3))
-        yield instance
 
 
 def time_out(fleet, count=3):

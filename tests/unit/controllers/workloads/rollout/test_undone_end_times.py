@@ -6,33 +6,12 @@ import pytest
 
 from rmctl.api.http.problems import Problem
 from rmctl.resources.instants import rfc3339
-from tests.support.api_user import ApiUser
-from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
-from tests.support.elastic_fleet import elastic_fleet
+from tests.fixtures.controller_fleets import api_user, four_cpu_fleet  # noqa: F401
+from tests.support.builders import a_bundle, a_job_entry
 
 pytestmark = pytest.mark.slow
 BUNDLE, WEB, SECOND = "bundle/live", "job/live/primary/web", "job/live/primary/web-2"
 either_end = pytest.mark.parametrize("own", [False, True], ids=["the bundle's end", "the job's end"])
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    with elastic_fleet(tmp_path, clouds) as fleet:
-        fleet.apply("pool/local", a_pool())
-        fleet.join("n1", 4)
-        yield fleet
-
-
-@pytest.fixture
-def user(fleet):
-    return ApiUser(fleet)
 
 
 def at(fleet, seconds):

@@ -4,22 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.fixtures.controller_fleets import api_user, one_node_fleet  # noqa: F401
+from tests.support.canary_bundle import BUNDLE, SMALL, entry, fail, pause, site, started_with
 from tests.support.disruptions import variants
-from tests.unit.controllers.workloads.rollout.test_members_added_in_rollouts import (
-    BUNDLE,
-    SMALL,
-    clouds,
-    entry,
-    fail,
-    fleet,
-    pause,
-    site,
-    started_with,
-    user,
-)
 
 pytestmark = pytest.mark.slow
-__all__ = ["clouds", "fleet", "user"]
 
 PAUSED = ["new", "good", "good"]
 

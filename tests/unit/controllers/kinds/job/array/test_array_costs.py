@@ -20,13 +20,7 @@ from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from tests.support.array_fleet import ARRAY, ArrayFleet, array_fleet
 from tests.support.builders import a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
+from tests.support.cloud_stage import Clouds
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sqlite3
 from collections import Counter
-from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -23,29 +22,13 @@ from rmctl.store.capacity import capacity_audit
 from rmctl.store.capacity.slot_numbers import SLOT_GAP
 from rmctl.store.maintenance import restore
 from rmctl.store.store import Store
-from tests.support.array_fleet import ARRAY, BUNDLE, ArrayFleet, array_fleet
-from tests.support.builders import a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.fixtures.array_fleets import one_node_array_fleet  # noqa: F401
+from tests.support.array_fleet import ARRAY, BUNDLE, ArrayFleet
 from tests.support.elastic_fleet import ref_of
 
 pytestmark = pytest.mark.slow
 
 WHOLE_NODE = {"pool": "local", "amounts": {"vcpuMilli": 2000}}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ArrayFleet]:
-    """One node with capacity for two tasks."""
-    with array_fleet(tmp_path, clouds) as fleet:
-        fleet.apply("pool/local", a_pool())
-        fleet.join("a")
-        yield fleet
 
 
 def test_restart_failed_retries_each_task_once_although_it_proceeds_in_parts(

@@ -3,36 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from rmctl.resources.devices import Device
 from rmctl.store.auth import secrets
-from tests.support.array_fleet import ARRAY, ArrayFleet, array_fleet
-from tests.support.builders import a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.fixtures.array_fleets import one_node_array_fleet  # noqa: F401
+from tests.support.array_fleet import ARRAY, ArrayFleet
 
 GPUS = (Device("g0", "gpu"), Device("g1", "gpu"))
 ONE_GPU = {"devices": [{"class": "gpu", "count": 1}], "requiredCapabilities": ["scratch"]}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ArrayFleet]:
-    """One node with capacity for two tasks."""
-    with array_fleet(tmp_path, clouds) as fleet:
-        fleet.apply("pool/local", a_pool())
-        fleet.join("a")
-        yield fleet
 
 
 def report_inventory(fleet: ArrayFleet, **fields: Any) -> None:

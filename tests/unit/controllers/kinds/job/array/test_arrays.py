@@ -26,17 +26,11 @@ from rmctl.store.db import meta, tables
 from rmctl.store.maintenance import memory_audit
 from tests.support.array_fleet import ARRAY, BUNDLE, ArrayFleet, array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import SMALL, a_tier
 
 DROP = {"onRuntimeFailure": "drop"}
 DONE, RUNNING = ("completed", 1, "exit 0"), ("running", 1, "")
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import pytest
 from rmctl.controllers.kinds.job.core.restart_policy import RULES
 from rmctl.resources.kinds.job import LastExit
 from rmctl.resources.records.exits import ExitCause
+from tests.support.job_situations import NEW, OLD, prepared
 from tests.support.job_stage import START, JobStage, complete_start, crash, stage
-from tests.unit.controllers.kinds.job.moves.test_job_moves import NEW, OLD, prepared
 
 DROP = {"onRuntimeFailure": "drop"}
 NO_RESTARTS = {"maxRestartsPerHour": 0}

@@ -7,7 +7,7 @@ import pytest
 from rmctl.controllers.fleet.changes import Release, Reserve
 from rmctl.placement import Spare
 from rmctl.resources.names import Ref
-from rmctl.resources.records.effect import NO_PROGRAM
+from tests.support.job_situations import MISSING, lacks_program
 from tests.support.job_stage import START, JobStage, a_job, a_pool_resource, complete_start, crash, stage
 
 REFUSAL = "JOB_REJECTED_NO_CAPACITY"
@@ -312,19 +312,6 @@ def test_backoff_of_one_job_does_not_delay_another() -> None:
     assert second.job.status.next_start_at == second.now + 5
     second.after(5).run()
     assert (second.job.status.phase, first.job.status.phase) == ("starting", "backoff")
-
-
-MISSING = "tool: No such file or directory"
-
-
-def lacks_program(env: JobStage) -> str:
-    """Reject the pending start with NO_PROGRAM, advance to the next placement, and return the rejecting node."""
-    status = env.job.status
-    assert status.node is not None
-    env.respond(f"start/{status.run_generation}/{status.attempt}", "rejected", code=NO_PROGRAM, error=MISSING)
-    env.run()
-    env.after(5).run()
-    return status.node
 
 
 @pytest.mark.req("FA14")

@@ -6,27 +6,13 @@ import pytest
 
 from rmctl.resources.instants import rfc3339, utc_time
 from rmctl.store import events, resources
-from tests.support.builders import a_bundle, a_pool
-from tests.support.cloud_stage import clouds_in
-from tests.support.elastic_fleet import elastic_fleet, ref_of
+from tests.fixtures.controller_fleets import four_cpu_fleet  # noqa: F401
+from tests.support.builders import a_bundle
+from tests.support.elastic_fleet import ref_of
 
 pytestmark = pytest.mark.slow
 SHOP, WEB, DB = "bundle/shop", "job/shop/primary/web", "job/shop/primary/db"
 RETRY_SECONDS = 300
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    with elastic_fleet(tmp_path, clouds) as fleet:
-        fleet.apply("pool/local", a_pool())
-        fleet.join("n1", 4)
-        yield fleet
 
 
 def service(name="web", **fields):

@@ -19,17 +19,11 @@ from rmctl.resources.records.effect import NO_IMAGE, ApplyResult, Deferred, Reje
 from rmctl.resources.validation import Invalid
 from rmctl.store.capacity import ledger
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, Agent, ElasticFleet, a_tier, elastic_fleet
+from tests.support.gang_bundle import FOLLOWER, LEADER, a_gang
 
 pytestmark = pytest.mark.slow
-LEADER, FOLLOWER = "job/g/primary/train", "job/g/primary/train-2"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture
@@ -39,12 +33,6 @@ def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
         for name in ("n1", "n2", "n3"):
             instance.join(name)
         yield instance
-
-
-def a_gang(count: int = 2, requirements: dict[str, Any] | None = None, **fields: Any) -> dict[str, Any]:
-    """Return a bundle whose members each need a whole node."""
-    needs = {"requiredCapacity": 2, "requiredHostPorts": ["29500/tcp"], **(requirements or {})}
-    return a_bundle(a_job_entry("train", gang=True, count=count, requirements=needs, **fields))
 
 
 def nodes_held(fleet: ElasticFleet, bundle: str = "g") -> list[str]:

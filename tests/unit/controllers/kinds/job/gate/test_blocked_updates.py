@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import pytest
-
 from rmctl.api.http.operations.switching import request_switch
 from rmctl.resources.kinds.failover import SwitchRequest
 from rmctl.resources.records.effect import Deferred
-from tests.support.cloud_stage import clouds_in
-from tests.support.disruptions import BACKUP, active_role, alive, protect, silence, variants, waits_for
-from tests.support.elastic_fleet import ref_of
-from tests.support.traffic_fleet import TRAFFIC_DRIVERS, traffic_fleet
-from tests.unit.controllers.kinds.job.gate.test_indirect_stops import (
+from tests.fixtures.traffic_fleets import traffic_fleet_with_backup_secret  # noqa: F401
+from tests.support.disrupted_shop import (
     DB,
     FAILOVER,
+    NO_SECRET,
     PG,
     SHOP,
     WEB,
@@ -24,23 +20,11 @@ from tests.unit.controllers.kinds.job.gate.test_indirect_stops import (
     process,
     shop,
 )
+from tests.support.disruptions import BACKUP, active_role, alive, protect, silence, variants, waits_for
+from tests.support.elastic_fleet import ref_of
+from tests.support.traffic_fleet import TRAFFIC_DRIVERS
 
-NO_SECRET = {"secretEnv": {"KEY": {"secret": "absent", "key": "k"}}}
 ALL_AT_ONCE = {"update": {"strategy": "allAtOnce"}}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    """A fleet without nodes. Call `set_up`."""
-    with traffic_fleet(tmp_path, clouds) as instance:
-        instance.secrets["default", "backups", "password"] = "hunter2"
-        yield instance
 
 
 def with_backups(fleet, *others):

@@ -24,13 +24,12 @@ from rmctl.resources.kinds.failover import SwitchRequest
 from rmctl.resources.kinds.job import Deferral
 from rmctl.resources.kinds.job_fields.protection import Protection
 from rmctl.resources.records.effect import NO_PROGRAM, Rejected
+from tests.fixtures.traffic_fleets import traffic_fleet_with_backup_secret  # noqa: F401
 from tests.support.builders import a_job_entry
-from tests.support.cloud_stage import clouds_in
 from tests.support.disruptions import BACKUP, active_role, has_stop, protect, silence
 from tests.support.elastic_fleet import ref_of
 from tests.support.job_stage import a_peer
-from tests.support.traffic_fleet import traffic_fleet
-from tests.unit.controllers.kinds.bundle.test_replicas import service
+from tests.support.shop_bundle import service
 
 SHOP, DB, WEB, PG = "bundle/shop", "job/shop/primary/db", "job/shop/primary/web", "volume/shop/primary/pg"
 REPLICAS = {"resiliencePolicy": {"sameNode": "forbid"}, "failover": {"enabled": True, "afterSeconds": 60}}
@@ -65,20 +64,6 @@ EXPECTED = {
     "notRunning": (G, G, G, G, G, G, G),
     "forcedVolumeMove": (W, G, W, G, W, G, G),
 }
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    """A fleet without nodes. Call `set_up`."""
-    with traffic_fleet(tmp_path, clouds) as instance:
-        instance.secrets["default", "backups", "password"] = "hunter2"
-        yield instance
 
 
 class Shop:

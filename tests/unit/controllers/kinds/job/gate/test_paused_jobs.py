@@ -8,29 +8,16 @@ from rmctl.controllers.kinds.bundle.controller import BundleController
 from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.resources.status.health import health_of
 from rmctl.store import queue
+from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.cloud_stage import clouds_in
 from tests.support.disruptions import active_role, alive, pause
 from tests.support.elastic_fleet import ref_of
-from tests.support.traffic_fleet import IP, traffic_fleet
+from tests.support.traffic_fleet import IP
 
 pytestmark = pytest.mark.slow
 BUNDLE, PRIMARY, HOST = "bundle/tv", "job/tv/primary/web", "app.example.com"
 BOTH = ["tv/primary/web", "tv/primary/web-2"]
 REPLICATED = {"resiliencePolicy": {"sameNode": "forbid"}, "failover": {}}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    with traffic_fleet(tmp_path, clouds) as instance:
-        instance.set_up(3)
-        yield instance
 
 
 def run(fleet, bundle=None, **fields):

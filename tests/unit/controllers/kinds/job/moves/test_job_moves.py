@@ -15,9 +15,8 @@ from rmctl.resources.kinds.migration import MigrationSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.validation import Invalid, parse
+from tests.support.job_situations import NEW, OLD, prepared
 from tests.support.job_stage import JobStage, stage
-
-OLD, NEW = "u-1.1.1", "u-1.1.2"
 
 
 @pytest.fixture
@@ -29,12 +28,6 @@ def moving() -> JobStage:
 def phases(env: JobStage) -> list[str]:
     assert env.job.status.move is not None
     return [step.name for step in env.job.status.move.steps]
-
-
-def prepared(env: JobStage) -> JobStage:
-    env.run()
-    env.respond("prepare/1/2", "applied").report("prepared", NEW).run()
-    return env
 
 
 @pytest.mark.req("F302", "F313")

@@ -15,30 +15,16 @@ from rmctl.placement import Spare
 from rmctl.resources import conditions
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.job import Restarts
-from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus, Terminate
+from rmctl.resources.kinds.node import Node, NodeStatus, Terminate
 from rmctl.resources.names import Ref, label_problem
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.machine import LaunchBackoff
 from tests.support.controllers_node import an_allocation, facts
 from tests.support.decisions import avoided_places_of, blocks_of, drains_of
-from tests.support.job_stage import JobStage, a_job, a_pool_resource, complete_start
+from tests.support.job_situations import SHAPE, TIER, a_machine, elastic
+from tests.support.job_stage import JobStage, a_pool_resource, complete_start
 
 NOW = 1_000_000.0
-SHAPE = {"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2, "memoryMiB": 8192, "pricePerHour": 0.1}
-TIER = {
-    "name": "spot",
-    "kind": "aws",
-    "scaleOut": "elastic",
-    "region": "eu-central-1",
-    "zones": ["a", "b"],
-    "candidateInstanceTypes": [SHAPE],
-    "machine": {"image": "ami-1"},
-}
-
-
-def elastic(**tier) -> JobStage:
-    pool = a_pool_resource(tiers=[{**TIER, **tier}])
-    return JobStage(a_job(), pool=pool, scheduling=Scheduling(clouds=frozenset({"aws"}), agents="tls://server:7443"))
 
 
 @pytest.mark.req("F9", "F29")
@@ -267,11 +253,6 @@ def test_job_launches_another_instance_after_a_boot_timeout():
     env.run()
     assert len(env.machines) == 2
     assert env.job.status.restarts.last_hour == 0
-
-
-def a_machine(status: NodeStatus | None = None, **spec) -> Node:
-    document = {"pool": "local", "tier": "spot", "provider": "aws", "instanceType": "m5.large", "zone": "a", **spec}
-    return Node(Ref("node", "spot-1"), "n", 1, 1, NodeSpec.model_validate(document), status or NodeStatus(), document)
 
 
 def decided(node: Node, effects: dict[str, EffectRecord], now: float = NOW, **tier) -> Decision:

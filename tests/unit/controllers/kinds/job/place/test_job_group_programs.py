@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rmctl.resources.names import Ref
+from tests.support.job_situations import lacks_program
 from tests.support.job_stage import JobStage, complete_start, stage
-from tests.unit.controllers.kinds.job.core.test_job_recovery import lacks_program
 
 
 def beside_log(*nodes: str) -> JobStage:

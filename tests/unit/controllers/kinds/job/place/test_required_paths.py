@@ -11,19 +11,12 @@ from rmctl.resources.records.effect import NO_PATH, NO_PROGRAM, Rejected
 from rmctl.resources.validation import Invalid
 from tests.support.array_fleet import array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
 
 pytestmark = pytest.mark.slow
 JOB, NODES = "job/lab/primary/run", ("n1", "n2", "n3")
 PROBLEM = "cannot enter /home/ana: No such file or directory"
 SHAPES = {"plain": {}, "array": {"tasks": 2}, "gang": {"gang": True, "count": 2, "separateFrom": ["run"]}}
 each_shape = pytest.mark.parametrize("shape", SHAPES)
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture(params=[{}, {"queue": {"backfill": True}}], ids=["unqueued", "queued"])

@@ -2,26 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
-
-from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
+from tests.fixtures.traffic_fleets import one_node_traffic_fleet  # noqa: F401
+from tests.support.builders import a_bundle, a_job_entry
 from tests.support.disruptions import variants
-from tests.support.traffic_fleet import traffic_fleet
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    with traffic_fleet(tmp_path, clouds) as fleet:
-        fleet.apply("pool/local", a_pool())
-        fleet.join("a")
-        yield fleet
 
 
 @variants(("rule", "overlap"), ("hold", "skip"), ("hold", "replace"), ("stop", "skip"), ("stop", "replace"))

@@ -21,19 +21,12 @@ from rmctl.store.capacity import capacity_audit, ledger
 from rmctl.store.maintenance import memory_audit
 from tests.support.array_fleet import ARRAY, array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import DRIVERS, a_tier, ref_of
-from tests.unit.controllers.kinds.job.replace.test_job_control import control, intercept, starts, state
+from tests.support.job_controls import control, intercept, starts, state
 
 JOB, BUNDLE = "job/a/primary/run", "bundle/a"
 DONE = ("completed", "Completed")
 WHOLE_NODE = {"requiredCapacity": 2}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -14,12 +14,12 @@ from rmctl.controllers.workloads.expansion.bundle_jobs import expand
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
-from rmctl.resources.kinds.job_fields.control import CancelQueued, Control
+from rmctl.resources.kinds.job_fields.control import CancelQueued
 from rmctl.resources.labels import PERSONAL_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.owners import personal_project
 from rmctl.resources.records.agent_report import Driver
-from rmctl.resources.records.effect import Applied, Deferred
+from rmctl.resources.records.effect import Deferred
 from rmctl.resources.resource import USER_ANNOTATION
 from rmctl.resources.validation import Invalid, parse
 from rmctl.store import resources
@@ -27,18 +27,11 @@ from rmctl.store.capacity import capacity_audit
 from rmctl.store.maintenance import memory_audit
 from tests.support.array_fleet import ARRAY, BUNDLE, array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import DRIVERS, ref_of
+from tests.support.job_controls import JOB, RANK_1, control, intercept, starts, state
 
-JOB, RANK_1 = "job/a/primary/run", "job/a/primary/run-2"
 DROP = {"onRuntimeFailure": "drop"}
 WHOLE_NODE = {"requiredCapacity": 2, **DROP}
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture
@@ -59,39 +52,10 @@ def submit(fleet, name="a", bundle=(), **entry):
     fleet.apply(f"bundle/{name}", a_bundle(a_job_entry("run", **entry), **dict(bundle)))
 
 
-def control(fleet, action, job=JOB, **fields):
-    request, outcomes = parse(Control, {"action": action, **fields}), []
-    fleet.write(lambda tx: outcomes.append(job_control.control_job(tx, ref_of(job), request, "ana")["outcome"]))
-    return outcomes[-1]
-
-
 def cancel_queued(fleet, job=JOB, **fields):
     request, responses = parse(CancelQueued, {"action": "cancelQueued", **fields}), []
     fleet.write(lambda tx: responses.append(job_control.cancel_queued(tx, ref_of(job), request, "ana")))
     return responses[-1]["outcome"], responses[-1]["running"]
-
-
-def starts(fleet):
-    return [(start.job, start.attempt) for agent in fleet.agents.values() for start in agent.starts]
-
-
-def state(fleet, job=JOB):
-    return fleet.get(job).status.phase, fleet.condition(job)[0]
-
-
-def intercept(fleet, kind, response=None):
-    """Collect the commands of one kind that n1 receives, and respond to them without executing them."""
-    agent, received = fleet.agents["n1"], []
-    execute = agent.execute
-
-    def respond(command):
-        if not isinstance(command, kind):
-            return execute(command)
-        received.append(command)
-        return response or Applied(command.instance)
-
-    agent.execute = respond
-    return received
 
 
 def test_a_cancelled_job_has_ended_for_its_dependents_and_its_deletion_timer(fleet):

@@ -7,8 +7,8 @@ import pytest
 from rmctl.resources.records.effect import NO_PROGRAM, UNSUPPORTED
 from rmctl.resources.version import VERSION
 from tests.support.builders import a_pool
+from tests.support.job_situations import TIER, elastic
 from tests.support.job_stage import JobStage, a_job, a_pool_resource, complete_start, stage
-from tests.unit.controllers.kinds.job.place.test_instance_provisioning import TIER, elastic
 
 CURRENT_AGENT = {"rmctl/driver.process": (VERSION, "system")}
 MISSING = "pyhton3: No such file or directory"

@@ -4,19 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.fixtures.controller_fleets import api_user, one_node_fleet  # noqa: F401
+from tests.support.canary_bundle import BUNDLE, WEB, entry, site
 from tests.support.disruptions import protect, variants
-from tests.unit.controllers.workloads.rollout.test_members_added_in_rollouts import (
-    BUNDLE,
-    WEB,
-    clouds,
-    entry,
-    fleet,
-    site,
-    user,
-)
 
 pytestmark = pytest.mark.slow
-__all__ = ["clouds", "fleet", "user"]
 
 
 def history(fleet, job):

@@ -17,18 +17,12 @@ from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from tests.support.array_fleet import ARRAY, ArrayFleet, array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import ElasticFleet, ref_of
 
 pytestmark = pytest.mark.slow
 DROP = {"onRuntimeFailure": "drop"}
 A, B, C = (f"job/p/primary/{name}" for name in "abc")
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

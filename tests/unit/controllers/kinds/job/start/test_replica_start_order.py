@@ -2,36 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from tests.support.builders import a_job_entry, a_pool
-from tests.support.cloud_stage import Clouds, clouds_in
-from tests.support.elastic_fleet import ElasticFleet, elastic_fleet
+from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
+from tests.support.builders import a_job_entry
+from tests.support.elastic_fleet import ElasticFleet
 
 pytestmark = pytest.mark.slow
 
 CACHE, API, WEB = (f"job/shop/primary/{name}" for name in ("cache", "api", "web"))
 WAITING = "is waiting for shop/primary/cache to be ready"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
-
-
-@pytest.fixture
-def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
-    with elastic_fleet(tmp_path, clouds) as fleet:
-        fleet.apply("pool/local", a_pool())
-        fleet.join("a")
-        yield fleet
 
 
 def deploy(fleet: ElasticFleet, *never_restarted: str) -> None:

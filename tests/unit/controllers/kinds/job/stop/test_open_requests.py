@@ -14,7 +14,6 @@ from rmctl.resources.records.effect import NO_PROGRAM, Applied, Deferred, Reject
 from rmctl.resources.records.proxies import CONFIG
 from rmctl.resources.validation import Invalid, parse
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.cloud_stage import clouds_in
 from tests.support.disruptions import protect
 from tests.support.traffic_fleet import traffic_fleet
 
@@ -22,12 +21,6 @@ pytestmark = pytest.mark.slow
 SHOP, WEB, HOST = "bundle/shop", "job/shop/primary/web", "app.example.com"
 NO_HOLD = [{"host": HOST, "holdSeconds": 0}]
 WHOLE, THIRD = ConnectionDrain(30, (8101,)), ConnectionDrain(10, (8101,))
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -10,16 +10,9 @@ from rmctl.resources.records.effect import Applied
 from rmctl.store.auth import secrets
 from tests.support.array_fleet import array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import Agent
 
 BUNDLE, WORKER = "bundle/shop", "job/shop/primary/worker"
-
-
-@pytest.fixture(scope="module")
-def clouds(tmp_path_factory):
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
-        yield instance
 
 
 @pytest.fixture

@@ -1,5 +1,4 @@
 """Jobs of a replica that stop together get their signals in the reverse order of `after`."""
-# ruff: noqa: F811
 
 from __future__ import annotations
 
@@ -10,19 +9,10 @@ from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.effect import Applied
 from rmctl.store import events, pauses, resources
+from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
 from tests.support.disruptions import protect
 from tests.support.elastic_fleet import Agent, ref_of
-from tests.unit.controllers.kinds.bundle.test_replicas import (  # noqa: F401
-    DB,
-    INIT,
-    SHOP,
-    WEB,
-    clouds,
-    deploy,
-    fleet,
-    running,
-    service,
-)
+from tests.support.shop_bundle import DB, INIT, SHOP, WEB, deploy, running, service
 
 pytestmark = pytest.mark.slow
 PROXY = "job/shop/primary/proxy"
