@@ -32,8 +32,8 @@ class Watched:
     def __init__(self, service: MetadataServer, **options: Any) -> None:
         self.reported: list[wire.Notice] = []
         self.now = NOW
-        service = MetadataService(parse_address(service.url), now=lambda: self.now, **options)
-        self._watch = NoticeWatcher(service, self.reported.append)
+        client = MetadataService(parse_address(service.url), now=lambda: self.now, **options)
+        self._watch = NoticeWatcher(client, self.reported.append)
 
     async def check(self) -> list[str]:
         """Polls once, and returns the failure reasons that were logged."""
