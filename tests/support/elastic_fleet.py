@@ -1,4 +1,4 @@
-"""Runs all controllers on a real store, with the AWS SDK, a local EC2 server and scripted agents.
+"""Runs all controllers on a real store, with a real cloud SDK, a local EC2 or OCI server and scripted agents.
 
 Nothing runs in the background. `advance` moves the fake clock and runs all work that becomes due.
 """
@@ -49,7 +49,7 @@ from rmctl.store.store import Store
 from tests.simulation.cloud import SimInstance
 from tests.support import previews
 from tests.support.agent_facts import UnbatchedFacts, hurry
-from tests.support.cloud_sites import Ec2
+from tests.support.cloud_sites import Ec2, OciSite
 from tests.support.cloud_stage import FLEET, REGIONS, Clouds, SeededClock, join_token
 from tests.support.copies import COPY_DRIVERS, FakeCopies, Storage
 from tests.support.effect_workers import try_effect
@@ -58,7 +58,6 @@ BOOT_SECONDS = 10
 ZONES = tuple(f"eu-central-1{letter}" for letter in "abc")
 SMALL = {"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2, "memoryMiB": 4096, "pricePerHour": 0.1}
 FIXED = {"name": "own", "kind": "local-servers", "scaleOut": "fixed"}
-SCHEDULING = Scheduling(clouds=frozenset({"aws"}), agents="server.invalid:7443")
 PROJECT_KINDS = ("bundle", "job", "migration", "reservation", "route", "template", "volume")
 DRIVERS = (Driver("process"), Driver("batch"), Driver("container"), Driver("container-options"), *COPY_DRIVERS)
 
@@ -177,9 +176,10 @@ class InlinePromise:
 
 
 class ElasticFleet:
-    def __init__(self, directory: Path, clouds: Clouds) -> None:
+    def __init__(self, directory: Path, clouds: Clouds, provider: str = "aws") -> None:
+        self.provider = provider
         self.clock = SeededClock()
-        self.site = clouds.proxies["aws"].site = Ec2(self.clock)
+        self.site = clouds.proxies[provider].site = Ec2(self.clock) if provider == "aws" else OciSite(self.clock)
         self.cloud = self.site.world
         self.agents: dict[str, Agent] = {}
         self.commands: list[tuple[Agent, Command]] = []
@@ -194,7 +194,7 @@ class ElasticFleet:
         self.devices: Mapping[str, tuple[Device, ...]] = {}
         """The devices that instances report, by instance type."""
         self.secrets: dict[tuple[str, ...], str] = {}
-        self._directory, self._client = directory, clouds.client("aws")
+        self._directory, self._client = directory, clouds.client(provider)
         self._booted: set[str] = set()
         self._start_server()
 
@@ -219,7 +219,8 @@ class ElasticFleet:
         self.audit = MachineAudit(self.store, self.clock, [machines])
         self.boot_watch = BootWatch(self.store, RetryingWriter(self.store, self.clock), [machines])
         controllers = {controller.kind: type(controller)() for controller in CONTROLLERS}  # they cache by UID
-        self.manager = Manager(self.store, self.clock, controllers, drivers, scheduling=SCHEDULING)
+        scheduling = Scheduling(clouds=frozenset({self.provider}), agents="server.invalid:7443")
+        self.manager = Manager(self.store, self.clock, controllers, drivers, scheduling=scheduling)
         self.manager.take_over()
         self.manager.fleet.hydrate()
         self.store.add_commit_hook(self.manager.reconciler)
