@@ -14,6 +14,7 @@ from rmctl.resources.kinds.job import (
     Blocker,
     Clock,
     Deferral,
+    Flap,
     Job,
     JobStatus,
     LastExit,
@@ -43,6 +44,8 @@ class JobSummary(NamedTuple):
     peers: dict[str, str]
     ready_at: float | None
     kept: bool
+    kept_references: tuple[str, ...]
+    flap: Flap | None
     cutover_at: float | None
     hold_until: float | None
     data_node: str | None

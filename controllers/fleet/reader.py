@@ -75,6 +75,10 @@ class FleetReader(Reader):
         migrations = self.by_label(Migration, JOB_UID_LABEL, job.uid, job.project)
         return sorted(migrations, key=lambda migration: (migration.created_at, migration.name))
 
+    def kept_spec(self, job: Job) -> generations.Generation | None:
+        """Return the spec that the job's pending change has replaced, if it was recorded."""
+        return next(iter(generations.of(self._tx, job.uid)), None)
+
     def pinned_images(self, uid: str, preferred: int | None) -> Sequence[ImagePin]:
         """Return the image digests recorded for a resource's generations: generation `preferred`, then newest first."""
         return generations.pinned_images(self._tx, uid, preferred)

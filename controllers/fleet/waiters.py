@@ -19,7 +19,8 @@ AWAITED_STATE: dict[str, Callable[[Any], object]] = {
     "node": lambda node: (node.generation, node.status.phase, node.status.given_up, node.status.terminate),
     "drain": lambda drain: (drain.generation, drain.is_active, drain.status.ends_at),
     "bundle": lambda bundle: (bundle.generation, bundle.deleting, bundle.status.rollout.halt),
-    **dict.fromkeys(("pool", "node-service"), lambda resource: resource.generation),
+    "node-service": lambda service: (service.generation, service.status.rollout.halt),
+    "pool": lambda pool: pool.generation,
 }
 """What a waiting job depends on, for the kinds whose status also holds totals. For other kinds, any write counts."""
 CLUSTER_KINDS = ("node/", "drain/", "pool/", "node-service/", "address/")

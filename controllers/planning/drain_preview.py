@@ -218,6 +218,7 @@ def _terms(name: str, spec: DrainSpec, reader: FleetReader) -> DrainContext:
         pool,
         reader.now,
         volume_moves=read_volume_moves(name, spec, None, reader),
+        started_at=reader.now,
     )
 
 

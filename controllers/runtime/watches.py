@@ -60,6 +60,8 @@ class Hooks(Generic[R]):
 
     spec: Callable[[Tx, R], None] | None = None
     """Runs after creation and after every spec change."""
+    replaced: Callable[[Tx, R, R], None] | None = None
+    """Runs after every spec change, with the resource before and after."""
     status: Callable[[Tx, R, R], None] | None = None
     """Runs after every status change, with the resource before and after."""
     finalizers: Callable[[Tx, R], tuple[str, ...]] | None = None
@@ -98,6 +100,8 @@ class ControllerWatches:
 
     def written(self, tx: Tx, write: Write, resource: AnyResource, before: AnyResource | None = None) -> None:
         hooks = self._hooks.get(resource.ref.kind, NO_HOOKS)
+        if write == "spec" and before is not None and hooks.replaced is not None:
+            hooks.replaced(tx, before, resource)
         if write == "status" and hooks.status is not None:
             hooks.status(tx, before, resource)
         elif write == "spec" and hooks.spec is not None:

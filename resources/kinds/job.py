@@ -27,7 +27,7 @@ from rmctl.resources.kinds.job_fields.files import JobFile
 from rmctl.resources.kinds.job_fields.gang import GangProgress
 from rmctl.resources.kinds.job_fields.preemption import PreemptionStatus
 from rmctl.resources.kinds.job_fields.protection import Protection
-from rmctl.resources.kinds.job_fields.references import Place
+from rmctl.resources.kinds.job_fields.references import READY, Place
 from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS, TaskProgress, Tasks
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
@@ -690,6 +690,19 @@ class Deferral(Frozen):
     """A human-readable explanation, with a suggested fix."""
     needs: tuple[str, ...] = ()
     """The other jobs of its bundle that must release their capacity, ports or devices before the new instance fits."""
+    halted: bool = False
+    """Whether the change has failed on a peer or has been superseded, whatever else it is waiting for."""
+
+
+class Flap(Frozen):
+    """A protected instance that has stopped being ready less than a minute ago."""
+
+    since: Instant
+    """When the server learned of it. Requests from before this time still wait for the protection."""
+    version: str
+    """A digest of the job's spec at that time."""
+    held_generation: int | None = None
+    """The owner's generation at that time, if its rollout had not reached the job yet."""
 
 
 class FailedReplacement(Frozen):
@@ -837,12 +850,16 @@ class JobStatus(Status):
     """The digest of the image that this run became ready with. It is reused for restarts after a failure."""
     pending_fingerprint: str = ""
     """The `runFingerprint` of a change that is waiting to be applied. After `rmctl stop`, it waits for the exit."""
+    kept_generation: int | None = None
+    """While a change is pending, the generation whose spec a restart uses unless that change can proceed."""
     kept: bool = False
     """Whether the instance is ready although the job is not: a change is `deferred`, or the job is not reconciled."""
     disruption: Permit | None = None
     """Set while the job is deliberately being stopped, moved or reloaded, until it is ready again or has failed."""
     protection: Protection | None = None
     """Set while `rmctl protect` holds off the job's drains, moves, updates and preemption."""
+    flap: Flap | None = None
+    """Set while the protection holds although the instance is not ready."""
     deferred: Deferral | None = None
     """Set while a change or move is postponed."""
     failed_replacement: FailedReplacement | None = None
@@ -935,6 +952,13 @@ class JobStatus(Status):
         if move is None or self.phase != "running" or self.instance_id not in (move.source, move.target):
             return None
         return next((step.started_at for step in move.steps if step.name == "cutover"), None)
+
+    @property
+    def kept_references(self) -> tuple[str, ...]:
+        """The keys of the addresses that the kept spec needs."""
+        if self.kept_generation is None:
+            return ()
+        return (*self.peers, *(f"{entry}.{READY}" for entry in self.ready_lists))
 
     @property
     def next_attempt(self) -> int:

@@ -150,6 +150,16 @@ def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None, n
             tx.defer(_trim, {"b_uid": resource.uid, "b_after": after, "b_before": before})
 
 
+def keep_only(tx: Tx, resource: AnyResource) -> None:
+    """Record one spec of a resource that has no history, in place of any earlier one."""
+    forget(tx, resource.uid)
+    tx.defer(_insert, {**_row(resource), "applied": "{}", "written_by": "", "at": tx.now, "repeats": None})
+
+
+def forget(tx: Tx, uid: str) -> None:
+    tx.defer(_forget, {"u": uid})
+
+
 def close(tx: Tx, old: AnyResource) -> None:
     """Record a generation's outcome and field owners, before either changes.
 
@@ -314,11 +324,11 @@ def retain_deleted(tx: Tx, resource: AnyResource) -> None:
         or resource.owner is not None
         or resource.document.get("deleteAfterSeconds") is not None
     ):
-        tx.defer(_forget, {"u": resource.uid})
+        forget(tx, resource.uid)
         return
     earlier = tx.execute(_find_deleted, _name(ref)).first()
     if earlier is not None:
-        tx.defer(_forget, {"u": earlier.uid})
+        forget(tx, earlier.uid)
     close(tx, resource)
     tx.defer(
         _put_deleted,

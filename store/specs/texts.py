@@ -15,7 +15,7 @@ from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.canonical_json import Document, digest_of
 from rmctl.store.db.statements import prepared
-from rmctl.store.db.tables import changes, effects, resources
+from rmctl.store.db.tables import changes, effects, generations, resources
 from rmctl.store.db.tables import texts as table
 from rmctl.store.db.transaction import Tx
 
@@ -71,15 +71,17 @@ def _digest_of_spec(document: Document) -> str | None:
 
 
 def unused(tx: Tx) -> Sequence[str]:
-    """Return the digests of old texts that no spec, open effect or revision refers to."""
+    """Return the digests of old texts that no current or retained spec, open effect or revision refers to."""
     old = set(tx.execute(select(table.c.digest).where(table.c.at < tx.now - RETENTION_SECONDS)).scalars())
     if not old:
         return ()
     specs = select(resources.c.spec).where(resources.c.spec.contains('"digest"'))
     is_open = effects.c.state.in_(["pending", "indeterminate"])
     requests = select(effects.c.request).where(is_open, effects.c.request.contains('"digest"'))
-    for text in (*tx.execute(specs).scalars(), *tx.execute(requests).scalars()):
-        old.difference_update(DIGEST_FIELD.findall(text))
+    retained = select(generations.c.spec).where(generations.c.spec.contains('"digest"'))
+    for query in (specs, retained, requests):
+        for text in tx.execute(query).scalars():
+            old.difference_update(DIGEST_FIELD.findall(text))
     revisions = select(changes.c.document).where(changes.c.document.contains(REFERENCE_MARKER))
     for text in tx.execute(revisions).scalars():
         old.discard(_digest_of_spec(json.loads(text)) or "")

@@ -54,6 +54,7 @@ from tests.simulation.stop_laws import StopLaws
 from tests.simulation.stop_order_laws import StopOrderLaws
 from tests.simulation.traffic_laws import TrafficLaws
 from tests.simulation.truth_laws import TruthLaws
+from tests.simulation.waiting_change_laws import WaitingChangeLaws
 
 SIZES = (3, 4, 5, 5, 5)
 """How many groups a seed draws."""
@@ -67,6 +68,7 @@ COMMON_LAWS: tuple[type[Laws], ...] = (
     AdviceLaws,
     SelectorLaws,
     RetryLaws,
+    WaitingChangeLaws,
 )
 
 

@@ -23,6 +23,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED
 from tests.simulation import backup_features, drill_features, features, lab_mix, stories
 from tests.simulation.features import Feature, register
+from tests.simulation.machine import Machine, Process
 from tests.support.builders import a_bundle, a_job_entry
 
 if TYPE_CHECKING:
@@ -43,6 +44,8 @@ FIRST_SEEDS = {
     "lost_instance": 16_000,
     "superseded_update": 16_000,
     "halted_update": 17_000,
+    "crash_under_halt": 800_000,
+    "flap_under_protection": 800_000,
 }
 """For the traits that are newer than the seeds that have been pinned since."""
 TRAITS: list[Feature] = []
@@ -387,10 +390,8 @@ def halted_update(mix: EverythingMix) -> None:
     """A protection holds up the update of a `web`, and ends after the new version has crashed on its peers."""
 
     def opening() -> None:
-        running = mix.pick_process(entry="web")
-        if running is None or (job := mix.world.watcher.jobs.get(running[1].facts.uid)) is None:
+        if _protect_a_web(mix) is None:
             return
-        stories.write(mix.world, partial(_protect_briefly, job.ref))
         update = dict(mix.update)
         mix.update.update(maxUnavailable=4, canary=0)
         mix.release({"exits": 15.0})
@@ -400,6 +401,56 @@ def halted_update(mix: EverythingMix) -> None:
         mix.release()
 
     mix.openings.append(opening)
+
+
+@register(TRAITS, 0.15)
+def crash_under_halt(mix: EverythingMix) -> None:
+    """A protected `web` crashes after the version that it is waiting for has crashed on its peers."""
+
+    def opening() -> None:
+        if (running := _protect_a_web(mix)) is None:
+            return
+        machine, process = running
+        update = dict(mix.update)
+        mix.update.update(maxUnavailable=4, canary=0)
+        mix.release({"exits": 5.0})
+        mix.world.scheduler.sleep(25.0)
+        if process.alive:
+            machine.end(process, "exited", code=1)
+        mix.world.scheduler.sleep(17.0)
+        mix.update.clear()
+        mix.update.update(update)
+        mix.release()
+
+    mix.openings.append(opening)
+
+
+@register(TRAITS, 0.1)
+def flap_under_protection(mix: EverythingMix) -> None:
+    """A protected `web` fails its probe for a few seconds while its update is waiting."""
+
+    def opening() -> None:
+        if (running := _protect_a_web(mix)) is None:
+            return
+        machine, process = running
+        mix.release()
+        mix.world.scheduler.sleep(15.0)
+        if process.is_ready:
+            machine.become(process, ready=False)
+            mix.world.scheduler.sleep(6.0)
+            if process.alive:
+                machine.become(process, ready=True)
+        mix.world.run_fault("protection", partial(mix.world.scheduler.sleep, 25.0))
+
+    mix.openings.append(opening)
+
+
+def _protect_a_web(mix: EverythingMix) -> tuple[Machine, Process] | None:
+    running = mix.pick_process(entry="web")
+    if running is None or (job := mix.world.watcher.jobs.get(running[1].facts.uid)) is None:
+        return None
+    stories.write(mix.world, partial(_protect_briefly, job.ref))
+    return running
 
 
 def _protect_briefly(ref: Ref, tx: Tx) -> None:

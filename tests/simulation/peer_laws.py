@@ -41,8 +41,7 @@ class PeerLaws:
     def leftovers(self, tx: Tx) -> Iterator[str]:
         """Eventually every job uses current addresses, and is waiting only for peers that have no node.
 
-        A broken bundle's jobs are exempt, because a restart would stop them permanently. An instance whose update is
-        deferred keeps the files of its old spec.
+        A broken bundle's jobs are exempt, because a restart would stop them permanently.
         """
         for job in resources.list_all(tx, "job"):
             if job.spec.placing_stopped:
@@ -53,7 +52,7 @@ class PeerLaws:
                 if _is_placed(tx, job, key) and roles != {role := _role_used(tx, job, key)}:
                     yield f"{job.ref} has {places} for {key}, which has been placed in the {role} replica"
                 yield from (f"{job.ref} uses {place.job} at {place.node}" for place in places if _moved(tx, job, place))
-            if "peers" in job.spec.files and not _awaits_update(job):
+            if "peers" in job.spec.files:
                 yield from self._old_files(job)
 
     def _old_files(self, job: Job) -> Iterator[str]:
@@ -64,10 +63,6 @@ class PeerLaws:
             for process in node.machine.alive():
                 if process.facts.uid == job.uid and any(file.text != text for file in process.command.files):
                     yield f"{process.facts.id} has {process.command.files[0].text} in its file, expected {text}"
-
-
-def _awaits_update(job: Job) -> bool:
-    return job.status.kept and job.status.deferred is not None and job.status.deferred.cause == "update"
 
 
 def _is_placed(tx: Tx, job: Job, key: str) -> bool:

@@ -261,7 +261,11 @@ class RolloutLaws:
         job = self._world.watcher.jobs.get(command.uid)
         if job is None or job.spec.image is None or command.generation != job.generation:
             return
-        key = _pin_key(job.owner or "", job.spec, job.spec, job.spec.env.get("RELEASE"))
+        spec = job.spec
+        if job.status.kept_generation is not None and command.request["instance"] == job.status.instance_id:
+            with self._world.committed() as tx:
+                spec = JobSpec.model_validate(generations.of(tx, job.uid)[0].document)
+        key = _pin_key(job.owner or "", spec, spec, spec.env.get("RELEASE"))
         pinned = self._pins.get(key)
         if pinned is not None and key in earlier:
             self._world.counts["starts with a pinned digest"] += 1

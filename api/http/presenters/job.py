@@ -14,6 +14,7 @@ from rmctl.controllers.kinds.job.core.retries import is_proven
 from rmctl.controllers.messages import despite_protection, retry_command
 from rmctl.controllers.planning.improvement.survey import needs_gpus
 from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.workloads.disruption.policy import Subject
 from rmctl.controllers.workloads.retry_rules import explain_final_limit
 from rmctl.controllers.workloads.rollout.cause import helpful_undo
 from rmctl.resources import conditions
@@ -549,6 +550,11 @@ def _pending_change(tx: Tx, job: Job) -> Section:
     is_held = bundle is not None and job_display_name(job.name) in bundle.status.held
     if job.outlasts_stop and (is_held or job.status.pending_fingerprint):
         return Section("held", "Pending change", ("gets its new spec when it is started or its process exits",))
+    deferred = job.status.deferred
+    if job.status.kept_generation is not None and deferred is not None and not job.status.kept:
+        return Section("held", "Pending change", (f"starts with its previous spec for now: {deferred.message}",))
+    if job.status.kept_generation is not None and Subject.of(job).pending_change in ("blocked", "halted"):
+        return Section("held", "Pending change", ("if the job restarts meanwhile, it keeps its previous spec",))
     waiting = f"waiting for its turn in the rollout; {quoted('why', job.belongs_to)} shows the progress"
     return Section("held", "Pending change", (waiting,) if is_held else ())
 

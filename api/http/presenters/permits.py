@@ -48,6 +48,9 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     deferred = job.status.deferred
     if deferred is None:
         return ()
+    if deferred.halted and job.status.phase == "pending" and _is_halted(tx, job):
+        promote = f"{command('promote', job.belongs_to)}   # gives every job the version that has halted the rollout"
+        return (command("why", job.belongs_to), promote)
     match deferred.reason:
         case "Busy" | "LastReady" | "Active":
             budget = Budget.of(None if job.owner is None else resources.by_uid(tx, job.owner))
@@ -65,6 +68,11 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
             return (command("logs", Name(job.ref), "--previous"), *remedies)
         case _:
             return ()
+
+
+def _is_halted(tx: Tx, job: Job) -> bool:
+    owner = resources.find(tx, job.belongs_to)
+    return isinstance(owner, Bundle | NodeService) and owner.status.rollout.halt is not None
 
 
 def set_missing_secrets(tx: Tx, job: Job) -> tuple[str, ...]:

@@ -60,7 +60,7 @@ def with_addresses(
     A serving job also keeps its current spec until every reference in the new spec resolves.
     """
     if not any(expected_job.references for expected_job in expected) and not any(
-        job.spec.peers for job in jobs.values()
+        job.spec.peers or job.status.kept_references for job in jobs.values()
     ):
         return Addressing(documents)
     resolved_documents, waiting, on_hold = {}, "", set()
@@ -77,10 +77,18 @@ def with_addresses(
                 current_document(job),
                 _resolve_references(expected_job.key, current_references, old, neighbours),
             )
+        if job is not None and job.status.kept_references:
+            endpoints = _kept_endpoints(expected_job.key, job, neighbours) | endpoints
         peers = {key: [_serialize(place) for place in resolved] for key, resolved in endpoints.items()}
         resolved_documents[name] = without(document, "peers") | ({"peers": peers} if peers else {})
     uses = sorted({reference.key for expected_job in expected for reference in expected_job.references})
     return Addressing(resolved_documents, tuple(uses), waiting, frozenset(on_hold))
+
+
+def _kept_endpoints(own: JobKey, job: Job, neighbours: Peers) -> dict[str, tuple[Place, ...]]:
+    """Leave out what cannot be resolved, or it would keep the new spec from starting."""
+    endpoints = _resolve_references(own, dict.fromkeys(job.status.kept_references, False), job.spec.peers, neighbours)
+    return {key: places for key, places in endpoints.items() if places}
 
 
 def hold_reason(expected_job: ExpectedJob, job: Job, neighbours: Peers) -> str:

@@ -12,8 +12,10 @@ from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_fields.references import reference_of
 from rmctl.resources.kinds.job_fields.tasks import change_problem
 from rmctl.resources.kinds.template import TemplateSpec
+from rmctl.resources.labels import USES_OTHERS, uses_label
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.owners import account_of
 from rmctl.resources.status.endings import ending_of
@@ -94,16 +96,23 @@ def changes(
         name = expected_job.key.wire
         names.add(name)
         job, document = jobs.get(name), documents[name]
-        if job is not None and (job.deleting or _is_up_to_date(job, document, expected_job.labels)):
+        labels = _with_used_bundles(expected_job.labels, document) if "peers" in document else expected_job.labels
+        if job is not None and (job.deleting or _is_up_to_date(job, document, labels)):
             continue
         if job is not None and change_problem(job.spec.tasks, expected_job.spec.tasks):
             writes.append(Delete(job.ref))  # its entry was removed and added again since the last reconcile
             continue
         ref = Ref("job", name, bundle.project)
         parsed = expected_job.find_parsed(document) if job is None else None
-        writes.append(Apply(ref, document, labels=expected_job.labels, finalizers=(INSTANCE_FINALIZER,), parsed=parsed))
+        writes.append(Apply(ref, document, labels=labels, finalizers=(INSTANCE_FINALIZER,), parsed=parsed))
     writes += [Delete(job.ref) for name, job in jobs.items() if name not in names and not job.deleting]
     return tuple(writes)
+
+
+def _with_used_bundles(labels: Mapping[str, str], document: Document) -> Mapping[str, str]:
+    """A job that still runs an older spec must be found by the bundles that only that spec refers to."""
+    used = {uses_label(name): "true" for key in document["peers"] if (name := reference_of(key).bundle)}
+    return {**labels, **used, USES_OTHERS: "true"} if used else labels
 
 
 def as_written(jobs: Iterable[Job], children: Iterable[Apply | Delete]) -> tuple[Job, ...]:

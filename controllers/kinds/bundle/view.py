@@ -176,7 +176,8 @@ def _read_peers(
     specs = (*bundle.spec.jobs, *templates.values())
     texts = [text for spec in specs for _, text in spec.texts_with_references()]
     used = set(job_references(texts)) if texts else set()
-    used |= {reference_of(key) for job in own for key in job.spec.peers}  # a held or surplus job has an older spec
+    # A held or surplus job has an older spec, and a job whose update is pending still runs one.
+    used |= {reference_of(key) for job in own for key in (*job.spec.peers, *job.status.kept_references)}
     if not used and not any(entry.routes for entry in bundle.spec.jobs):
         return EMPTY_VIEW.peers
     jobs, active = {bundle.name: own}, {}

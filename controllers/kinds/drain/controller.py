@@ -132,6 +132,7 @@ class _ReconcileContext:
             self.now,
             self.late,
             self.view.volume_moves,
+            self.status.started,
         )
 
 

@@ -54,6 +54,8 @@ class DrainContext:
     timed_out: bool = False
     """The drain has timed out."""
     volume_moves: Sequence[VolumeMove] = ()
+    started_at: float | None = None
+    """When a user asked for the drain."""
 
     def volume_move_of(self, job: Ref) -> VolumeMove | None:
         """Return the move that takes this job along."""
@@ -96,7 +98,9 @@ def check_disruption(observed: ObservedJob, job: Job, terms: DrainContext) -> Pr
     move = observed.active_migration
     if job.spec.active:
         forced = terms.forced or (move is not None and move.spec.force)
-        request = disruption.move_request(job, observed.siblings, forced=forced, drain=terms.spec)
+        request = disruption.move_request(
+            job, observed.siblings, forced=forced, drain=terms.spec, made_at=terms.started_at
+        )
     else:
         request = Request("stoppedJob", forced=terms.forced)
     return disruption.may_disrupt(job, observed.siblings, request, observed.budget)
@@ -150,6 +154,7 @@ def _disruption_obstacle(verdict: Proceed | Wait) -> Obstacle | None:
         return None
     if verdict.is_brief:
         return None
+    assert verdict.reason != "WaitingForJob"  # a rollout holds no move
     return Obstacle(verdict.reason, disruption.explain(verdict, "move"), is_clause=True)
 
 

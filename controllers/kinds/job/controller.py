@@ -13,11 +13,11 @@ from rmctl.controllers.kinds.job.array import controller as array_controller
 from rmctl.controllers.kinds.job.array import view as array_view
 from rmctl.controllers.kinds.job.array.view import ArrayView
 from rmctl.controllers.kinds.job.convergence import end_if_deleted, run_wanted, stop_unwanted
-from rmctl.controllers.kinds.job.core import causes, ready_lists, retries
+from rmctl.controllers.kinds.job.core import causes, kept_spec, ready_lists, retries
 from rmctl.controllers.kinds.job.core.decision import RETRY_SECONDS, DecisionBuilder
-from rmctl.controllers.kinds.job.core.view import JobView, observe
+from rmctl.controllers.kinds.job.core.view import JobView
 from rmctl.controllers.kinds.job.gang import attempts as gang
-from rmctl.controllers.kinds.job.gate import permits
+from rmctl.controllers.kinds.job.gate import flaps, permits
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.place import launches, member_turns, queueing
@@ -41,7 +41,9 @@ Step = Callable[[DecisionBuilder], DecisionBuilder]
 Stage = tuple[Step, ...]
 
 ACCEPT: Stage = (
-    # First, because a request that was accepted overrides an exit that has been reported since.
+    # Before any step asks the gate.
+    flaps.track,
+    # Before the exit is handled, because a request that was accepted overrides an exit that has been reported since.
     control.follow_requests,
     end_time.follow,
     control.follow_cancellation,
@@ -58,6 +60,9 @@ RESTART: Stage = (
     preemption.give_way,
     # Before every other restart, because the instance that an update starts also picks up addresses and files.
     updates.advance,
+    reloading.hold,
+    # After the two steps that decide on the stored spec. If they have deferred it, the others act on the kept one.
+    kept_spec.enter,
     # After the update, whose new run sets the attempt that the members compare.
     gang.follow,
     # After the update, because dependencies are checked once per version.
@@ -124,6 +129,8 @@ RUN: Stage = (
 """Places, starts or tracks the desired instance, and sets the phase and the conditions."""
 
 REPORT: Stage = (
+    # First, because the reports compare the run with the stored spec.
+    kept_spec.leave,
     # The reports amend the conditions that `run_wanted` has set, each on top of the previous one.
     cron_report.report,
     moves.report,
@@ -161,15 +168,22 @@ class JobController:
     hooks = HOOKS
 
     def observe(self, resource: Job, reader: FleetReader) -> JobView | ArrayView:
-        return observe(resource, reader) if resource.spec.tasks is None else array_view.observe(resource, reader)
+        if resource.spec.tasks is not None:
+            return array_view.observe(resource, reader)
+        return kept_spec.observe(resource, reader)
 
     def decide(self, resource: Job, view: JobView | ArrayView, facts: Facts) -> Decision:
         if isinstance(view, ArrayView):
             return array_controller.decide(resource, view, facts)
-        builder = _run(ACCEPT, DecisionBuilder.of(resource, view, facts))
+        builder = DecisionBuilder.of(resource, view, facts)
+        if view.kept is not None:
+            builder = kept_spec.drop_if_unusable(builder)
+        builder = _run(ACCEPT, builder)
         if _may_replace_instance(builder):
             builder = _run(RESTART + RELOCATE, builder)
         builder = _run(STOP + RUN + REPORT + SETTLE, builder)
+        if view.kept is not None or resource.status.kept_generation is not None:
+            builder = kept_spec.settle(builder)
         if view.outranked and builder.reserved:
             await_offer = AwaitOffer(resource.spec.pool)
             return Decision(changes=(await_offer,), requeue_after=RETRY_SECONDS, postponed=True)

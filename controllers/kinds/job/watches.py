@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rmctl.controllers.kinds.job.core import kept_spec
 from rmctl.controllers.kinds.job.core.view import node_state
 from rmctl.controllers.kinds.job.gate import permits
 from rmctl.controllers.kinds.job.start import after, volumes
@@ -81,4 +82,4 @@ WATCHES = (
     Watches(Route, _proxies, when=_route_changed),
     Watches(Edge, _proxies),
 )
-HOOKS = Hooks(status=_yield_move_slot, removal=_drop_rows, frozen_status=_frozen_status)
+HOOKS = Hooks(replaced=kept_spec.keep, status=_yield_move_slot, removal=_drop_rows, frozen_status=_frozen_status)

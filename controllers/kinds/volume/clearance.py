@@ -12,18 +12,16 @@ from typing import Any, NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes.lookup import Group
-from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.workloads.disruption import policy as disruption
 from rmctl.controllers.workloads.disruption.policy import Budget, Proceed, Request, Wait
 from rmctl.resources.instants import earliest, whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
-from rmctl.resources.kinds.job import Job, Permit
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.model import updated
-from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.names import Ref
 from rmctl.resources.resource import ManagedResource
-from rmctl.resources.status.health import health_of
 from rmctl.store import events, queue, resources
 from rmctl.store.db.transaction import Tx
 
@@ -33,16 +31,15 @@ class GrantPermit:
     """Give a job the permit under which it stops for its volume."""
 
     ref: Ref
-    permit: Permit
-    leaves_none_ready: bool
+    grant: disruption.Grant
 
     def apply(self, tx: Tx, _owner: ManagedResource[Any, Any]) -> None:
         job = resources.get(tx, self.ref)
         assert isinstance(job, Job)
-        resources.replace_status(tx, job, updated(job.status, disruption=self.permit))
+        resources.replace_status(tx, job, updated(job.status, disruption=self.grant.permit))
         queue.enqueue(tx, self.ref)
-        if self.leaves_none_ready and not job.spec.node_service:
-            events.add(tx, self.ref, job.uid, disruption.last_ready_warning(job, self.permit.cause))
+        for warning in self.grant.warnings:
+            events.add(tx, self.ref, job.uid, warning)
 
 
 class Clearance(NamedTuple):
@@ -50,17 +47,13 @@ class Clearance(NamedTuple):
 
     wait: Wait | None = None
     grants: tuple[GrantPermit, ...] = ()
-    paused: Job | None = None
-    """A job that would not stop, so that the others would stay down until it is resumed."""
 
     @property
     def is_blocked(self) -> bool:
         """Whether the wait may last indefinitely."""
-        return self.paused is not None or (self.wait is not None and not self.wait.is_brief)
+        return self.wait is not None and not self.wait.is_brief
 
     def describe(self) -> str:
-        if self.paused is not None:
-            return f"{job_display_name(self.paused.name)} {health_of(self.paused).message}"
         return "" if self.wait is None else disruption.explain(self.wait, "restart")
 
 
@@ -75,12 +68,13 @@ def read_clearance(volume: Volume, users: Sequence[Job], reader: FleetReader) ->
         return _ask(users, Request("scheduledBackup"), reader) if is_due else Clearance()
     if operation.phase != "filled":
         return Clearance()
+    made_at = None if operation.automatic else operation.started_at
     match operation.action:
         case "backup":
-            return _ask(users, Request("scheduledBackup" if operation.automatic else "backup"), reader)
+            return _ask(users, Request("scheduledBackup" if operation.automatic else "backup", made_at=made_at), reader)
         case "move":
             jobs = _list_moving_jobs(volume, operation.group, reader)
-            return _ask(jobs, Request("volumeMove", forced=operation.force), reader)
+            return _ask(jobs, Request("volumeMove", forced=operation.force, made_at=made_at), reader)
         case _:
             return Clearance()  # the cause is `volumeData`, for which the jobs wait for nothing
 
@@ -108,8 +102,6 @@ def is_in_use(users: Sequence[Job]) -> bool:
 
 
 def _ask(jobs: Sequence[Job], request: Request, reader: FleetReader) -> Clearance:
-    if (paused := next((job for job in jobs if was_paused(job) and is_in_use([job])), None)) is not None:
-        return Clearance(paused=paused)
     verdicts, grants, now = [], [], whole_milliseconds(reader.now)
     for job in (job for job in jobs if not job.deleting):
         siblings = [other for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.uid != job.uid]
@@ -121,7 +113,7 @@ def _ask(jobs: Sequence[Job], request: Request, reader: FleetReader) -> Clearanc
         verdict = disruption.may_disrupt(job, siblings, own_request, budget, together)
         verdicts.append(verdict)
         if isinstance(verdict, Proceed) and verdict.needs_permit and job.status.instance_id is not None:
-            permit = disruption.permit_for(job.status.instance_id, own_request, verdict, budget, now)
-            grants.append(GrantPermit(job.ref, permit, verdict.leaves_none_ready))
+            grant = disruption.grant(job, job.status.instance_id, own_request, verdict, budget, now)
+            grants.append(GrantPermit(job.ref, grant))
     wait = disruption.first_wait(verdicts)
     return Clearance(grants=tuple(grants)) if wait is None else Clearance(wait)

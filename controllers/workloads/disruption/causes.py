@@ -38,7 +38,9 @@ Cause = Literal[
     "volumeData",
     "notRunning",
 ]
-Circumstance = Literal["nodeService", "overlap", "allAtOnce", "switchOnly", "forced", "nearDeadline", "committed"]
+Circumstance = Literal[
+    "nodeService", "overlap", "allAtOnce", "switchOnly", "keptSpec", "forced", "nearDeadline", "committed"
+]
 
 NO_RULES: frozenset[Rule] = frozenset()
 ALL_RULES: frozenset[Rule] = frozenset(get_args(Rule))
@@ -131,6 +133,10 @@ CIRCUMSTANCES: Mapping[Circumstance, CircumstanceTerms] = {
     "switchOnly": CircumstanceTerms(
         frozenset({"UpdateBlocked"}), "a drain only switches to the standby, and stops nothing yet"
     ),
+    "keptSpec": CircumstanceTerms(
+        frozenset({"UpdateBlocked"}),
+        "the job has a kept spec, for a change of addresses, or a backup during a halt",
+    ),
     "forced": CircumstanceTerms(
         frozenset({"Protected", "UpdateBlocked", "LastReady", "Active"}), "`--force`, an interruption"
     ),
@@ -141,5 +147,7 @@ CIRCUMSTANCES: Mapping[Circumstance, CircumstanceTerms] = {
     "committed": CircumstanceTerms(ALL_RULES, "a move has had its turn, or a co-located job has already left"),
 }
 
+NEW_VERSION: frozenset[Cause] = frozenset({"update", "ownerRestart", "reload"})
+"""The causes that apply a released version, and that a halt therefore holds."""
 ROLLED_OUT: frozenset[Cause] = frozenset({"update", "ownerRestart", "reload", "addresses"})
 """The causes to which `update.strategy` applies."""

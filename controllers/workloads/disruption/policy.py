@@ -16,22 +16,25 @@ from itertools import chain
 from typing import Literal, NamedTuple
 
 from rmctl.controllers.messages import despite_protection
+from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.workloads.disruption.causes import (
     ALL_RULES,
     CAUSES,
     CIRCUMSTANCES,
+    NEW_VERSION,
     ROLLED_OUT,
     Cause,
     Circumstance,
     Rule,
 )
+from rmctl.controllers.workloads.disruption.stop_time import longest_stop
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources import conditions, reasons
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain, DrainSpec
-from rmctl.resources.kinds.job import DisruptionCause, Job, Permit, Phase
+from rmctl.resources.kinds.job import DeferralReason, DisruptionCause, Job, Permit, Phase
 from rmctl.resources.kinds.job_fields.preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.job_fields.protection import Protection, protection_of
 from rmctl.resources.kinds.migration import Strategy
@@ -39,14 +42,17 @@ from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import job_display_name
 from rmctl.resources.reasons import PROTECTED, meaning_of
 from rmctl.resources.records.event import Event
+from rmctl.resources.status.health import health_of
 from rmctl.resources.values import changed
 
 PERMIT_TIMEOUT_SECONDS = 600.0
 """The default for owners that do not set `update.readyTimeoutSeconds`."""
 FINAL_SHARE_OF_DRAIN = 1 / 3
 """The final fraction of a forced drain's timeout, during which the drain no longer waits for permits."""
-PendingChange = Literal["none", "preparing", "blocked"]
-"""`preparing`: the job has yet to find out whether its new spec can run. `blocked`: it would not start again."""
+PendingChange = Literal["none", "preparing", "blocked", "halted"]
+"""`preparing`: the job has yet to find out whether its new spec can run. `blocked`: that spec would not start.
+`halted`: it has failed on a peer, or has been superseded."""
+RolloutHold = Literal["halted", "superseded"]
 
 
 @dataclass(frozen=True)
@@ -60,6 +66,8 @@ class Request:
     forced: bool = False
     near_deadline: bool = False
     committed: bool = False
+    made_at: float | None = None
+    """When a user asked for a move or a backup."""
 
     @property
     def stored_as(self) -> DisruptionCause:
@@ -122,6 +130,11 @@ class Subject(NamedTuple):
     is_serving: bool
     is_unheard: bool
     pending_change: PendingChange
+    keeps_spec: bool
+    """A restart would leave the pending change alone."""
+    is_paused: bool = False
+    rollout_hold: RolloutHold | None = None
+    """Why the version that the job has received must not replace the one that it is running."""
 
     @staticmethod
     def of(job: Job) -> Subject:
@@ -133,12 +146,21 @@ class Subject(NamedTuple):
             is_serving=is_serving(job),
             is_unheard=is_unheard(job),
             pending_change=pending_change_of(job, is_observed=job.status.observed_generation == job.generation),
+            keeps_spec=_can_restart_unchanged(job),
+            is_paused=job.status.phase in ("starting", "running") and was_paused(job),
         )
 
-    @property
-    def is_protected(self) -> bool:
-        """A job that is known not to be ready may be disrupted despite its protection, so that it can be fixed."""
-        return self.job.status.protection is not None and (self.is_serving or self.is_unheard)
+    def is_protected_from(self, request: Request) -> bool:
+        """A job that is known not to be ready may be disrupted despite its protection, so that it can be fixed.
+
+        During a flap, that takes a request that was made in the knowledge of it.
+        """
+        protection, flap = self.job.status.protection, self.job.status.flap
+        if protection is None:
+            return False
+        if self.is_serving or self.is_unheard:
+            return True
+        return flap is not None and (request.made_at is None or request.made_at <= flap.since)
 
 
 @dataclass(frozen=True)
@@ -152,7 +174,8 @@ class Proceed:
 
 @dataclass(frozen=True)
 class Wait:
-    reason: Rule
+    reason: Rule | Literal["Paused", "WaitingForJob"]
+    """No cause waives the last two on their own. `WaitingForJob` is the hold of a rollout."""
     subject: Subject
     """The blocking job, which is still running, protected, unheard, outdated, holding a permit, not ready, or taking
     over."""
@@ -162,11 +185,21 @@ class Wait:
         return self.subject.job
 
     @property
+    def stored_as(self) -> DeferralReason:
+        """A job that waits for a paused one must not look paused itself."""
+        return "Busy" if self.reason == "Paused" else self.reason
+
+    @property
     def is_brief(self) -> bool:
         """Whether the wait ends by itself, after a preparation, another job's turn or the bundle's switch."""
         if self.reason == "UpdateBlocked":
             return self.subject.pending_change == "preparing"
         return meaning_of("job", self.reason).awaits_turn
+
+
+class Grant(NamedTuple):
+    permit: Permit
+    warnings: tuple[Event, ...] = ()
 
 
 def may_disrupt(
@@ -185,7 +218,7 @@ def check_rules(
     they do not wait for each other's permits.
     """
     job = subject.job
-    waived = waived_rules(job, request, budget)
+    waived = waived_rules(subject, request, budget)
     if "RunningToCompletion" not in waived and (member := _find_running_gang_member(subject, siblings)) is not None:
         return Wait("RunningToCompletion", member)
     group = co_located(job, siblings) if request.stored_as == "move" else together
@@ -193,7 +226,21 @@ def check_rules(
     others = [sibling for sibling in siblings if sibling.uid not in stopping]
     members = [Subject.of(member) for member in group if not _is_ahead(member, subject)]
     verdicts = [_evaluate(member, others, request, budget) for member in (subject, *members)]
-    return first_wait(verdicts) or verdicts[0]
+    verdict = first_wait(verdicts) or verdicts[0]
+    if subject.rollout_hold is None or request.cause not in NEW_VERSION or request.committed:
+        return verdict
+    return _held_by_rollout(subject, verdict)
+
+
+def _held_by_rollout(subject: Subject, verdict: Proceed | Wait) -> Wait:
+    """Without this, whatever ends another wait, such as a peer that an undo has repaired, would apply the version."""
+    match verdict:
+        case Wait(reason=reasons.PROTECTED | "NodeSilent") if verdict.subject is subject:
+            return verdict
+        case Wait(reason="LastReady") if subject.rollout_hold == "halted":  # the bundle reacts to this reason
+            return verdict
+        case _:
+            return Wait("WaitingForJob", subject)
 
 
 def first_wait(verdicts: Iterable[Proceed | Wait]) -> Wait | None:
@@ -202,17 +249,25 @@ def first_wait(verdicts: Iterable[Proceed | Wait]) -> Wait | None:
     return min(waits, key=lambda wait: (wait.is_brief, wait.reason == "Active")) if waits else None
 
 
-def waived_rules(job: Job, request: Request, budget: Budget) -> frozenset[Rule]:
+def waived_rules(subject: Subject, request: Request, budget: Budget) -> frozenset[Rule]:
     applies: dict[Circumstance, bool] = {
-        "nodeService": job.spec.node_service,
+        "nodeService": subject.job.spec.node_service,
         "overlap": request.overlap,
         "allAtOnce": budget.all_at_once and request.cause in ROLLED_OUT,
         "switchOnly": request.switch_only,
+        "keptSpec": subject.keeps_spec and _goes_ahead_unchanged(request, subject.pending_change),
         "forced": request.forced,
         "nearDeadline": request.near_deadline,
         "committed": request.committed,
     }
     return CAUSES[request.cause].waives.union(*(terms.waives for name, terms in CIRCUMSTANCES.items() if applies[name]))
+
+
+def _goes_ahead_unchanged(request: Request, pending: PendingChange) -> bool:
+    """A job is useless with a dead address, and a backup is what a careful operator takes before an undo."""
+    if request.cause == "addresses":
+        return pending != "preparing"
+    return pending == "halted" and request.cause in ("backup", "scheduledBackup")
 
 
 def find_own_wait(job: Job, request: Request) -> Wait | None:
@@ -221,14 +276,14 @@ def find_own_wait(job: Job, request: Request) -> Wait | None:
     return verdict if isinstance(verdict, Wait) else None
 
 
-def permit_for(instance: str, request: Request, verdict: Proceed, budget: Budget, now: float) -> Permit:
-    deadline = now + budget.timeout_seconds
-    return Permit(cause=request.stored_as, since=now, deadline=deadline, instance=instance, exempt=verdict.exempt)
-
-
-def last_ready_warning(job: Job, cause: DisruptionCause) -> Event:
-    message = f"{job_display_name(job.name)} is {ACTIVITY[cause]}, and no other job in its entry is ready"
-    return Event("LastReadyDisrupted", message, "Warning")
+def grant(job: Job, instance: str, request: Request, verdict: Proceed, budget: Budget, now: float) -> Grant:
+    """Issue the permit for a request that the rules allow, whether the job or its volume has asked."""
+    deadline = now + budget.timeout_seconds + longest_stop(job).extra_seconds
+    permit = Permit(cause=request.stored_as, since=now, deadline=deadline, instance=instance, exempt=verdict.exempt)
+    if not verdict.leaves_none_ready or job.spec.node_service:
+        return Grant(permit)
+    message = f"{job_display_name(job.name)} is {ACTIVITY[permit.cause]}, and no other job in its entry is ready"
+    return Grant(permit, (Event("LastReadyDisrupted", message, "Warning"),))
 
 
 def may_preempt(job: Job, priority: int) -> bool:
@@ -272,10 +327,12 @@ def _is_ahead(member: Job, subject: Subject) -> bool:
 
 def _evaluate(subject: Subject, others: Sequence[Job], request: Request, budget: Budget) -> Proceed | Wait:
     job = subject.job
-    waived = waived_rules(job, request, budget)
+    waived = waived_rules(subject, request, budget)
+    if subject.is_paused and not request.is_unconditional:  # it would not stop, and the others would wait for it
+        return Wait("Paused", subject)
     if "RunningToCompletion" not in waived and _is_finite(job) and subject.may_have_started:
         return Wait("RunningToCompletion", subject)
-    if PROTECTED not in waived and subject.is_protected:
+    if PROTECTED not in waived and subject.is_protected_from(request):
         return Wait(PROTECTED, subject)
     if "NodeSilent" not in waived and subject.is_unheard:
         return Wait("NodeSilent", subject)
@@ -299,8 +356,8 @@ def _evaluate(subject: Subject, others: Sequence[Job], request: Request, budget:
 
 
 def is_protected(job: Job) -> bool:
-    """Like `Subject.is_protected`, for a job's owner, which sees too little of the status to build a subject."""
-    return job.status.protection is not None and (is_serving(job) or is_unheard(job))
+    """Like `Subject.is_protected_from`, for a job's owner, which sees only a summary of the status."""
+    return job.status.protection is not None and (is_serving(job) or is_unheard(job) or job.status.flap is not None)
 
 
 def pending_change_of(job: Job, *, is_observed: bool) -> PendingChange:
@@ -312,19 +369,31 @@ def pending_change_of(job: Job, *, is_observed: bool) -> PendingChange:
         is_preparing = status.run_fingerprint not in ("", run_fingerprint(job.spec))
     if is_preparing:
         return "preparing"
-    return "blocked" if _would_stay_down(job) else "none"
+    if status.deferred is not None and status.deferred.halted:
+        return "halted"
+    return "blocked" if _is_update_blocked(job) else "none"
 
 
-def _would_stay_down(job: Job) -> bool:
-    """Every start uses the current spec, so any stop applies a pending update."""
+def _is_update_blocked(job: Job) -> bool:
     deferred = job.status.deferred
-    return deferred is not None and (meaning_of("job", deferred.reason).cannot_start or bool(deferred.needs))
+    if deferred is None:
+        return False
+    return deferred.halted or meaning_of("job", deferred.reason).cannot_start or bool(deferred.needs)
+
+
+def _can_restart_unchanged(job: Job) -> bool:
+    return job.status.kept_generation is not None and not awaits_older_instance(job)
+
+
+def awaits_older_instance(job: Job) -> bool:
+    """An older instance that may be alive keeps any spec from starting."""
+    return job.status.deferred is not None and job.status.deferred.reason == "WaitingForNode"
 
 
 def find_start_problem(job: Job) -> str:
     """Return why a job that is stopped now could not start again, as a clause to follow "because", or ""."""
     deferred = job.status.deferred
-    if deferred is None or not _would_stay_down(job):
+    if deferred is None or not _is_update_blocked(job) or _can_restart_unchanged(job):
         return ""
     return f"its update is deferred: {deferred.message}"
 
@@ -369,7 +438,9 @@ def _permit_holders(job: Job, others: Sequence[Job]) -> tuple[list[Job], list[Jo
     return other_replica, [holder for holder in holders if is_same_group(job, holder)]
 
 
-def move_request(job: Job, siblings: Sequence[Job], *, forced: bool, drain: DrainSpec | None = None) -> Request:
+def move_request(
+    job: Job, siblings: Sequence[Job], *, forced: bool, drain: DrainSpec | None = None, made_at: float | None = None
+) -> Request:
     """Build the disruption request for a move. It counts as overlapping only if every co-located job's move overlaps.
 
     A job that has not started moving will use the strategy of `drain`, unless it is on a private network.
@@ -384,7 +455,7 @@ def move_request(job: Job, siblings: Sequence[Job], *, forced: bool, drain: Drai
         return drain.strategy_of(job_display_name(member.name)) or member.spec.migration_strategy
 
     overlap = "stopThenStart" not in map(strategy, (job, *co_located(job, siblings)))
-    return Request("move", overlap=overlap, forced=forced)
+    return Request("move", overlap=overlap, forced=forced, made_at=made_at)
 
 
 def is_serving(job: Job) -> bool:
@@ -496,7 +567,13 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
             if wait.is_brief:
                 return f"{name} is preparing its update, which goes first"
             why = quoted("why", wait.job.ref)
-            return f"{name} could not start again until its update can proceed or is undone; see {why}"
+            return f"{name} has a pending update that must proceed or be undone first; see {why}"
+        case "Paused":
+            return f"{name} {health_of(wait.job).message}"
+        case "WaitingForJob":
+            if wait.subject.rollout_hold == "superseded":
+                return "its pending update has been superseded, so it is waiting for its turn in the rollout"
+            return "the rollout has halted"
         case "Busy":
             activity = cause if permit is None else permit.cause
             end = "exit" if activity in ("stop", "deletion") else "be ready again"

@@ -17,7 +17,7 @@ from rmctl.resources.records.task_rows import Slot, SlotState
 def end_slot(array: ArrayState, slot: Slot, request: Request) -> bool:
     """End the slot if the disruption rules allow it, and return whether they do. An eviction kills a stopping slot."""
     if isinstance(wait := permits.check_slot(array.builder, slot, request), Wait):
-        array.wait(wait.reason, Ref("node", slot.node))
+        array.wait(wait.stored_as, Ref("node", slot.node))
         return False
     if slot.state == "placed":  # its agent knows nothing of it
         array.put(slot._replace(state="ended"))

@@ -86,6 +86,8 @@ class DecisionBuilder(Builder[JobStatus]):
     """True if this reconcile has ended an instance for any other cause."""
     ordered: frozenset[str] = frozenset()
     """The instances that this reconcile has ended for a cause that waits for their dependents."""
+    stored: DecisionBuilder | None = None
+    """While `job` and `view` stand for the kept spec, the builder that has the stored ones."""
 
     @classmethod
     def of(cls, job: Job, view: JobView, facts: Facts) -> DecisionBuilder:
@@ -163,6 +165,12 @@ class DecisionBuilder(Builder[JobStatus]):
         return run_fingerprint(self.job.spec) != self.status.run_fingerprint
 
     @property
+    def is_about_to_update(self) -> bool:
+        """True if a restart should be left to the pending update: it is making progress, or there is no kept spec."""
+        deferred = None if self.stored is None else self.stored.status.deferred
+        return self.outdated if deferred is None else meaning_of("job", deferred.reason).nature == "changing"
+
+    @property
     def queues_every_attempt(self) -> bool:
         return queues_every_attempt(self.job.spec, self.view.turn)
 
@@ -202,11 +210,17 @@ class DecisionBuilder(Builder[JobStatus]):
         return self.waiting(reason, *on, until=until).report(ready, placed_on=node, stalled=stalled, cite=cite)
 
     def deferring(
-        self, cause: DisruptionCause, reason: DeferralReason, message: str, *on: Ref, until: float | None = None
+        self,
+        cause: DisruptionCause,
+        reason: DeferralReason,
+        message: str,
+        *on: Ref,
+        until: float | None = None,
+        halted: bool = False,
     ) -> DecisionBuilder:
         """Record that a wait defers a disruption, leaving the current instance unchanged."""
         pool = (Ref("pool", self.job.spec.pool),) if reason in CAPACITY_WAITS else ()
-        deferred = self.with_status(deferred=Deferral(cause=cause, reason=reason, message=message))
+        deferred = self.with_status(deferred=Deferral(cause=cause, reason=reason, message=message, halted=halted))
         return deferred.waiting(reason, *on, *pool, until=until)
 
     def transition(self, to_phase: Transition) -> DecisionBuilder:

@@ -129,7 +129,7 @@ def set_time_limit(job: Job, instance: str, node: str) -> Effect:
     return Effect(SET_LIMIT, f"limit/{instance.partition('.')[2]}/{job.generation}", PROVIDER, request, target=node)
 
 
-def write_files(job: Job, instance: instances.InstanceId, node: str) -> Effect:
+def write_files(job: Job, instance: instances.InstanceId, node: str, key: str) -> Effect:
     """Build the command that writes a running instance's current files and sends it the job's reload signal."""
     files = job.spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, include={"files"}).get("files", {})
     request = (
@@ -138,7 +138,7 @@ def write_files(job: Job, instance: instances.InstanceId, node: str) -> Effect:
         | filled_values(job.spec)
     )
     request |= ready_lists.request_fields(job.spec)
-    return Effect("WriteFiles", f"{instance.files_key_prefix}{job.generation}", PROVIDER, request, target=node)
+    return Effect("WriteFiles", key, PROVIDER, request, target=node)
 
 
 def filled_values(spec: JobSpec) -> Document:

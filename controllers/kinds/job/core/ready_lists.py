@@ -25,6 +25,8 @@ from rmctl.resources.substitution import REPLICA_STATE, REPLICA_TERM
 
 WRITE = "WriteFiles"
 KEY_PREFIX = "lists/"
+KEPT_SUFFIX = "/kept"
+"""Ends the key of a write of the kept spec's files, which the same generation's own files may follow."""
 FIELD = "readyLists"
 """The field of a start or write request that holds each ready list's addresses, keyed by entry."""
 REPLICA, TABLE = "replica", "table"
@@ -94,7 +96,7 @@ def writes_to(builder: DecisionBuilder, instance: str) -> list[EffectRecord]:
 
 
 def _number(write: EffectRecord) -> int:
-    return int(write.request.get("number", 0))
+    return -1 if write.key.endswith(KEPT_SUFFIX) else int(write.request.get("number", 0))
 
 
 def _possibly_in_use(builder: DecisionBuilder) -> list[EffectRecord]:

@@ -22,7 +22,7 @@ from rmctl.controllers.workloads.dependencies import (
     read_dependencies,
     replica_dependencies,
 )
-from rmctl.controllers.workloads.disruption.policy import Budget, co_located, is_serving
+from rmctl.controllers.workloads.disruption.policy import Budget, co_located, is_same_group, is_serving
 from rmctl.controllers.workloads.retry_rules import find_final_failure, keeps_trying
 from rmctl.controllers.workloads.rollout.inputs import latest_restart
 from rmctl.controllers.workloads.start_needs import find_missing_secret
@@ -120,6 +120,15 @@ class Sibling:
 
 
 @dataclass(frozen=True)
+class KeptSpec:
+    """The job as it was before its pending change, with its own view."""
+
+    generation: int
+    job: Job
+    view: JobView
+
+
+@dataclass(frozen=True)
 class JobView:
     """The inputs to a job's decision. `fleet` is shared: read it only in the write transaction, and never modify it."""
 
@@ -141,10 +150,12 @@ class JobView:
     server_started_at: float = 0.0
     budget: Budget = DEFAULT_BUDGET
     owner_restarted_at: float | None = None
+    kept: KeptSpec | None = None
+    """Set while a change is pending, if the job can restart without it."""
     is_superseded: bool = False
     """The job's bundle has a newer spec for it, which the rollout has not released yet."""
     halted_by: str | None = None
-    """The display name of the peer that has tried the job's version, and halted the bundle's rollout."""
+    """The display name of the peer that has tried the job's version, and halted the rollout."""
     is_owner_staying: bool = False
     """The job's owner exists, and is not being deleted. Read only if an instance is alive."""
     owner_entries: Sequence[JobEntry] = ()
@@ -246,7 +257,7 @@ EMPTY_VIEW = JobView()
 """Copying it is several times faster than setting each of a new view's fields."""
 
 
-def observe(job: Job, reader: FleetReader) -> JobView:
+def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> JobView:
     own = _observe_instances(job, reader)
     unconnected, all_unconnected = reader.unconnected_nodes(job.spec.pool)
     siblings = () if job.spec.node_service else _siblings(job, reader)
@@ -271,8 +282,8 @@ def observe(job: Job, reader: FleetReader) -> JobView:
     if postponed := [record for record in own.effects.values() if record.error and not record.final]:
         full_node = next((record.target for record in postponed if record.code == DISK_FULL), None)
         own = changed(own, absent_secret=_find_absent_secret(job, reader), full_node=full_node)
-    if any(row.alive for row in own.instances):
-        own = _with_owner(job, own, reader, may_start=moves or _is_changing(job))
+    if has_kept_spec or any(row.alive for row in own.instances):
+        own = _with_owner(job, own, reader, may_start=has_kept_spec or moves or _is_changing(job))
     return changed(
         own,
         sibling_jobs=_siblings(job, reader) if _service_needs_permit(job, own) else siblings,
@@ -386,7 +397,7 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
         budget=Budget.of(owner),
         owner_restarted_at=None if owner is None else latest_restart(owner),
         is_superseded=isinstance(owner, Bundle) and job_display_name(job.name) in owner.status.held,
-        halted_by=_find_halting_peer(job, owner, reader) if isinstance(owner, Bundle) else None,
+        halted_by=None if owner is None else _find_halting_peer(job, owner, reader),
         is_owner_staying=owner is not None and not owner.deleting,
         owner_entries=owner.spec.jobs if isinstance(owner, Bundle) else (),
         missing_secret=missing or None,
@@ -394,13 +405,13 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
     )
 
 
-def _find_halting_peer(job: Job, bundle: Bundle, reader: FleetReader) -> str | None:
+def _find_halting_peer(job: Job, owner: Bundle | NodeService, reader: FleetReader) -> str | None:
     """`allAtOnce` is exempt, since its versions must not be left running side by side."""
-    halt = bundle.status.rollout.halt
-    if halt is None or halt.job == job.name or bundle.spec.update.strategy == "allAtOnce":
+    halt = owner.status.rollout.halt
+    if halt is None or halt.job == job.name or Budget.of(owner).all_at_once:
         return None
     peer = reader.by_name(Job, halt.job, job.project)
-    if peer is None or peer.spec.entry != job.spec.entry:
+    if peer is None or not is_same_group(job, peer):
         return None
     has_tried = halt.reason == "Failed" or peer.status.deferred is None
     return job_display_name(peer.name) if has_tried else None

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from rmctl.controllers.kinds.job.core import exits
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.instances import InstanceId
+from rmctl.controllers.kinds.job.core.instances import InstanceId, Running
 from rmctl.controllers.kinds.job.core.restart_policy import InstanceEnd
 from rmctl.controllers.kinds.job.gate import permits
 from rmctl.controllers.kinds.job.gate.permits import Deferred
@@ -24,6 +24,10 @@ class Ended(NamedTuple):
     """The instance is no longer desired, so the later steps stop it."""
 
     builder: DecisionBuilder
+
+
+class InstanceIsRunning(Exception):
+    """A step has claimed that a running instance is not running. The reconcile fails, which stops nothing."""
 
 
 def end_instance(
@@ -39,6 +43,8 @@ def end_instance(
     `successor` is the next desired instance, or an exit from which the restart policy derives it. The default is the
     next attempt, which counts no restart. `event` and the `status` fields apply only if the instance is ended.
     """
+    if request.cause == "notRunning" and _has_process(builder):
+        raise InstanceIsRunning(builder.wanted)
     outcome = permits.acquire(builder, request)
     if isinstance(outcome, Deferred):
         return outcome
@@ -62,6 +68,11 @@ def end_instance(
     if status:
         builder = builder.with_status(**status)
     return Ended(builder if event is None else builder.adding(events=(event,)))
+
+
+def _has_process(builder: DecisionBuilder) -> bool:
+    state = builder.wanted_state
+    return isinstance(state, Running) and state.row.state in ("running", "ready")
 
 
 def skip_restored_ids(builder: DecisionBuilder) -> DecisionBuilder:

@@ -11,8 +11,8 @@ from rmctl.controllers.kinds.job.core.life import MAY_BE_RUNNING
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads import move_phases
 from rmctl.controllers.workloads.disruption import policy as disruption
-from rmctl.controllers.workloads.disruption.policy import Budget, Proceed, Request, Subject, Wait
-from rmctl.controllers.workloads.disruption.stop_time import longest_stop
+from rmctl.controllers.workloads.disruption.causes import NEW_VERSION
+from rmctl.controllers.workloads.disruption.policy import Budget, Proceed, Request, RolloutHold, Subject, Wait
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.controllers.workloads.peers import after_backup
 from rmctl.resources.instants import whole_milliseconds
@@ -77,8 +77,19 @@ def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
     if not (view.allocations or builder.status.run_fingerprint or builder.job.spec.gang_size):
         return FIRST_RUN
     request = request.during(view.drains.get(builder.status.node or ""), builder.now)
-    verdict = disruption.check_rules(subject_of(builder), view.sibling_jobs, request, view.budget)
+    subject = subject_of(builder)
+    if request.cause in NEW_VERSION and _is_restarting_unchanged(builder):
+        # A change that could not have stopped the instance must not profit from a backup or a new address.
+        verdict = disruption.check_rules(subject._replace(is_serving=True), view.sibling_jobs, request, view.budget)
+        if isinstance(verdict, Wait) and not verdict.is_brief:
+            return verdict
+    verdict = disruption.check_rules(subject, view.sibling_jobs, request, view.budget)
     return after_backup(builder.job, view.sibling_jobs, verdict) if request.cause == "addresses" else verdict
+
+
+def _is_restarting_unchanged(builder: DecisionBuilder) -> bool:
+    permit = builder.status.disruption
+    return builder.view.kept is not None and permit is not None and permit.cause in ("addresses", "restart")
 
 
 def check_slot(builder: DecisionBuilder, slot: Slot, request: Request) -> Proceed | Wait:
@@ -87,7 +98,12 @@ def check_slot(builder: DecisionBuilder, slot: Slot, request: Request) -> Procee
         return Proceed(needs_permit=False)
     is_silent = builder.view.node(slot.node).silent
     subject = Subject.of(changed(builder.job, status=builder.status))._replace(
-        node=slot.node, phase="running", may_have_started=True, is_serving=not is_silent, is_unheard=is_silent
+        node=slot.node,
+        phase="running",
+        may_have_started=True,
+        is_serving=not is_silent,
+        is_unheard=is_silent,
+        is_paused=False,
     )
     return disruption.check_rules(subject, (), request, Budget())
 
@@ -103,44 +119,31 @@ def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> Dec
         on.add(Ref("node", verdict.subject.node or ""))
     if verdict.reason == "Active":  # a protection of any of them withdraws the request to switch
         on.update(other.ref for other in builder.view.sibling_jobs if other.spec.role == job.spec.role)
+    message = disruption.explain(verdict, cause)
+    if verdict.reason == "WaitingForJob" and verdict.subject.rollout_hold == "halted":
+        message += f", because {builder.view.halted_by} does not work with the new spec"
+        # The failure of any peer can make this job the last ready one.
+        on.update(other.ref for other in builder.view.sibling_jobs if disruption.is_same_group(job, other))
     named = sorted(ref for ref in on if ref.name and ref != job.ref)
-    return builder.deferring(cause, verdict.reason, disruption.explain(verdict, cause), *named, until=escalates_at)
+    is_halted = (builder.outdated or cause == "reload") and rollout_hold(builder) is not None
+    return builder.deferring(cause, verdict.stored_as, message, *named, until=escalates_at, halted=is_halted)
 
 
-def defer_for_rollout(builder: DecisionBuilder, request: Request) -> DecisionBuilder | None:
-    """Keep a ready instance if the change that it was waiting to apply has since been replaced, or failed on a peer.
-
-    Otherwise, whatever ends the wait, such as a peer that an undo has repaired, would apply the abandoned version.
-    The bundle writes the job again when its turn comes. Return None if the change is current, or a protection holds it.
-    """
-    job, view = builder.job, builder.view
-    if not (view.is_superseded or view.halted_by) or request.cause not in ("update", "ownerRestart", "reload"):
+def rollout_hold(builder: DecisionBuilder) -> RolloutHold | None:
+    """Return why the job must keep its version, provided that it is serving with it or can restart with it."""
+    view = builder.view
+    if not (view.is_superseded or view.halted_by) or not is_service(builder.job.spec):
         return None
-    if not is_service(job.spec) or job.spec.gang_size is not None or builder.wanted_life != "serving":
+    if view.kept is None and (builder.wanted_life != "serving" or not builder.job.spec.active):
         return None
-    if subject_of(builder).is_protected:
-        return None
-    if view.is_superseded:
-        message = "its pending update has been superseded, so it is waiting for its turn in the rollout"
-        return builder.deferring(request.stored_as, "WaitingForJob", message, job.belongs_to)
-    verdict = check(builder, request)
-    if isinstance(verdict, Wait) and verdict.reason == "LastReady":  # the bundle reacts to this reason
-        return wait(builder, request.stored_as, verdict)
-    # The failure of any peer can make this job the last ready one.
-    peers = sorted(other.ref for other in view.sibling_jobs if disruption.is_same_group(job, other))
-    message = f"the rollout has halted, because {view.halted_by} does not work with the new spec"
-    return builder.deferring(request.stored_as, "WaitingForJob", message, job.belongs_to, *peers)
+    return "superseded" if view.is_superseded else "halted"
 
 
 def _take(builder: DecisionBuilder, request: Request, verdict: Proceed) -> DecisionBuilder:
     if not verdict.needs_permit:
         return builder
-    permit = disruption.permit_for(builder.wanted, request, verdict, builder.view.budget, builder.now)
-    permit = updated(permit, deadline=permit.deadline + longest_stop(builder.job).extra_seconds)
-    builder = builder.with_status(disruption=permit)
-    if not verdict.leaves_none_ready or builder.job.spec.node_service:
-        return builder
-    return builder.adding(events=(disruption.last_ready_warning(builder.job, permit.cause),))
+    grant = disruption.grant(builder.job, builder.wanted, request, verdict, builder.view.budget, builder.now)
+    return builder.with_status(disruption=grant.permit).adding(events=grant.warnings)
 
 
 def subject_of(builder: DecisionBuilder) -> Subject:
@@ -159,6 +162,8 @@ def subject_of(builder: DecisionBuilder) -> Subject:
         is_serving=life == "serving",
         is_unheard=life == "unheard",
         pending_change=disruption.pending_change_of(job, is_observed=True),
+        keeps_spec=builder.stored is not None and not disruption.awaits_older_instance(job),
+        rollout_hold=rollout_hold(builder),
     )
 
 

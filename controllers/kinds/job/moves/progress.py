@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.controllers.fleet.changes import FreeSlot
-from rmctl.controllers.kinds.job.core import effects, instance_fields, instances, messages
+from rmctl.controllers.kinds.job.core import effects, instance_fields, instances, kept_spec, messages
 from rmctl.controllers.kinds.job.core.conversions import placement_of
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instance_fields import Placement
@@ -401,7 +401,8 @@ def _effects(builder: DecisionBuilder, move: Move, commands: frozenset[move_phas
         devices = _target_devices(builder, move)
         if commands & {"prepare", "start"} and not are_planned(devices):
             status = with_new_run(job, builder.status) if move.is_replacement else job.status
-            start = build_start(builder, target, move.target_node, devices, status, move)
+            starter = kept_spec.effective(builder) if kept_spec.is_reload_held(builder) else builder
+            start = build_start(starter, target, move.target_node, devices, status, move)
             yield start if "start" in commands else effects.prepare(start, target)
         if "begin" in commands:
             yield effects.begin(job, target, move.target_node)

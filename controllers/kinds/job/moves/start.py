@@ -158,7 +158,7 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
         return move_record.end(builder, "aborted", reason)
     builder = builder if move.phase == "pending" else move_record.start_over(builder)
     until = move_record.placing_deadline(builder) if verdict.reason == "LastReady" else None
-    waiting = permits.wait(builder, "move", verdict).waiting(verdict.reason, until=until)
+    waiting = permits.wait(builder, "move", verdict).waiting(verdict.stored_as, until=until)
     return move_record.with_fields(waiting, reason=f"is waiting: {reason}")
 
 
@@ -336,7 +336,9 @@ def request_of(builder: DecisionBuilder) -> Request:
         return move_record.committed_request(builder)
     forced = move.source_node in builder.view.urgent or (migration is not None and migration.spec.force)
     job = changed(builder.job, status=builder.status)
-    return move_request(job, builder.view.sibling_jobs, forced=forced)
+    return move_request(
+        job, builder.view.sibling_jobs, forced=forced, made_at=migration.created_at if migration else None
+    )
 
 
 def _slot(builder: DecisionBuilder) -> MoveSlot:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from rmctl.controllers.kinds.job.core import effects, instances, messages, ready_lists
+from rmctl.controllers.kinds.job.core import effects, instances, kept_spec, messages, ready_lists
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import InstanceId, Running
 from rmctl.controllers.kinds.job.gate import permits
-from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.controllers.workloads.disruption.policy import Request, Wait
 from rmctl.resources.canonical_json import Document, without
-from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_fields.files import JobFile
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.records.event import Event
@@ -25,6 +25,15 @@ REPORT_SECONDS = 1.0
 """Time allowed for an agent to report a failed probe."""
 
 
+def hold(builder: DecisionBuilder) -> DecisionBuilder:
+    """Defer a reload that its rollout holds, even without an instance, so that a restart uses the old files."""
+    if builder.view.kept is None or not kept_spec.is_reload_held(builder):
+        return builder
+    verdict = permits.check(builder, Request("reload"))
+    assert isinstance(verdict, Wait)
+    return permits.wait(builder, "reload", verdict)
+
+
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
     """Send changed files to a ready instance, and signal it to reload.
 
@@ -32,14 +41,17 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     addresses needs no disruption permit, because jobs that list each other would otherwise deadlock.
     """
     job, spec, state, deferred = builder.job, builder.job.spec, builder.wanted_state, builder.status.deferred
-    if spec.reload_signal is None or not spec.active or (deferred is not None and deferred.cause != "move"):
+    if spec.reload_signal is None or not spec.active:
+        return builder
+    if deferred is not None and deferred.cause != "move" and (builder.stored is None or builder.is_about_to_update):
         return builder
     if not isinstance(state, Running) or state.row.state != "ready":
         return builder
     instance, files = instances.parse_id(builder.wanted), contents(spec.files, effects.filled_values(spec))
-    writes = _writes(builder, instance)
-    latest = writes[0] if writes else None
-    if latest is not None and _writes_current_files(latest, job, files):
+    key = f"{instance.files_key_prefix}{job.generation}{'' if builder.stored is None else ready_lists.KEPT_SUFFIX}"
+    writes = ready_lists.writes_to(builder, builder.wanted)
+    latest = next((write for write in writes if not ready_lists.is_list_write(write)), None)
+    if latest is not None and _writes_current_files(latest, key, files):
         return _track_write(builder, latest)
     if latest is not None and not latest.final:
         waiting = builder.deferring("reload", "Reloading", "an earlier change is being written")
@@ -48,21 +60,19 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     if certain and sent == files:
         return builder
     if without(sent, VALUES_KEY) != without(files, VALUES_KEY) or spec.runs_to_completion:
-        if (held := permits.defer_for_rollout(builder, Request("reload"))) is not None:
-            return held
         outcome = permits.acquire(builder, Request("reload"))
         builder = outcome.builder
         if isinstance(outcome, permits.Deferred):
             return builder
-    if any(not write.final for write in ready_lists.writes_to(builder, builder.wanted)):
+    if any(not write.final for write in writes):
         return builder.deferring("reload", "Reloading", "a ready list is being written")
-    write = effects.write_files(job, instance, state.row.node)
+    write = effects.write_files(job, instance, state.row.node, key)
     return builder.adding(effects=(write,)).deferring("reload", "Reloading", WRITING)
 
 
-def _writes_current_files(write: EffectRecord, job: Job, files: Document) -> bool:
+def _writes_current_files(write: EffectRecord, key: str, files: Document) -> bool:
     """Return True if the write contains the job's current files, ignoring cancelled writes of older generations."""
-    return write.generation == job.generation or (write.code != CANCELLED and _files_in(write) == files)
+    return write.key == key or (write.code != CANCELLED and _files_in(write) == files)
 
 
 def _track_write(builder: DecisionBuilder, write: EffectRecord) -> DecisionBuilder:
@@ -107,12 +117,6 @@ def _files_in(record: EffectRecord) -> Document:
     files: Document = request.get("spec", request).get("files", {})
     filled: Document = {name: request[name] for name in ("values", "each") if name in request}
     return contents({path: JobFile.model_validate(file) for path, file in files.items()}, filled)
-
-
-def _writes(builder: DecisionBuilder, instance: InstanceId) -> list[EffectRecord]:
-    """Return the writes to a running instance, newest first."""
-    writes = [record for key, record in builder.view.effects.items() if key.startswith(instance.files_key_prefix)]
-    return sorted(writes, key=lambda write: write.generation, reverse=True)
 
 
 def _last_sent(builder: DecisionBuilder, instance: InstanceId) -> tuple[Document, bool]:

@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from rmctl.controllers.kinds.job.core import exits, messages
+from rmctl.controllers.kinds.job.core import exits, kept_spec, messages
 from rmctl.controllers.kinds.job.core.conversions import placement_request
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.effects import CHECK, HANDOVER, PULL, check_program, pull, pull_key_prefix
@@ -32,6 +32,7 @@ from rmctl.controllers.scheduling.placement_requests import runner_of
 from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
 from rmctl.controllers.workloads.disruption.policy import Proceed, Request, Wait
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
+from rmctl.controllers.workloads.rollout.inputs import spec_version
 from rmctl.placement import driver_label
 from rmctl.placement.explain.trace import describe_plan
 from rmctl.resources.commands import Name, quoted
@@ -74,7 +75,14 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
         builder = changed(builder, status=without_failures(job, builder.status))
     if not builder.outdated or _is_stopped_midway(builder):
         return builder
-    request, node = _request(builder), None
+    request = _request(builder)
+    if _restarts_kept_spec(builder, request):
+        return _restart_kept_spec(builder, request)
+    return _update(builder, request)
+
+
+def _update(builder: DecisionBuilder, request: Request) -> DecisionBuilder:
+    job, spec, node = builder.job, builder.job.spec, None
     verdict = permits.check(builder, request)
     if isinstance(verdict, Wait) and verdict.reason == "RunningToCompletion":
         return permits.wait(builder, request.stored_as, verdict)
@@ -82,9 +90,9 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
         return deferred
     if builder.active_move is not None and builder.active_move.is_replacement:
         return _await_replacement(builder, request.stored_as)
-    if _has_instance_to_keep(builder):
-        if (held := permits.defer_for_rollout(builder, request)) is not None:
-            return held
+    if isinstance(verdict, Wait) and permits.rollout_hold(builder) is not None:
+        return permits.wait(builder, request.stored_as, verdict)
+    if _has_instance_to_keep(builder) or _has_spec_to_keep(builder):
         if (problem := builder.view.missing_secret) is not None:
             secrets = (Ref("secret", key.secret, job.project) for _, key in spec.secret_keys())
             return builder.deferring(request.stored_as, "NoSecret", problem, *secrets)
@@ -98,6 +106,27 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     if isinstance(verdict, Wait):
         return permits.wait(builder, request.stored_as, verdict)
     return _begin_run(builder, request, node)
+
+
+def _restarts_kept_spec(builder: DecisionBuilder, request: Request) -> bool:
+    """Return True for a job's own restart or stop that would otherwise bring along a version that is being held."""
+    kept, spec = builder.view.kept, builder.job.spec
+    if kept is None or request.cause not in ("jobRestart", "stop") or permits.rollout_hold(builder) is None:
+        return False
+    return spec_version(updated(kept.job.spec, restarted_at=spec.restarted_at)) != spec_version(spec)
+
+
+def _restart_kept_spec(builder: DecisionBuilder, request: Request) -> DecisionBuilder:
+    kept, restarted_at = builder.view.kept, builder.job.spec.restarted_at
+    assert kept is not None
+    if isinstance(verdict := permits.check(builder, request), Wait):
+        return permits.wait(builder, request.stored_as, verdict)
+    if builder.job.spec.active and (blocked := stopping.defer_for_older_instance(builder, "restart")) is not None:
+        return blocked
+    kept = changed(kept, job=changed(kept.job, spec=updated(kept.job.spec, restarted_at=restarted_at)))
+    builder = changed(builder, view=changed(builder.view, kept=kept))
+    restarted = kept_spec.leave(_begin_run(kept_spec.effective(builder), request, None))
+    return advance(restarted.with_status(restarted_at=restarted_at, dependencies_met=True))
 
 
 def _is_stopped_midway(builder: DecisionBuilder) -> bool:
@@ -129,9 +158,19 @@ def _has_instance_to_keep(builder: DecisionBuilder) -> bool:
 
     This requires that the old instance is running, and that the new spec is meant to run immediately.
     """
-    spec, view, old = builder.job.spec, builder.view, builder.wanted_state
+    view, old = builder.view, builder.wanted_state
     if not isinstance(old, Running) or old.row.state not in ("running", "ready") or view.node(old.row.node).silent:
         return False
+    return _is_meant_to_run(builder)
+
+
+def _has_spec_to_keep(builder: DecisionBuilder) -> bool:
+    """Return True if the job is between instances, and should restart as it was until the new spec is able to start."""
+    return builder.view.kept is not None and builder.wanted_life != "unheard" and _is_meant_to_run(builder)
+
+
+def _is_meant_to_run(builder: DecisionBuilder) -> bool:
+    spec, view = builder.job.spec, builder.view
     if not spec.active or spec.placing_stopped or spec.schedule is not None or view.pool is None:
         return False
     return spec.start_date_time is None or spec.start_date_time <= builder.now
@@ -240,7 +279,8 @@ def _prepare_node(
     builder, preferred = _ensure_image(builder, cause, node, has_pulled=has_pulled)
     if node is not None and builder.status.deferred is None:
         builder = _ensure_program(builder, cause, node)
-    if isinstance(verdict, Proceed) and builder.status.deferred is None and nomination is not None:
+    may_preempt = isinstance(verdict, Proceed) and _has_instance_to_keep(builder)  # otherwise, its placement will
+    if may_preempt and builder.status.deferred is None and nomination is not None:
         builder, description = queueing.preempt_for_next_instance(builder, nomination)
         return builder.deferring(cause, "Replacing", f"the new instance is waiting for a node: {description}"), None
     if builder.status.deferred is None and nomination is None and (isinstance(verdict, Proceed) or verdict.is_brief):
@@ -366,18 +406,18 @@ def _find_node(
     """
     job, view, facts, allocation = builder.job, builder.view, builder.facts, builder.wanted_allocation
     assert view.pool is not None
-    assert allocation is not None
+    home = "" if allocation is None else allocation.node
     lacking = _exclusions(refusals)
     status = updated(builder.status, refusals=(), **NO_EXCLUSION)
     provisioner = view.provisioner(view.pool)
-    lacks_program = any(refusal.node == allocation.node and not refusal.image for refusal in refusals)
-    followers = sibling_claims.list_followers(builder, allocation.node, lacks_program=lacks_program)
+    lacks_program = any(refusal.node == home and not refusal.image for refusal in refusals)
+    followers = sibling_claims.list_followers(builder, home, lacks_program=lacks_program)
     replaced = (sibling for sibling in sibling_claims.list_replaced(builder) if sibling.uid not in staying)
     leaving = sibling_claims.allocations_of((*replaced, *followers))
     with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
         result = schedule(
-            [Ask(request, job.uid, preferred or allocation.node)],
+            [Ask(request, job.uid, preferred or home or None)],
             fleet,
             provisioner,
             seed=seed_of(builder.job.ref, builder.status.attempt),
@@ -400,7 +440,8 @@ def _begin_run(builder: DecisionBuilder, request: Request, node: str | None) -> 
         state = builder.states[allocation.instance]
         builder = cron.after_end(exits.after_end(builder, allocation, state))  # so the finished run is not repeated
     size = job.spec.gang_size
-    attempt = 1 if size is None else builder.status.next_attempt  # a gang's members tell its attempts apart by number
+    # A gang's members tell its attempts apart by number, and the kept spec may have run under this generation.
+    attempt = 1 if size is None and builder.status.run_generation != job.generation else builder.status.next_attempt
     first = InstanceId(job.uid, job.generation, attempt)
     outcome = gate.end_instance(builder, request, successor=first, event=_lost_position_warning(builder))
     builder = outcome.builder
@@ -453,6 +494,8 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
 def _is_behind(builder: DecisionBuilder, deferred: Deferral) -> bool:
     """Return False if the instance is the one that the spec asks for, or is a run that may finish as it is."""
     if deferred.cause in ("move", "eviction") or deferred.reason == "RunningToCompletion":
+        return False
+    if builder.status.phase == "dormant":
         return False
     return deferred.cause != "restart" or builder.outdated
 

@@ -29,6 +29,8 @@ def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
     changed = [spec.peers[key] for key in changed_peers(spec.peers, status.peers)]
     if not is_running or not changed:
         return builder.with_status(peers=current)
+    if builder.is_about_to_update:
+        return builder
     if not restarting_peers(spec, status.peers) and not spec.runs_to_completion:
         event = Event("PeerMoved", f"is reloading its files because {_describe_changes(changed)}")
         return builder.with_status(peers=current).adding(events=(event,))

@@ -17,7 +17,7 @@ def restart(builder: DecisionBuilder) -> DecisionBuilder:
     if not spec.is_standby:
         return builder.with_status(active_instance=builder.wanted)
     is_moving = builder.active_move is not None and builder.active_move.target is not None
-    if status.active_instance != builder.wanted or builder.outdated or is_moving:
+    if status.active_instance != builder.wanted or builder.is_about_to_update or is_moving:
         return builder
     event = Event("JobUpdated", "is restarting because its replica has become the standby")
     return gate.end_instance(builder, Request("demotion"), event=event, **gate.in_place(builder)).builder

@@ -86,6 +86,8 @@ def _new_home(builder: DecisionBuilder) -> Volume | None:
 
 def follow(builder: DecisionBuilder) -> DecisionBuilder:
     """Replace the desired instance, without counting a restart, if a volume is held or has another copy now."""
+    if builder.stored is not None:  # `track` has seen the new spec's volumes
+        builder = builder.with_status(data_node=next(iter(_homes(builder)), builder.status.data_node))
     allocation = builder.wanted_allocation
     if not _has_volumes(builder) or allocation is None or builder.job.deleting:
         return builder

@@ -277,7 +277,7 @@ def test_a_volume_stops_no_job_whose_update_could_not_start(fleet, action, updat
     before = alive(fleet)
     operate(fleet, action)
     assert alive(fleet) == before
-    assert f"shop/primary/{updated} could not start again until its update" in fleet.condition(PG)[1]
+    assert f"shop/primary/{updated} has a pending update that must proceed" in fleet.condition(PG)[1]
     apply_shop()
     fleet.advance(20, step=2)
     assert (fleet.get(PG).status.finished[0].phase, fleet.get(DB).status.phase) == ("done", "running")

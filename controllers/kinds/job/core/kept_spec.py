@@ -1,0 +1,150 @@
+"""Keeps the spec that a service is running while a change is pending, so that a restart does not apply the change.
+
+The spec is the job's only row in `generations`. The steps between `enter` and `leave` see it in place of the stored
+spec, so they place, start and reload the job without knowing about the change.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.kinds.job.core import exits
+from rmctl.controllers.kinds.job.core import view as job_view
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.instances import parse_id
+from rmctl.controllers.kinds.job.core.view import JobView, KeptSpec
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
+from rmctl.controllers.workloads.expansion.traffic_fields import is_service
+from rmctl.controllers.workloads.rollout.inputs import spec_version
+from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.job_entry import Requirements
+from rmctl.resources.model import updated
+from rmctl.resources.resource import ManagedResource
+from rmctl.resources.status.health import health_of
+from rmctl.resources.values import changed
+from rmctl.store.db.transaction import Tx
+from rmctl.store.specs import generations
+
+CURRENT_FIELDS = JobSpec.attributes_where(lambda use: use.change == "live") | {"data_node", "on_disconnect"}
+CURRENT_REQUIREMENTS = Requirements.attributes_where(lambda use: use.change == "live")
+
+
+@dataclass(frozen=True)
+class ForgetKeptSpec:
+    def apply(self, tx: Tx, job: ManagedResource[Any, Any]) -> None:
+        generations.forget(tx, job.uid)
+
+
+def keep(tx: Tx, before: Job, job: Job) -> None:
+    """Record the spec that a write replaces, if an instance has become ready with it."""
+    running = before.status.run_fingerprint
+    if not running or not is_service(before.spec) or spec_version(before.spec) == spec_version(job.spec):
+        return
+    if run_fingerprint(before.spec) != running:
+        if spec_version(job.spec) == running:  # the change was undone
+            generations.forget(tx, job.uid)
+        return
+    has_pending_reload = before.spec.reload_signal is not None and bool(generations.of(tx, job.uid))
+    # In these two phases, `readyAt` may belong to the previous run.
+    has_been_ready = before.status.ready_at is not None and before.status.phase not in ("stopping", "starting")
+    if has_been_ready and not has_pending_reload:
+        generations.keep_only(tx, before)
+
+
+def observe(job: Job, reader: FleetReader) -> JobView:
+    row = reader.kept_spec(job) if _may_have_kept_spec(job) else None
+    if row is None:
+        return job_view.observe(job, reader)
+    old = changed(job, spec=_with_current_fields(JobSpec.model_validate(row.document), job))
+    kept = KeptSpec(row.number, old, job_view.observe(old, reader, has_kept_spec=True))
+    return changed(job_view.observe(job, reader, has_kept_spec=True), kept=kept)
+
+
+def _may_have_kept_spec(job: Job) -> bool:
+    status = job.status
+    if status.kept_generation is not None or status.deferred is not None or status.pending_fingerprint:
+        return True
+    if not status.run_fingerprint or status.observed_generation == job.generation:
+        return False
+    return job.spec.reload_signal is not None or run_fingerprint(job.spec) != status.run_fingerprint
+
+
+def _with_current_fields(old: JobSpec, job: Job) -> JobSpec:
+    """Add what applies to a running instance, and any restart that the job has had with this spec."""
+    spec = job.spec
+    fields = {name: getattr(spec, name) for name in CURRENT_FIELDS}
+    requirements = {name: getattr(spec.requirements, name) for name in CURRENT_REQUIREMENTS}
+    fields["requirements"] = updated(old.requirements, **requirements)
+    fields["peers"] = {key: spec.peers.get(key) or places for key, places in old.peers.items()}
+    fields["replica"] = spec.replica or old.replica
+    if run_fingerprint(old) != job.status.run_fingerprint:
+        fields["restarted_at"] = job.status.restarted_at
+    return updated(old, **fields)
+
+
+def drop_if_unusable(builder: DecisionBuilder) -> DecisionBuilder:
+    """If the kept spec would not run again, the change is the job's only chance."""
+    if _can_restart(effective(builder)):
+        return builder
+    return changed(builder, view=changed(builder.view, kept=None))
+
+
+def _can_restart(kept: DecisionBuilder) -> bool:
+    job, allocation = kept.job, kept.wanted_allocation
+    assert kept.stored is not None
+    if kept.outdated or not is_service(kept.stored.job.spec) or kept.view.missing_secret is not None:
+        return False
+    for mount, name in job.spec.volumes.items():
+        volume = kept.view.volumes.get(name)
+        if volume is None or volume.deleting or not volume.is_for(job.claim_on(mount)):
+            return False
+    if job.status.phase == "pending" and health_of(job).meaning.is_refusal:
+        return False
+    if allocation is not None and kept.wanted_life in ("ended", "presumedLost"):
+        kept = exits.after_end(kept, allocation, kept.states[allocation.instance])
+    return kept.status.verdict is None and kept.status.phase != "completed"
+
+
+def is_reload_held(builder: DecisionBuilder) -> bool:
+    """Return True if only the job's files have changed, and the rollout no longer stands behind them."""
+    view = builder.view
+    if view.kept is None or builder.outdated or not (view.is_superseded or view.halted_by):
+        return False
+    return spec_version(view.kept.job.spec) != spec_version(builder.job.spec)
+
+
+def effective(builder: DecisionBuilder) -> DecisionBuilder:
+    kept = builder.view.kept
+    assert kept is not None
+    return changed(builder, job=kept.job, view=kept.view, stored=builder)
+
+
+def enter(builder: DecisionBuilder) -> DecisionBuilder:
+    """Let the following steps see the kept spec, if the change has been deferred."""
+    if builder.view.kept is None or builder.status.deferred is None:
+        return builder
+    is_updating = builder.outdated and builder.active_move is None
+    return effective(builder) if is_updating or is_reload_held(builder) else builder
+
+
+def leave(builder: DecisionBuilder) -> DecisionBuilder:
+    """Return to the stored spec, and to its deferral unless the job has asked its bundle to switch."""
+    stored, deferred = builder.stored, builder.status.deferred
+    if stored is None:
+        return builder
+    if deferred is None or deferred.reason != "Active":
+        builder = builder.with_status(deferred=stored.status.deferred)
+    return changed(builder, job=stored.job, view=stored.view, stored=None)
+
+
+def settle(builder: DecisionBuilder) -> DecisionBuilder:
+    """Forget the kept spec once the change has begun, or has been undone."""
+    deferred, kept = builder.status.deferred, builder.view.kept
+    write_prefix = parse_id(builder.wanted).files_key_prefix
+    is_writing = any(effect.key.startswith(write_prefix) for effect in builder.effects)
+    awaits_reload = deferred is not None and deferred.cause == "reload" and not is_writing
+    if builder.outdated or awaits_reload or is_reload_held(builder):
+        return builder.with_status(kept_generation=None if kept is None else kept.generation)
+    return builder.with_status(kept_generation=None).adding(changes=(ForgetKeptSpec(),))
