@@ -126,7 +126,8 @@ def _restart_kept_spec(builder: DecisionBuilder, request: Request) -> DecisionBu
     kept = changed(kept, job=changed(kept.job, spec=updated(kept.job.spec, restarted_at=restarted_at)))
     builder = changed(builder, view=changed(builder.view, kept=kept))
     restarted = kept_spec.leave(_begin_run(kept_spec.effective(builder), request, None))
-    return advance(restarted.with_status(restarted_at=restarted_at, dependencies_met=True))
+    digest = builder.status.image_digest  # the tag may name the held version by now
+    return advance(restarted.with_status(restarted_at=restarted_at, dependencies_met=True, image_digest=digest))
 
 
 def _is_stopped_midway(builder: DecisionBuilder) -> bool:
