@@ -145,7 +145,8 @@ def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None, n
     tx.defer(_insert, values)
     if resource.generation > RETAINED_GENERATIONS:
         first_recent = resource.generation - RETAINED_GENERATIONS + 1
-        retained = sorted({0, first_recent, *(number for number in needed if number < first_recent)})
+        restored = repeats or 0  # the owner has yet to read the image digests that it pinned
+        retained = sorted({0, first_recent, *(number for number in (restored, *needed) if number < first_recent)})
         for after, before in pairwise(retained):
             tx.defer(_trim, {"b_uid": resource.uid, "b_after": after, "b_before": before})
 

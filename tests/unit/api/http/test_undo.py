@@ -233,6 +233,13 @@ def test_ten_generations_are_retained(fleet: Store) -> None:
         run_undo(fleet, SITE, to=3)
 
 
+def test_an_undo_retains_the_generation_with_the_digests_that_it_restores(fleet: Store) -> None:
+    apply_generations(fleet, SITE, 10)
+    run_undo(fleet, SITE, to=1)
+    with fleet.read() as tx:
+        assert generations.of(tx, resources.get(tx, SITE).uid)[-1].number == 1
+
+
 def test_nothing_is_written_if_one_resource_cannot_be_restored(fleet: Store) -> None:
     """The previous spec of `site` refers to a deleted pool."""
     cloud, other = Ref("pool", "cloud"), SITE._replace(name="other")
