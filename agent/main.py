@@ -232,9 +232,11 @@ class Agent:
             self._supervisor.open(watching)
             fork_server = self._supervisor.shims.ensure_server()
             if self._settings.run_as_owner:
-                self._inventory.cgroup_problem = scopes.find_limits_problem()
+                self._inventory.cgroup_problem = scopes.find_limits_problem() or ""
             else:
-                self._inventory.cgroup_problem = check_cgroups(fork_server.process.pid, fork_server.launcher_error)
+                self._inventory.cgroup_problem = (
+                    check_cgroups(fork_server.process.pid, fork_server.launcher_error) or ""
+                )
             await self._supervisor.adopt()
             await self._commands.complete_slot_starts()
             watching.start_soon(supervised, self._watch_devices)

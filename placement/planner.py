@@ -13,7 +13,7 @@ from rmctl.placement.filters import Rejection, first_rejection
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.node import NodeView
 from rmctl.placement.policy import PoolPolicy, Ranking, TierPolicy, seeded_index
-from rmctl.placement.provisioning import NewMachine, machine_for
+from rmctl.placement.provisioning import NewMachine, NoMachine, machine_for
 from rmctl.placement.request import Request
 from rmctl.placement.reservations import ReservedShare, reserved_shares
 from rmctl.placement.result import (
@@ -88,7 +88,7 @@ class FullScan:
             feasible = [entry for entry in feasible if not entry.violated]
         return choose_node(feasible, self.policy.ranking, self.seed) if feasible else None
 
-    def machine(self, tier: TierPolicy) -> NewMachine | str:
+    def machine(self, tier: TierPolicy) -> NewMachine | NoMachine:
         return self.scan_tier(tier).machine
 
     def context_for(self, tier: TierPolicy) -> PlanContext:
@@ -108,7 +108,7 @@ class FullScan:
             if survey is None:
                 yield TierOutcome(tier.name, len(self.nodes_of(tier)), 0, "", looked_at=False)
             else:
-                no_machine = "" if isinstance(survey.machine, NewMachine) else survey.machine
+                no_machine = "" if isinstance(survey.machine, NewMachine) else survey.machine.message
                 yield TierOutcome(tier.name, len(survey.nodes), len(survey.feasible), no_machine)
 
 
@@ -203,7 +203,7 @@ class Cascade:
                 yield self._place_on(best, tier)
                 if not best.violated:
                     continue
-            machine = self.finder.machine(tier) if tier.elastic else ""
+            machine = self.finder.machine(tier) if tier.elastic else None
             if not isinstance(machine, NewMachine) or (compliant and machine.violated):
                 continue
             if not self._is_undercut(machine, tier):
@@ -256,7 +256,7 @@ class NodeFinder(Protocol):
         """Return the best node. If `compliant` is set, it must not violate any resilience flag."""
         ...
 
-    def machine(self, tier: TierPolicy) -> NewMachine | str:
+    def machine(self, tier: TierPolicy) -> NewMachine | NoMachine:
         """Return the instance that this tier can launch, or the reason it cannot launch one."""
         ...
 

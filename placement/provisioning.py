@@ -35,21 +35,27 @@ class NewMachine(NamedTuple):
         return is_cheaper and len(other.violated) <= len(self.violated)
 
 
-def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, nodes: int) -> NewMachine | str:
+class NoMachine(NamedTuple):
+    """Why a tier cannot launch an instance for a request."""
+
+    message: str
+
+
+def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, nodes: int) -> NewMachine | NoMachine:
     """Return an instance for this request, or the reason the tier cannot launch one. `nodes` is the tier's size."""
     tier = context.tier
     if not tier.elastic:
-        return "fixed"
+        return NoMachine("fixed")
     if request.pin is not None:
-        return pinned(request.pin, by_choice=request.may_run_elsewhere)
+        return NoMachine(pinned(request.pin, by_choice=request.may_run_elsewhere))
     if request.launch_tier not in (None, tier.name):
-        return f"the job's launchTier is {request.launch_tier}"
+        return NoMachine(f"the job's launchTier is {request.launch_tier}")
     if tier.closed:
-        return tier.closed
+        return NoMachine(tier.closed)
     if not policy.provisioning:
-        return "the server cannot launch instances"
+        return NoMachine("the server cannot launch instances")
     if context.group is not None:
-        return context.group_reason
+        return NoMachine(context.group_reason)
     problems = []
     if tier.max_nodes is not None and nodes >= tier.max_nodes:
         problems.append(f"it is at its node limit ({nodes} of {tier.max_nodes})")
@@ -59,11 +65,11 @@ def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, node
     if all(misfits):
         problems += _summarize(request, tier.shapes, list(filter(None, misfits))) or ["it has no instance types"]
     if problems:
-        return "; ".join(problems)
+        return NoMachine("; ".join(problems))
     fitting = (shape for shape, problem in zip(tier.shapes, misfits, strict=True) if problem is None)
     options = [option for shape in fitting if (option := _in_best_zones(request, context, shape)) is not None]
     if not options:
-        return "no instance type is available in the zone where the job's peers are running"
+        return NoMachine("no instance type is available in the zone where the job's peers are running")
     best = min(options, key=lambda option: len(option.violated))
     earlier = takewhile(lambda pair: pair[0] is not best.shape, zip(tier.shapes, misfits, strict=True))
     return best._replace(is_substitute=any(problem == shape.closed for shape, problem in earlier))

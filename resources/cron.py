@@ -44,14 +44,14 @@ def check_cron(text: str) -> str:
     return text
 
 
-def _find_problem(text: str) -> str:
+def _find_problem(text: str) -> str | None:
     fields = text.split()
     if text.strip().lower() in NICKNAMES:
         return f'use "{NICKNAMES[text.strip().lower()]}" instead'
     if len(fields) != len(FIELDS):  # CronSim would read a sixth field as seconds
         return f"expected five fields: {', '.join(FIELDS)}"
     if _occurs(text):
-        return ""
+        return None
     for index, (name, values) in enumerate(FIELDS.items()):
         if not _occurs(" ".join(field if position == index else "*" for position, field in enumerate(fields))):
             forms = "lists (1,3), ascending ranges (1-3) and steps (*/3)"

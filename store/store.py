@@ -73,9 +73,9 @@ class Store:
         return "memory" if self.directory is None else str(self.directory / DATABASE)
 
     @property
-    def write_problem(self) -> str:
-        """Why this server cannot write to its shared database. Empty if it can, or if the database is not shared."""
-        return ""
+    def write_problem(self) -> str | None:
+        """Why this server cannot write to its shared database. None if it can, or if the database is not shared."""
+        return None
 
     @property
     def writes_suspended(self) -> bool:

@@ -264,15 +264,15 @@ class ImageManager:
             self._last_pulled_for[reference] = pull.request.caller
             del self._pulls[reference]
 
-    async def _attempt_pull(self, reference: str, state: Pull) -> str:
-        """Pull an image and refresh the list. Return the error message, or an empty string on success."""
+    async def _attempt_pull(self, reference: str, state: Pull) -> str | None:
+        """Pull an image and refresh the list. Return the error message, or None on success."""
         path = self.find_socket()
         if path is None:
             return f"{reference}: {NO_ENGINE}"
         if not state.request.always:
             await self._list()  # the list may be stale, or the previous listing may have timed out
             if self._is_present(reference):
-                return ""
+                return None
         previous = self._find(reference)
         login = await to_thread.run_sync(
             find_login, reference, self._environment, state.request.login, abandon_on_cancel=True
@@ -293,7 +293,7 @@ class ImageManager:
             return f"{reference}: the container engine finished the pull, but the image is missing"
         if previous is None or previous.id != pulled.id:
             self._pulled.add(pulled.id)
-        return ""
+        return None
 
     async def _list(self) -> None:
         """Refresh the image list. An engine error keeps the previous list; without an engine, the list is empty."""

@@ -122,10 +122,10 @@ class DeviceList:
         )
 
 
-def _find_problem(local: LocalDevice) -> str:
+def _find_problem(local: LocalDevice) -> str | None:
     try:
         for path in local.paths:
             resolve_node(path)
     except BadDevicePath as error:
         return str(error)
-    return ""
+    return None

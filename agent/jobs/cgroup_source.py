@@ -33,13 +33,13 @@ def shim_unit(_instance: str, shim_pid: int) -> str:
     return "" if reason else root
 
 
-def check_cgroups(server_pid: int, launcher_error: str) -> str:
+def check_cgroups(server_pid: int, launcher_error: str) -> str | None:
     """If the agent runs in rmctl's unit, log and return any problem with the cgroups of a fork server's jobs."""
     own = cgroups.cgroup_of(os.getpid())
     is_shared = cgroups.cgroup_of(server_pid) == own
     reason = _enable_limits(cgroups.root_of(server_pid))
     if AGENT_UNIT not in Path(own).parts or not (reason or is_shared):
-        return ""
+        return None
     parts = (
         f"{UNLIMITED}: {reason}" if reason else SHARED_UNIT,
         launcher_error and f"cannot use rmctl-shims.socket: {launcher_error}",
@@ -54,8 +54,8 @@ def _warn_once(problem: str) -> None:
     log.warning(problem)
 
 
-def _enable_limits(root: str) -> str:
-    """Return why that failed, or an empty string."""
+def _enable_limits(root: str) -> str | None:
+    """Return why that failed, or None."""
     if not Path(cgroups.HIERARCHY, "cgroup.controllers").exists():
         return "this machine does not use cgroup v2"
     if not root:
@@ -64,4 +64,4 @@ def _enable_limits(root: str) -> str:
         cgroups.enable_memory(root)
     except OSError as error:
         return f"cannot enable the memory controller in {root}: {error.strerror}"
-    return ""
+    return None

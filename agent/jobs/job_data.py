@@ -52,7 +52,7 @@ class JobData:
         """Return the jobs that have a directory on this node, excluding those being removed."""
         return [path.name for path in _list(self._jobs) if not path.name.startswith(DELETED_PREFIX)]
 
-    async def remove(self, name: str, *, has_volumes: bool) -> str:
+    async def remove(self, name: str, *, has_volumes: bool) -> str | None:
         """Remove a deleted job's data. Failures are logged, and `watch` retries them.
 
         Returns the error message if a new job could still reach the data, in which case `prepare` blocks that job.
@@ -90,7 +90,7 @@ class JobData:
             if path.name.startswith(DELETED_PREFIX):
                 await self._try_to_remove_directory(path)
 
-    async def _try_to_release(self, name: str) -> str:
+    async def _try_to_release(self, name: str) -> str | None:
         try:
             async with self._lock(name):
                 renamed = await self._release(name)
@@ -99,7 +99,7 @@ class JobData:
             return str(error)
         if renamed is not None:
             await self._try_to_remove_directory(renamed)
-        return ""
+        return None
 
     async def _release(self, name: str) -> Path | None:
         """Free the name if a deleted job's data still uses it, and return the directory's new path.

@@ -159,9 +159,9 @@ def _parse_response(directory: InstanceDirectory, line: bytes, program: str) -> 
     return NotLaunched(f"{program}: {response['error']}", REJECTION_CODES.get(response["errno"], ""))
 
 
-def last_shim_error(directory: InstanceDirectory) -> str:
-    """Return the exception that crashed the shim, or an empty string."""
+def last_shim_error(directory: InstanceDirectory) -> str | None:
+    """Return the exception that crashed the shim, or None."""
     try:
         return last_line((directory.path / SHIM_ERRORS).read_bytes())
     except OSError:
-        return ""
+        return None

@@ -55,7 +55,7 @@ class Layout:
         return _read_state(normalized) if on_disk.kind == "missing" and path != normalized else on_disk
 
 
-def check_as_owner(request: StartRequest, program: str, search_path: str, layout: Layout) -> str:
+def check_as_owner(request: StartRequest, program: str, search_path: str, layout: Layout) -> str | None:
     """Call `find_problem` with the job's own access to files, for the directory that it would start in."""
     with acting_as(request.account):
         can_enter = request.submit_dir and os.access(f"{request.submit_dir}/.", os.X_OK, effective_ids=True)
@@ -63,8 +63,8 @@ def check_as_owner(request: StartRequest, program: str, search_path: str, layout
         return find_problem(program, search_path, working_dir, layout, name=request.command[0])
 
 
-def find_problem(program: str, search_path: str, working_dir: str, layout: Layout, *, name: str) -> str:
-    """Return why executing the program would fail, or an empty string. `name` is the program without its secrets."""
+def find_problem(program: str, search_path: str, working_dir: str, layout: Layout, *, name: str) -> str | None:
+    """Return why executing the program would fail, or None. `name` is the program without its secrets."""
     cwd = layout.directory
     for component in Path(working_dir).parts:
         cwd /= component
@@ -73,12 +73,12 @@ def find_problem(program: str, search_path: str, working_dir: str, layout: Layou
     candidates = (cwd / directory / program for directory in ([""] if "/" in program else search_path.split(":")))
     problems = [_execution_problem(candidate, cwd, layout) for candidate in candidates]
     if not all(problems):
-        return ""
+        return None
     missing = os.strerror(errno.ENOENT)
     return f"{name}: {next((problem for problem in problems if problem != missing), missing)}"
 
 
-def _execution_problem(path: Path, cwd: Path, layout: Layout) -> str:
+def _execution_problem(path: Path, cwd: Path, layout: Layout) -> str | None:
     kind, head = layout.state_of(path)
     if kind in ("missing", "directory", "file"):
         return os.strerror(errno.ENOENT if kind == "missing" else errno.EACCES)
@@ -86,7 +86,7 @@ def _execution_problem(path: Path, cwd: Path, layout: Layout) -> str:
     interpreter = os.fsdecode(words.partition(b" ")[0].partition(b"\0")[0])
     if interpreter and layout.state_of(cwd / interpreter).kind == "missing":
         return f"its interpreter {interpreter!r} does not exist"
-    return ""
+    return None
 
 
 def _blob_entries(file: JobFile, blob_path: Path) -> Iterator[tuple[str, PathState]]:

@@ -24,15 +24,15 @@ def check(request: StartRequest) -> None:
                 raise JobRejected(NO_PATH, f"cannot {'enter' if is_directory else 'write'} {path}: {problem}")
 
 
-def _entering_problem(directory: str) -> str:
+def _entering_problem(directory: str) -> str | None:
     os.stat(f"{directory}.")  # noqa: PTH116 - the dot requires permission to search, and pathlib would drop it
-    return ""
+    return None
 
 
-def _writing_problem(file: Path) -> str:
+def _writing_problem(file: Path) -> str | None:
     if file.is_dir():
         return "it is a directory"
     if file.exists():
-        return "" if os.access(file, os.W_OK, effective_ids=True) else "it is not writable"
+        return None if os.access(file, os.W_OK, effective_ids=True) else "it is not writable"
     _entering_problem(f"{file.parent}/")
-    return "" if os.access(file.parent, os.W_OK, effective_ids=True) else "its directory is not writable"
+    return None if os.access(file.parent, os.W_OK, effective_ids=True) else "its directory is not writable"

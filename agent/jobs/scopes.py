@@ -77,9 +77,11 @@ def list_instances() -> set[str]:
     return {path.name.removeprefix(PREFIX).removesuffix(SUFFIX).replace(":", "@") for path in paths}
 
 
-def find_limits_problem() -> str:
+def find_limits_problem() -> str | None:
     controllers = (_slice().parent / "cgroup.controllers").read_text(encoding="ascii").split()
-    return "" if "memory" in controllers else f"{UNLIMITED}: cannot enable the memory controller, which is unavailable"
+    return (
+        None if "memory" in controllers else f"{UNLIMITED}: cannot enable the memory controller, which is unavailable"
+    )
 
 
 def path_of(instance: str) -> Path:

@@ -325,10 +325,12 @@ class Supervisor:
             return Applied()
         return await self._start_admitted(instance, prepared)
 
-    async def check_program(self, request: StartRequest, secrets: Mapping[str, str], files: Sequence[JobFile]) -> str:
-        """Return why the job's program could not be executed here, or an empty string. Containers are not checked."""
+    async def check_program(
+        self, request: StartRequest, secrets: Mapping[str, str], files: Sequence[JobFile]
+    ) -> str | None:
+        """Return why the job's program could not be executed here, or None. Containers are not checked."""
         if request.image or (self._permissions.containers_only and not request.owner):
-            return ""
+            return None
         try:
             request = await self._localize(request, secrets)
         except JobRejected as rejection:
@@ -338,7 +340,7 @@ class Supervisor:
             program = environment.with_secrets(resolved, secrets, self._address).command[0]
             search_path = self._environment(resolved, secrets, {}).get("PATH", os.defpath)
         except JobRejected:  # the start reports an invalid spec
-            return ""
+            return None
         layout = await to_thread.run_sync(self._files.predict, request, files)
         return await wait_in_thread(check_as_owner, resolved, program, search_path, layout)
 

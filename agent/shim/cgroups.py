@@ -110,15 +110,15 @@ def count_oom_kills(path: str) -> int:
         return 0
 
 
-def oom_reason(path: str, earlier_kills: int = 0) -> str:
-    """Return the exit reason if the cgroup was OOM-killed since it had `earlier_kills`, or an empty string."""
+def oom_reason(path: str, earlier_kills: int = 0) -> str | None:
+    """Return the exit reason if the cgroup was OOM-killed since it had `earlier_kills`, or None."""
     if count_oom_kills(path) <= earlier_kills:
-        return ""
+        return None
     try:
         with open(os.path.join(path, "memory.max"), encoding="ascii") as file:
             limit_mib = int(file.read()) // MIB
     except (OSError, ValueError):
-        return ""
+        return None
     return f"over its {limit_mib} MiB of memory"
 
 

@@ -78,7 +78,9 @@ def lines_of(output: bytes) -> set[str]:
     return set(output.decode(errors="replace").split("\n")) - {"", "."}
 
 
-async def find_mismatch(helper: Helper, directory: Directory, before: Collection[str], archived: set[str]) -> str:
+async def find_mismatch(
+    helper: Helper, directory: Directory, before: Collection[str], archived: set[str]
+) -> str | None:
     """Compare an archive's top-level names with the directory's, from `before` the dump and from now.
 
     A dump may add or skip a few files, as pg_basebackup does, but no directory that has any.
@@ -91,7 +93,7 @@ async def find_mismatch(helper: Helper, directory: Directory, before: Collection
     elif len(foreign) * 2 > len(archived):
         problem = f"its archive has {abridged(foreign, MAX_NAMED)}, which {directory} does not"
     else:
-        return ""
+        return None
     likely = await _find_likely_path(helper, directory, archived)
     return f"{problem}; set dump.path to {likely or 'the directory in the volume that the archive represents'}"
 
@@ -113,7 +115,7 @@ class Omissions(NamedTuple):
     copies: Copies
     helpers: Helpers
 
-    async def find(self, helper: Helper, copy: str, instances: Iterable[JobInstance]) -> str:
+    async def find(self, helper: Helper, copy: str, instances: Iterable[JobInstance]) -> str | None:
         """Check the `VOLUME` paths below the copy's mount points and, if the copy is empty, those above them."""
         ordered = sorted(instances, key=lambda instance: (instance.facts.alive, instance.facts.at))
         for instance in {instance.request.directory_name: instance for instance in ordered}.values():
@@ -124,7 +126,7 @@ class Omissions(NamedTuple):
                 if (is_hidden or is_bypassed) and await self._has_data(instance, path):
                     where = f"{path}, which is a separate VOLUME of the image {instance.request.image}"
                     return f"it lacks the data in {where}; {MOVE_TO_NAMED_VOLUME}"
-        return ""
+        return None
 
     async def _has_data(self, instance: JobInstance, path: str) -> bool:
         request = instance.request

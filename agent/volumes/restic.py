@@ -280,7 +280,7 @@ async def _save(
         before = await directory.list_entries(helper)
         await helper.run("back up the dump", SAVE_ARCHIVE, *piped, feed=dump.run, output=follow)
         archived = completeness.lines_of(await helper.run("list the archive", "sort -u /tmp/names"))
-        mismatch = await completeness.find_mismatch(helper, directory, before, archived)
+        mismatch = await completeness.find_mismatch(helper, directory, before, archived) or ""
         if not mismatch:
             tags.append(f"directory={quote(directory.relative)}")
     problem = "" if kind == "dump" else await find_omission() or mismatch  # a plain dump is loaded by its own program

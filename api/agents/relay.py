@@ -116,12 +116,12 @@ class Relay:
         channel: aio.Channel = self._dial(address, aio, (*OPTIONS, *WINDOW_OPTIONS))
         return channel
 
-    async def find_problem(self, peer: Member) -> str:
-        """Return why the peer cannot be reached at its address, or an empty string."""
+    async def find_problem(self, peer: Member) -> str | None:
+        """Return why the peer cannot be reached at its address, or None."""
         responder = await identify(self._dial(peer.address, aio))
         if responder is None:
             return "no response"
-        return "" if responder == peer.id else "another server responds there"
+        return None if responder == peer.id else "another server responds there"
 
     async def await_loss(self, peer_id: str, node: str | None) -> str:
         """Wait until a stream through the peer is beyond hope, and return why.

@@ -107,7 +107,7 @@ def _select_affected(job: Target, jobs: list[Document]) -> list[Document]:
     return [other for other in peers if other is document or ending_of(other) is None]
 
 
-def _find_obstacle(jobs: list[Document], seconds: float) -> str:
+def _find_obstacle(jobs: list[Document], seconds: float) -> str | None:
     for job in jobs:
         if verdict := status(job).get("verdict"):
             return str(verdict["message"])
@@ -115,4 +115,4 @@ def _find_obstacle(jobs: list[Document], seconds: float) -> str:
             return "the job has not received the change yet"
         if pending := status(job).get("timeLimitPending"):
             return str(pending)
-    return ""
+    return None

@@ -277,11 +277,11 @@ def _start(session: Session, body: Mapping[str, Any], output_format: str, *, wai
     return 0
 
 
-def _problem(drain: Document) -> str:
-    """Return why a finished drain did not empty its node, or an empty string if it did."""
+def _problem(drain: Document) -> str | None:
+    """Return why a finished drain did not empty its node, or None if it did."""
     name, state = f"drain/{metadata(drain)['name']}", ready(drain)
     if state.status == "True" and state.reason != CANCELLED:
-        return ""
+        return None
     stall = stalled_condition(drain)
     return f"{name}: {stall.get('message') or state.message}"
 

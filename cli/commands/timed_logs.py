@@ -119,12 +119,12 @@ def _read_blocks(
         warn(error.message)  # this job was just deleted or lacks the attempt, but the others may have output
 
 
-def _time_problem(line: Line) -> str:
+def _time_problem(line: Line) -> str | None:
     if line.stamp:
         return "an older agent started this attempt, so its times are in whole seconds, and may be 2 s early"
     if line.is_untimed:
         return "some output has no times, so it is not merged or filtered by time; its node did not return it"
-    return ""
+    return None
 
 
 def _format(line: Line, request: TimedRequest) -> str:

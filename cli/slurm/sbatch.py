@@ -108,10 +108,10 @@ def _preview(session: Session, body: Document, begin: float) -> str:
     return f"{job} to start at {start} using {cpus} processors on nodes {nodes} in partition {spec['pool']}"
 
 
-def _obstacle(placement: Document) -> str:
+def _obstacle(placement: Document) -> str | None:
     if "waitsFor" in placement:
         return f"it waits for {placement['waitsFor']}"
-    return "" if placement["answer"] == "placed" else str(placement["sentence"])
+    return None if placement["answer"] == "placed" else str(placement["sentence"])
 
 
 def _await_exit_code(session: Session, number: str) -> int:

@@ -117,10 +117,10 @@ def _gpu_cells(gpus: Claimed) -> Row:
     return (str(gpus), f"{gpus.fraction:.0%}") if gpus.capacity else ("-", "")
 
 
-def _find_unavailability(node: Document) -> str:
-    """Return the reason why the node is unavailable, or an empty string."""
+def _find_unavailability(node: Document) -> str | None:
+    """Return the reason why the node is unavailable, or None."""
     reasons = (str(row.get("reason")) for row in status(node).get("noSchedule") or ())
-    return next((reason for reason in reasons if not is_available([reason])), "")
+    return next((reason for reason in reasons if not is_available([reason])), None)
 
 
 def _node_count(pool_status: Document) -> str:

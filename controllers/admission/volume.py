@@ -52,7 +52,7 @@ def _count_excess_backups(policy: BackupPolicy) -> int:
     return count if count > sum(number for _, number in policy.keep) else 0
 
 
-def _location_problem(location: str) -> str:
+def _location_problem(location: str) -> str | None:
     """These are only warnings, because released versions accept such locations."""
     if location.startswith("/") and ":" in location:
         return "contains a colon, so it cannot be mounted; for another host, use sftp:USER@HOST:PATH"
@@ -60,4 +60,4 @@ def _location_problem(location: str) -> str:
         return "names no bucket; expected s3:https://HOST/BUCKET"
     if location != location.rstrip():
         return "ends with whitespace, which becomes part of the directory's name"
-    return ""
+    return None

@@ -43,8 +43,8 @@ def is_declared(tier: Tier, instance_type: str) -> bool:
     return any(shape.instance_type == instance_type for shape in tier.candidate_instance_types)
 
 
-def obstacle_of(tier: Tier, catalog: TierCatalog) -> str:
-    """Return the reason why the catalog blocks all launches in the tier, or an empty string."""
+def obstacle_of(tier: Tier, catalog: TierCatalog) -> str | None:
+    """Return the reason why the catalog blocks all launches in the tier, or None."""
     if catalog.awaits == tier.name:
         return f"it is waiting for {tier.kind} to report its {_awaited_data(tier)}"
     if catalog.awaits:
@@ -55,7 +55,7 @@ def obstacle_of(tier: Tier, catalog: TierCatalog) -> str:
     if tier.instance_types and not shapes_of(tier, catalog):
         error = catalog.problems.get("types") or catalog.problems.get("prices")
         return f"it has no instance types: {error or next(empty_patterns(tier, catalog), 'none are known yet')}"
-    return ""
+    return None
 
 
 def empty_patterns(tier: Tier, catalog: TierCatalog) -> Iterator[str]:

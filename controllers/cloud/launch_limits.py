@@ -41,12 +41,12 @@ def closed_tiers(job: Job, status: JobStatus, pool: Pool, supply: Supply, now: f
     }
 
 
-def hourly_limit(job: Job, status: JobStatus, pool: Pool, now: float) -> str:
-    """Return an explanation if the job has reached `machinesPerJobPerHour`, or an empty string."""
+def hourly_limit(job: Job, status: JobStatus, pool: Pool, now: float) -> str | None:
+    """Return an explanation if the job has reached `machinesPerJobPerHour`, or None."""
     limit = pool.spec.limits.machines_per_job_per_hour
     used = [launch for launch in status.launches if launch.used_up_at is not None and now - launch.used_up_at < HOUR]
     if len(used) < limit:
-        return ""
+        return None
     instances = counted(len(used), "instance")
     return (
         f"the job has used {instances} in the last hour, and machinesPerJobPerHour is {limit} in pool {pool.name}; "

@@ -14,17 +14,17 @@ NOT_COMPARED = {"stock_image", "subnets", "tags"}
 """The resolved image and the instance's own subnet are compared instead. Tags do not affect an instance."""
 
 
-def find_difference(node: Node, pool: PoolSpec, supply: Supply, now: float) -> str:
-    """Return why the node's instance is outdated, or an empty string. A value that is not known never counts."""
+def find_difference(node: Node, pool: PoolSpec, supply: Supply, now: float) -> str | None:
+    """Return why the node's instance is outdated, or None. A value that is not known never counts."""
     spec, tier = node.spec, pool.tier(node.spec.tier or "")
     if spec.provider == "agent":
-        return ""
+        return None
     if tier is None or tier.kind != spec.provider or tier.scale_out != "elastic":
         return f"tier {spec.tier} was removed"
     if tier.max_age_hours is not None and now >= node.created_at + tier.max_age_hours * HOUR:
         return f"it is older than {tier.max_age_hours:g} hours"
     if spec.instance is None or supply.obstacle(tier):
-        return ""
+        return None
     wanted, name = describe(tier, spec.instance.shape, supply.catalog(tier)), spec.instance.shape.instance_type
     if not has_type(tier, name):
         return f"its tier no longer has the type {name}"
@@ -33,7 +33,7 @@ def find_difference(node: Node, pool: PoolSpec, supply: Supply, now: float) -> s
         if place and allowed and place not in allowed:
             return f"its tier no longer has the {noun} {place}"
     old, new = settings_of(spec.instance), settings_of(wanted)
-    return next((f"its tier's {field} has changed" for field in new if old[field] != new[field]), "")
+    return next((f"its tier's {field} has changed" for field in new if old[field] != new[field]), None)
 
 
 def has_type(tier: Tier, name: str) -> bool:

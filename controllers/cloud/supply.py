@@ -39,8 +39,8 @@ class Supply:
     def catalog(self, tier: Tier) -> TierCatalog:
         return self.catalogs.get(tier.name, NO_CATALOG)
 
-    def obstacle(self, tier: Tier) -> str:
-        """Return the reason why the tier cannot launch any instances, or an empty string."""
+    def obstacle(self, tier: Tier) -> str | None:
+        """Return the reason why the tier cannot launch any instances, or None."""
         return NO_MACHINE if tier.lacks_machine else obstacle_of(tier, self.catalog(tier))
 
     def shapes(self, tier: Tier) -> tuple[InstanceShape, ...]:

@@ -204,8 +204,8 @@ def plan_launch(launch: PlannedLaunch, provisioner: Provisioner) -> LaunchReques
     return replace(provisioner.launch(provision, ""), node=launch.node)
 
 
-def _find_intervention(pool: Pool, action: Action, view: ImprovementView) -> str:
-    """Return the change of the pool or of a node that voids the rehearsed plan, or an empty string."""
+def _find_intervention(pool: Pool, action: Action, view: ImprovementView) -> str | None:
+    """Return the change of the pool or of a node that voids the rehearsed plan, or None."""
     if pool.generation != pool.status.observed_generation or pool.deleting:
         return "the pool has changed"
     for name, node in view.nodes.items():
@@ -217,11 +217,11 @@ def _find_intervention(pool: Pool, action: Action, view: ImprovementView) -> str
     is_cordoned = action.phase == "launching" and action.terminates and action.moves
     if is_cordoned and source is not None and BEING_REPLACED not in source.no_schedule:
         return f"{action.node} was uncordoned"
-    return ""
+    return None
 
 
-def _find_job_change(action: Action, view: ImprovementView) -> str:
-    """Return what jobs have done to void the rehearsed plan, or an empty string."""
+def _find_job_change(action: Action, view: ImprovementView) -> str | None:
+    """Return what jobs have done to void the rehearsed plan, or None."""
     for move in action.moves:
         job = view.jobs.get(move)
         is_same = job and is_available(job) and (job.generation, job.status.node) == (move.generation, action.node)
@@ -234,10 +234,10 @@ def _find_job_change(action: Action, view: ImprovementView) -> str:
     source = view.nodes[action.node]
     if action.terminates and source is not None and len(source.owners) > len(action.moves):
         return f"{action.node} has received another job"
-    return ""
+    return None
 
 
-def _follow_launch(pool: Pool, action: Action, view: ImprovementView, problem: str, now: float) -> Step:
+def _follow_launch(pool: Pool, action: Action, view: ImprovementView, problem: str | None, now: float) -> Step:
     node = view.launched
     failure = "its node was removed" if node is None else node.status.machine and node.status.machine.problem
     if node is None or failure:

@@ -124,13 +124,13 @@ def seniority(route: Route) -> tuple[float, str]:
     return route.created_at, route.uid
 
 
-def refusal_of(route: Route, edge: Edge, overlapping: Iterable[Route]) -> str:
+def refusal_of(route: Route, edge: Edge, overlapping: Iterable[Route]) -> str | None:
     """Return why the edge does not serve the route. Admission prevents this, but `allow` can change afterwards."""
     if refusal := edge.spec.refusal(route.project, route.spec):
         return refusal
     rivals = (other for other in overlapping if other.project != route.project and not other.deleting)
     allowed = (other for other in rivals if not edge.spec.refusal(other.project, other.spec))
-    return "another project claimed it first" if any(seniority(other) < seniority(route) for other in allowed) else ""
+    return "another project claimed it first" if any(seniority(other) < seniority(route) for other in allowed) else None
 
 
 def served_routes(reader: Reader, edge: Edge) -> list[Route]:

@@ -434,9 +434,9 @@ def _conditions(
         yield condition("RemediationHeld", False, "NodesBack", "replacement of lost and unhealthy nodes has resumed")
 
 
-def _obstacle(tier: Tier, supply: Supply) -> str:
+def _obstacle(tier: Tier, supply: Supply) -> str | None:
     """Return why the tier cannot launch anything, ignoring the short wait for a new tier's catalog."""
-    return "" if supply.catalog(tier).awaits and not tier.lacks_machine else supply.obstacle(tier)
+    return None if supply.catalog(tier).awaits and not tier.lacks_machine else supply.obstacle(tier)
 
 
 def _shortage(pool: Pool, view: PoolView, tiers: Sequence[Tier]) -> Reason:

@@ -69,7 +69,7 @@ class _Planned:
     seen: ObservedJob
     terms: DrainContext
     preview: DrainedJobPreview
-    start_problem: str
+    start_problem: str | None
     """Why the job would stay down once a forced drain has evicted it."""
 
 
@@ -252,7 +252,7 @@ def _preview(
             preview,
             reason=obstacle.message,
             fits=obstacle.reason == "RunningToCompletion",
-            warning=_obstacle_warning(seen, terms, obstacle),
+            warning=_obstacle_warning(seen, terms, obstacle) or "",
             obstacle=obstacle.reason,
         )
     if volume_move := terms.volume_move_of(seen.ref):
@@ -263,7 +263,7 @@ def _preview(
             target=place.node,
             reason=place.reason,
             fits=place.node is not None,
-            warning=_slow_stop_warning(seen, terms),
+            warning=_slow_stop_warning(seen, terms) or "",
             obstacle="NoFit" if place.node is None else None,
         )
     move = seen.active_migration
@@ -279,8 +279,8 @@ def _preview(
     return replace(preview, reason="is not running and will start elsewhere")
 
 
-def _obstacle_warning(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle) -> str:
-    """Return a warning if a job that blocks the drain would be evicted or left behind, or an empty string."""
+def _obstacle_warning(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle) -> str | None:
+    """Return a warning if a job that blocks the drain would be evicted or left behind, or None."""
     if obstacle.reason == "RunningToCompletion" and terms.forced:
         if seen.job is not None and seen.job.spec.tasks is not None:
             when = f" after {format_duration(terms.timeout_seconds)}" if terms.timeout_seconds else ""
@@ -294,14 +294,14 @@ def _obstacle_warning(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle
     opening = terms.next_window if obstacle.reason == "OutsideWindow" else None
     if opening is not None and terms.pool is not None and opening > terms.now + terms.timeout_seconds:
         return f"will not move: the drain ends before {rfc3339(opening)}, when pool {terms.pool.name} allows moves"
-    return ""
+    return None
 
 
-def _slow_stop_warning(seen: ObservedJob, terms: DrainContext) -> str:
+def _slow_stop_warning(seen: ObservedJob, terms: DrainContext) -> str | None:
     """Return a warning if the job's stop can take longer than the drain's timeout."""
     stop = None if seen.job is None else longest_stop(seen.job, co_located(seen.job, seen.siblings))
     if stop is None or stop.seconds <= terms.timeout_seconds:
-        return ""
+        return None
     fields = "drainSeconds and stopGraceSeconds" if stop.wait_seconds else "stopGraceSeconds"
     if stop.dependents_seconds:
         fields += ", including the jobs that stop before it"
@@ -361,10 +361,10 @@ def _outage(
     return ""
 
 
-def _why_down(drained: _Planned) -> str:
-    """Return what would prevent the job from restarting elsewhere once it is evicted, or ""."""
+def _why_down(drained: _Planned) -> str | None:
+    """Return what would prevent the job from restarting elsewhere once it is evicted, or None."""
     if drained.preview.obstacle in CANNOT_RESTART:
         return CANNOT_RESTART[drained.preview.obstacle]
     if not drained.start_problem:
-        return ""
+        return None
     return "its update cannot start" if drained.seen.missing_secret is None else CANNOT_RESTART["NoSecret"]

@@ -107,9 +107,9 @@ class _Report:
         tier = pool.spec.tier(node.spec.tier or "")
         return pool.spec.limits.spend_per_hour is not None or (tier is not None and tier.max_nodes is not None)
 
-    def _launch_problem(self, machine: LaunchRequest) -> str:
+    def _launch_problem(self, machine: LaunchRequest) -> str | None:
         tiers = self._pools[machine.pool].status.tiers if machine.pool in self._pools else ()
-        return next((tier.launch_problem for tier in tiers if tier.name == machine.tier), "")
+        return next((tier.launch_problem for tier in tiers if tier.name == machine.tier), None)
 
     def to_document(self, reader: FleetReader) -> Document:
         sandbox = self._sandbox

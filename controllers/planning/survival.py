@@ -128,7 +128,7 @@ class SurvivalCheck:
         queues = self.pool.spec.queue is not None and any(job.spec.preemptible for job in jobs if job.ref in covered)
         obstacles = {job.ref: self._find_start_obstacle(job) for job in jobs if job.ref in placed}
         started = {ref: node for ref, node in placed.items() if not obstacles.get(ref)}
-        stranded = {ref: obstacles.get(ref, "") for ref in covered - started.keys()}
+        stranded = {ref: obstacles.get(ref) or "" for ref in covered - started.keys()}
         reason: Failure = ""
         if limited := [job.ref for job in exhausted if job.ref in stranded]:
             reason = "RestartLimit"
@@ -137,7 +137,14 @@ class SurvivalCheck:
             reason = "CannotStart" if all(stranded.values()) else "NoRoom"
         targets = {ref: node for ref, node in started.items() if ref in covered}
         return Outcome(
-            case, targets, stranded, others.difference(started), reason, has_edge, doubt, queues or trial.has_preempted
+            case,
+            targets,
+            stranded,
+            others.difference(started),
+            reason,
+            has_edge,
+            doubt or "",
+            queues or trial.has_preempted,
         )
 
     def covers(self, job: Job, node: str) -> bool:
@@ -148,15 +155,17 @@ class SurvivalCheck:
         lost = {other.ref for other in self._bundle_of(job) if node in _recent_nodes(other)}
         return self._may_recover(job, Case(f"node/{node}", (node,)), lost)
 
-    def _find_start_obstacle(self, job: Job) -> str:
+    def _find_start_obstacle(self, job: Job) -> str | None:
         if _awaits_address(job):
             return "it is waiting for the address of another job"
         return find_missing_secret(job, self._reader.has_secret)
 
-    def _find_doubt(self, trial: Trial) -> str:
+    def _find_doubt(self, trial: Trial) -> str | None:
         tiers = {machine.tier for machine in trial.launched.values()}
-        failing = (tier for tier in self.pool.status.tiers if tier.name in tiers and tier.launch_problem)
-        return next((describe_launch_doubt(tier.name, tier.launch_problem) for tier in failing), "")
+        for tier in self.pool.status.tiers:
+            if tier.name in tiers and tier.launch_problem:
+                return describe_launch_doubt(tier.name, tier.launch_problem)
+        return None
 
     def _jobs_in_recovery_order(self, case: Case, allocations: Sequence[Allocation]) -> Iterator[Job]:
         """Last come the jobs that must first release an unused claim, and those that wait for their backoff."""

@@ -280,7 +280,7 @@ def _tier(tier: Tier, scheduling: Scheduling, supply: Supply, budget: float | No
     elastic = tier.scale_out == "elastic"
     no_access = f"the server has no access to {tier.kind}" if elastic and tier.kind not in scheduling.clouds else ""
     return TierPolicy(
-        closed=no_access or supply.obstacle(tier),
+        closed=no_access or supply.obstacle(tier) or "",
         name=tier.name,
         kind=tier.kind,
         packing=tier.packing_strategy,

@@ -56,9 +56,9 @@ class NoFit(NamedTuple):
     placed: None = None
 
     @property
-    def pin_rejection(self) -> str:
-        """Why the node that the request is pinned to rejects it, or an empty string."""
-        return next((rejection.text for rejection in self.plan.rejections if rejection.node == self.request.pin), "")
+    def pin_rejection(self) -> str | None:
+        """Why the node that the request is pinned to rejects it, or None."""
+        return next((rejection.text for rejection in self.plan.rejections if rejection.node == self.request.pin), None)
 
     def describe(self, fleet: FleetView, policy: PoolPolicy, reason: str = "") -> str:
         """Add what is in the way to `reason`, which defaults to the placer's."""
@@ -163,12 +163,12 @@ def _schedule_gang(
     return Granted(tuple(assignments))
 
 
-def _lacks_engines(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
+def _lacks_engines(request: Request, fleet: FleetView, policy: PoolPolicy) -> str | None:
     """Return the fix if the job needs a container engine but no node has one. An elastic tier has its own reason."""
     if driver_label(CONTAINER) not in request.labels or any(tier.elastic for tier in policy.tiers):
-        return ""
+        return None
     nodes = fleet.index(request.pool).members.values()
     if not nodes or any(node.label(driver_label(CONTAINER)) is not None for node in nodes):
-        return ""
+        return None
     remedy = "install Docker or Podman on a node and enable its socket"
     return f"no node can run containers ({counted(len(nodes), 'node')}): {remedy}"

@@ -6,7 +6,7 @@ from rmctl.placement.context import context_of
 from rmctl.placement.filters import first_rejection
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.policy import PoolPolicy
-from rmctl.placement.provisioning import machine_for
+from rmctl.placement.provisioning import NoMachine, machine_for
 from rmctl.placement.request import Request
 from rmctl.placement.reservations import reserved_shares
 from rmctl.placement.services import find_edge_port
@@ -23,8 +23,8 @@ def launch_blocked_clause(request: Request, fleet: FleetView, policy: PoolPolicy
     for tier in policy.tiers:
         nodes = fleet.index(request.pool).nodes_in(tier.name) if tier.elastic else 0
         result = machine_for(request, context_of(request, fleet, tier, policy.plugins), policy, nodes)
-        if tier.elastic and isinstance(result, str):
-            text += f"; tier {tier.name} cannot launch an instance: {result}"
+        if tier.elastic and isinstance(result, NoMachine):
+            text += f"; tier {tier.name} cannot launch an instance: {result.message}"
     return text
 
 

@@ -14,7 +14,7 @@ from rmctl.placement.index.buckets import ExclusionCheck
 from rmctl.placement.index.pool_index import PoolIndex
 from rmctl.placement.planner import UNKNOWN_TIER, Seed, choose_node, find_nodes, rank_nodes, sort_key
 from rmctl.placement.policy import LEXICOGRAPHIC, PoolPolicy, TierPolicy
-from rmctl.placement.provisioning import NewMachine, machine_for
+from rmctl.placement.provisioning import NewMachine, NoMachine, machine_for
 from rmctl.placement.request import Request
 from rmctl.placement.result import Ranked
 from rmctl.placement.search.bucket_search import BucketSearch
@@ -70,7 +70,7 @@ class TierSearch:
         feasible = list(islice(self._fitting(context, compliant=compliant), top_n))
         return choose_node(feasible, self.policy.ranking, self.seed) if feasible else None
 
-    def machine(self, tier: TierPolicy) -> NewMachine | str:
+    def machine(self, tier: TierPolicy) -> NewMachine | NoMachine:
         capped = self.policy.provisioning and tier.max_nodes is not None
         nodes = self.index.nodes_in(tier.name) if capped else 0
         return machine_for(self.request, self.context_for(tier), self.policy, nodes)

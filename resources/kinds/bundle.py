@@ -88,9 +88,9 @@ def _named_volume(value: object) -> object:
     return {"name": check_volume_name(value)} if isinstance(value, str) else value
 
 
-def end_problem(start: float | None, end: float | None) -> str:
+def end_problem(start: float | None, end: float | None) -> str | None:
     if start is None or end is None or start < end:
-        return ""
+        return None
     return f"must be after startDateTime ({rfc3339(start)}), got {rfc3339(end)}"
 
 

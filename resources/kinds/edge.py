@@ -101,8 +101,8 @@ class EdgeSpec(Spec):
         """Return the host ports that a proxy needs on every edge node."""
         return self.own_ports if proxy == HTTP else (proxy,)
 
-    def refusal(self, project: str, route: RouteEntry) -> str:
-        """Return why the project may not have the route's host or port, or an empty string."""
+    def refusal(self, project: str, route: RouteEntry) -> str | None:
+        """Return why the project may not have the route's host or port, or None."""
         if route.listen in self.own_ports:
             return f"the edge uses {route.listen} for host names"
         if self.allow is None and route.is_wildcard and route.certificate is None:
@@ -110,7 +110,7 @@ class EdgeSpec(Spec):
         patterns = ("*",) if self.allow is None else self.allow.get(project, ())
         is_below = any(each[0] == "*" and (route.host or "").endswith(each[1:]) for each in patterns)
         if is_below or route.entrance in patterns:
-            return ""
+            return None
         return f"the edge allows project {project} " + (f"only {', '.join(patterns)}" if patterns else "no routes")
 
 

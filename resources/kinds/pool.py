@@ -525,10 +525,10 @@ class TierStatus(Frozen):
     """The last instance that did not join. Cleared when another instance joins, or the pool's spec changes."""
 
     @property
-    def launch_problem(self) -> str:
-        """Why the next launch may fail, although no backoff prevents it. Empty if there is no such reason."""
+    def launch_problem(self) -> str | None:
+        """Why the next launch may fail, although no backoff prevents it. None if there is no such reason."""
         failure = self.refused or self.failed_boot
-        return "" if failure is None else failure.reason
+        return None if failure is None else failure.reason
 
 
 class Reclaim(Frozen):

@@ -107,11 +107,11 @@ class BasicAuth(Frozen):
     """A secret in the same project. Each of its keys, at most 100, is a user name, and the value is the password."""
 
 
-def users_problem(secret: str, count: int) -> str:
-    """Return why a secret with this many keys cannot be used for `basicAuth`, or an empty string."""
+def users_problem(secret: str, count: int) -> str | None:
+    """Return why a secret with this many keys cannot be used for `basicAuth`, or None."""
     if count > MAX_USERS:
         return f'secret "{secret}" has {count} users; the limit is {MAX_USERS}'
-    return "" if count else f'secret "{secret}" not found'
+    return None if count else f'secret "{secret}" not found'
 
 
 class RouteEntry(Frozen):

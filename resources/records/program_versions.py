@@ -14,9 +14,9 @@ def parse_version(output: str) -> Version | None:
     return None if match is None else tuple(map(int, match[0].split(".")))
 
 
-def version_problem(name: str, version: Version | None) -> str:
-    """Return why the program cannot be used, or an empty string. An unknown version is assumed to be recent."""
+def version_problem(name: str, version: Version | None) -> str | None:
+    """Return why the program cannot be used, or None. An unknown version is assumed to be recent."""
     if version is None or version >= MIN_VERSIONS[name]:
-        return ""
+        return None
     installed, needed = (".".join(map(str, each)) for each in (version, MIN_VERSIONS[name]))
     return f"{name} {installed} is too old: install version {needed} or later"

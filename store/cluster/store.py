@@ -58,8 +58,8 @@ class SharedStore(Store):
         return connection, writer
 
     @property
-    def write_problem(self) -> str:
-        return self.health.problem
+    def write_problem(self) -> str | None:
+        return self.health.problem or None
 
     @property
     def writes_suspended(self) -> bool:

@@ -166,17 +166,17 @@ def close(tx: Tx, old: AnyResource) -> None:
             "written_by": "",
             "at": old.created_at if old.generation == 1 else None,
             "ready_at": ready_since(old),
-            "problem": problem(old),
+            "problem": problem(old) or "",
             "reason": None if obstacle is None else obstacle.reason,
         },
     )
 
 
-def problem(resource: AnyResource) -> str:
-    """Return why the resource is not ready with its current spec, or "" if it is ready or the reason is unknown."""
+def problem(resource: AnyResource) -> str | None:
+    """Return why the resource is not ready with its current spec, or None if it is ready or the reason is unknown."""
     obstacle = _find_obstacle(resource)
     if obstacle is None:
-        return ""
+        return None
     if resource.status.is_bystander(resource.generation):
         return f"halted by another change: {obstacle.message}"
     return obstacle.message

@@ -252,7 +252,7 @@ def test_undo_keeps_a_separate_scale_down(user: User, broken: int) -> None:
 def test_the_job_that_has_halted_a_rollout_suggests_the_undo(user: User) -> None:
     user.apply({SHOP: shop(**GOOD)})
     user.apply({SHOP: shop(**BAD)}, "Stalled")
-    assert not generations.problem(user.get(SHOP)).startswith("halted by another change")
+    assert not (generations.problem(user.get(SHOP)) or "").startswith("halted by another change")
     with user.world.committed() as tx:
         failed, healthy = (next_steps(tx, job)[-1] for job in resources.list_all(tx, "job"))
     assert failed == "rmctl undo bundle/shop   # this job has halted the rollout"

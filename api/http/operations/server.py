@@ -143,15 +143,15 @@ class ServerRoutes(RouteGroup):
         )
 
 
-async def find_write_problem(store: Store, threads: Threads) -> str:
-    """Return why this server cannot write to its shared database, such as an expired lease, or "" if it can write."""
+async def find_write_problem(store: Store, threads: Threads) -> str | None:
+    """Return why this server cannot write to its shared database, such as an expired lease, or None if it can write."""
     if not store.server or store.write_problem:
         return store.write_problem
     try:
         expired = await threads.read(servers.has_own_lease_expired)
     except Failed as failed:
         return str(failed)
-    return f"this server has not renewed its lease for {servers.LEASE_SECONDS:g} s" if expired else ""
+    return f"this server has not renewed its lease for {servers.LEASE_SECONDS:g} s" if expired else None
 
 
 OPENAPI: dict[str, Callable[[tuple[KindSchema, ...]], Response]] = {

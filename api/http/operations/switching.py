@@ -67,9 +67,9 @@ def request_switch(tx: Tx, ref: Ref, request: SwitchRequest) -> Document:
     return {"kind": ref.kind, "name": ref.name, "project": ref.project, "outcome": outcome}
 
 
-def _find_idleness(tx: Tx, bundle: Bundle, role: str) -> str:
+def _find_idleness(tx: Tx, bundle: Bundle, role: str) -> str | None:
     """A replica in which nothing should be running lacks no job, so it has no `standbyProblem`."""
     jobs = [job for job in resources.children(tx, bundle.uid) if isinstance(job, Job) and job.spec.role == role]
     if all(job.status.ended or job.status.phase in (*ENDED_PHASES, "dormant") for job in jobs):
         return "its jobs have ended or been stopped"
-    return ""
+    return None

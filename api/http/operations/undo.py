@@ -498,7 +498,7 @@ def _generation_document(generation: Generation, older: Generation | None, live:
         document["changes"] = [difference._asdict() for difference in differences(older.document, generation.document)]
     ready_at, problem = generation.ready_at, generation.problem
     if is_current and live is not None:
-        ready_at, problem = ready_at or generations.ready_since(live), generations.problem(live)
+        ready_at, problem = ready_at or generations.ready_since(live), generations.problem(live) or ""
     if ready_at is not None:
         document["readyTime"] = rfc3339(ready_at)
     if problem:

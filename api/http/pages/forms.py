@@ -47,8 +47,8 @@ class FormSigner:
         label = f"{int(now) + TOKEN_TTL_SECONDS}.{self._new_secret()[:NONCE_LENGTH]}"
         return f"{label}.{await self._sign('form', *purpose, label)}"
 
-    async def consume(self, token: str, purpose: TokenBinding, now: float) -> str:
-        """Consume a single-use token. Return the reason it is rejected, or an empty string if it is valid."""
+    async def consume(self, token: str, purpose: TokenBinding, now: float) -> str | None:
+        """Consume a single-use token. Return the reason it is rejected, or None if it is valid."""
         label, _, digest = token.rpartition(".")
         expires = label.partition(".")[0]
         if not expires.isascii() or not expires.isdigit() or len(expires) > MAX_DIGITS:
@@ -58,7 +58,7 @@ class FormSigner:
         if int(expires) <= now:
             return "this form expired after 10 minutes"
         is_first = await self._threads.write(lambda tx: page_forms.spend(tx, token, float(expires)))
-        return "" if is_first else "this form has already been submitted"
+        return None if is_first else "this form has already been submitted"
 
     async def seal_message(self, reader: str, text: str) -> str:
         """Sign a message for the session's next page, so that it cannot be forged when passed as a query parameter."""

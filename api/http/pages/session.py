@@ -34,8 +34,8 @@ def is_page(path: str) -> bool:
     return path == HOME or path.startswith(f"{HOME}/")
 
 
-def rejection_reason(scope: Scope, names: Sequence[str]) -> str:
-    """Return the reason to reject a cross-site request or an unknown Host, or an empty string if it is allowed."""
+def rejection_reason(scope: Scope, names: Sequence[str]) -> str | None:
+    """Return the reason to reject a cross-site request or an unknown Host, or None if it is allowed."""
     host, origin = _header(scope, b"host").lower(), _header(scope, b"origin").lower()
     if scope["method"] == "POST" and (not origin or _header(scope, b"sec-fetch-site") not in ("", "same-origin")):
         return "actions must be submitted from this server's own pages"
@@ -43,7 +43,7 @@ def rejection_reason(scope: Scope, names: Sequence[str]) -> str:
         return f'"{printable(host)}" is not a known hostname for this server'
     if origin and origin != f"{scope.get('scheme', 'http')}://{host}":
         return f'cross-origin requests from "{printable(origin)}" are not allowed'
-    return ""
+    return None
 
 
 def _is_own_host(host: str, names: Sequence[str]) -> bool:

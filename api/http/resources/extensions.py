@@ -65,7 +65,7 @@ def _latest_end(job: Job, spec: BundleSpec, now: float) -> float:
     return min(started_at + (entry.time_limit_seconds or math.inf), end) + job.spec.stop_grace_seconds
 
 
-def _find_obstacle(tx: Tx, allocation: Allocation, ends_at: float, nominations: list[Nomination]) -> str:
+def _find_obstacle(tx: Tx, allocation: Allocation, ends_at: float, nominations: list[Nomination]) -> str | None:
     node = allocation.node
     for other in ledger.list_allocations(tx, node=node):
         if other.owner.kind == "reservation" and (allocation.ends_at or 0) <= (other.starts_at or 0) < ends_at:
@@ -74,7 +74,7 @@ def _find_obstacle(tx: Tx, allocation: Allocation, ends_at: float, nominations: 
         if any(held.node == node for held in nomination.nodes) and (nomination.start or 0) < ends_at:
             when = "next" if nomination.start is None else f"at {rfc3339(nomination.start)}"
             return f"a queued job is due to start on {node} {when}"
-    return ""
+    return None
 
 
 def _list_nominations(tx: Tx) -> list[Nomination]:

@@ -169,8 +169,8 @@ class PendingAwaits:
             raise NotAwaited(missing)
         return value
 
-    def _find_unawaited(self, *states: str) -> str:
-        """Return the error message for the first coroutine in one of these states, or "" if there is none.
+    def _find_unawaited(self, *states: str) -> str | None:
+        """Return the error message for the first coroutine in one of these states, or None if there is none.
 
         Coroutines that never started are closed.
         """
@@ -180,7 +180,7 @@ class PendingAwaits:
         for coroutine, _ in unawaited:
             if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
                 coroutine.close()
-        return unawaited[0][1] if unawaited else ""
+        return unawaited[0][1] if unawaited else None
 
 
 def run_steps(steps: Generator[Step, Any, T], ask: Ask) -> T:

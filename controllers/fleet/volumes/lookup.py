@@ -140,8 +140,8 @@ class Group:
     def volumes_on(self, node: str) -> list[Volume]:
         return [volume for volume in self.volumes if volume.node == node]
 
-    def move_problem(self, source: Site) -> str:
-        """Return why the group cannot leave the node, or an empty string."""
+    def move_problem(self, source: Site) -> str | None:
+        """Return why the group cannot leave the node, or None."""
         if not source.connected:
             return f"{source.name} is not connected"
         if source.is_old:
@@ -154,4 +154,4 @@ class Group:
             if job.spec.container is not None and job.spec.container.writable_directories:
                 return f"{job.ref} writes to the host directory {job.spec.container.writable_directories[0]}"
         bundles = sorted({job.spec.bundle for job in self.jobs if job.status.node is not None})
-        return f"bundles {bundles[0]} and {bundles[1]} are both running on it; stop one" if bundles[1:] else ""
+        return f"bundles {bundles[0]} and {bundles[1]} are both running on it; stop one" if bundles[1:] else None

@@ -214,7 +214,7 @@ def _begin_move(tx: Tx, volume: Volume, operation: Operation) -> Operation:
     assert volume.node is not None
     group = Group.of(volume, Reader(tx, 0.0))
     problem = f"it is already on {volume.node}" if operation.node == volume.node else ""
-    if problem := problem or group.move_problem(_site(tx, volume.node)):
+    if problem := problem or group.move_problem(_site(tx, volume.node)) or "":
         raise VolumeRefused(volume.ref, f"cannot move: {problem}")
     nested = (each for job in group.jobs for each in list_moving(job, volume.node, Reader(tx, 0.0)).values())
     members = [_get_idle(tx, member.ref) for member in (*group.volumes_on(volume.node), *nested)]

@@ -83,24 +83,24 @@ def with_addresses(
     return Addressing(resolved_documents, tuple(uses), waiting, frozenset(on_hold))
 
 
-def hold_reason(expected_job: ExpectedJob, job: Job, neighbours: Peers) -> str:
-    """Return why `with_addresses` would keep the job on its current spec, or an empty string."""
+def hold_reason(expected_job: ExpectedJob, job: Job, neighbours: Peers) -> str | None:
+    """Return why `with_addresses` would keep the job on its current spec, or None."""
     needed = _port_requirements(expected_job.references)
     endpoints = _resolve_references(expected_job.key, needed, job.spec.peers, neighbours)
     return _hold_reason(expected_job.key, job, endpoints, neighbours)
 
 
-def _hold_reason(own: JobKey, job: Job, endpoints: Mapping[str, Sequence[Place]], neighbours: Peers) -> str:
+def _hold_reason(own: JobKey, job: Job, endpoints: Mapping[str, Sequence[Place]], neighbours: Peers) -> str | None:
     """A job that replaces one ready list with another, as after a rename, also waits for a ready job in the new one."""
     if not is_serving(job):
-        return ""
+        return None
     if (missing := next((key for key, resolved in endpoints.items() if not resolved), None)) is not None:
         return f"is waiting for the address of {reference_of(missing).name}"
     if any(is_ready_list(key) and key not in endpoints for key in job.spec.peers):
         for reference in (reference_of(key) for key in endpoints if is_ready_list(key) and key not in job.spec.peers):
             if not any(map(is_listed_as_ready, _members(own, reference, (), neighbours))):
                 return f"is waiting for a ready job of {reference.name}"
-    return ""
+    return None
 
 
 def _port_requirements(references: Iterable[JobReference]) -> dict[str, bool]:

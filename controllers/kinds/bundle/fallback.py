@@ -46,9 +46,9 @@ def fall_back(bundle: Bundle, members: Sequence[Member], desired: Mapping[str, J
         is_updated = member.state not in ("missing", "outdated") and not member.exempt
         if is_updated and name in good and _should_revert(jobs[name], good[name].spec):
             reverted[name] = good[name]
-        if failures[name] and (name in reverted or (member.state == "outdated" and name in released)):
+        if (failure := failures[name]) and (name in reverted or (member.state == "outdated" and name in released)):
             held.add(name)
-            result.append(changed(member, state="unready", stuck=failures[name], failure=None, gated=False))
+            result.append(changed(member, state="unready", stuck=failure, failure=None, gated=False))
         elif name in reverted:
             result.append(changed(member, state="outdated", gated=False))
         else:
@@ -56,12 +56,12 @@ def fall_back(bundle: Bundle, members: Sequence[Member], desired: Mapping[str, J
     return Fallback(result, reverted, frozenset(held))
 
 
-def _find_failure(spec: JobSpec, dropped: Sequence[Job]) -> str:
+def _find_failure(spec: JobSpec, dropped: Sequence[Job]) -> str | None:
     awaited = {EntryKey.parse(name, spec.bundle) for name, goal in spec.after.items() if goal == "completed"}
     for job in dropped:
         if job.spec.role == spec.role and EntryKey(job.spec.bundle, job.spec.entry) in awaited:
             return f"its dependency {job_display_name(job.name)} has failed"
-    return ""
+    return None
 
 
 def _should_revert(job: Job, good: JobSpec) -> bool:

@@ -132,7 +132,7 @@ def plan_rollout(
         batch.held | fallback.held | (spared - ended),
         next_check,
         spared=spared - ended,
-        backup_problem=backup_problem,
+        backup_problem=backup_problem or "",
         surplus=surplus,
         is_stopped=rollout.is_in_doubt,
         added={name: job for name, job in {**good, **fallback.reverted}.items() if name in batch.held | fallback.held},
@@ -206,7 +206,7 @@ def _member(bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Jo
     excused = job.status.consecutive_failures > 0 and _uses_disturbed_job(expected_job, neighbours)
     member = member_of(job, label, group, outdated=outdated, excused=excused)
     if outdated and expected_job.references:
-        member = changed(member, blocked=hold_reason(expected_job, job, neighbours))
+        member = changed(member, blocked=hold_reason(expected_job, job, neighbours) or "")
     if not job.spec.active and not is_exempt_after_change(job, desired):
         failure = member.failure and changed(member.failure, excused=True)
         state = "outdated" if outdated else "unready"
@@ -267,7 +267,7 @@ def _phase(
     return first if batch.held and any(member.state != "ready" for member in backups) else other_role(first)
 
 
-def _unschedulable_backup(members: Sequence[Member], jobs: Mapping[str, Job]) -> str:
+def _unschedulable_backup(members: Sequence[Member], jobs: Mapping[str, Job]) -> str | None:
     for member in members:
         job = jobs.get(member.name) if member.backup else None
         if job is None or job.status.observed_generation != job.generation:
@@ -277,4 +277,4 @@ def _unschedulable_backup(members: Sequence[Member], jobs: Mapping[str, Job]) ->
             remedy = f"{quoted('why', job.ref)} suggests a fix"
             alternative = "with update.strategy allAtOnce, the primary does not wait"
             return f"{member.label} is unschedulable: {unschedulable.message}. {remedy}; {alternative}"
-    return ""
+    return None

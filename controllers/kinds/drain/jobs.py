@@ -46,10 +46,10 @@ class ObservedJob:
         return job is not None and job.status.run_fingerprint not in ("", run_fingerprint(job.spec))
 
     @property
-    def start_problem(self) -> str:
+    def start_problem(self) -> str | None:
         """Why the job would stay down if it were evicted, as a clause to follow "because"."""
         if self.job is None or not self.job.spec.active:
-            return ""
+            return None
         if self.missing_secret is not None:
             return f"secret {self.missing_secret.secret} has no key {self.missing_secret.key}"
         return find_start_problem(self.job)
@@ -149,7 +149,7 @@ def stuck_job(observed: ObservedJob, obstacle: ObstacleReason, reason: str, woul
         reason += f"; its endDateTime is {rfc3339(end)}"
     stuck = entry(observed, "stuck", reason, None if move is None else move.name)
     return stuck.model_copy(
-        update={"obstacle": obstacle, "would_fit": would_fit, "start_problem": observed.start_problem}
+        update={"obstacle": obstacle, "would_fit": would_fit, "start_problem": observed.start_problem or ""}
     )
 
 
@@ -175,16 +175,16 @@ def restarting_job(observed: ObservedJob, job: Job) -> DrainedJob:
     return entry(observed, "migrating", f"is restarting elsewhere with its new spec{deferred}")
 
 
-def failed_move(drain: Drain, observed: ObservedJob, now: float) -> str:
-    """Explain why the job's last move for this drain failed, or return an empty string if it may be retried."""
+def failed_move(drain: Drain, observed: ObservedJob, now: float) -> str | None:
+    """Explain why the job's last move for this drain failed, or return None if it may be retried."""
     own = [migration for migration in observed.migrations if migration.labels.get(DRAIN_LABEL) == drain.uid]
     if not own or own[-1].status.outcome != "aborted":
-        return ""
+        return None
     last = own[-1]
     if last.spec.abort is not None:
         return f"its move was aborted: {last.spec.abort.reason}. Run {quoted('migrate', Name(observed.ref))} to move it"
     ended = last.status.phases[-1].started_at if last.status.phases else last.created_at
-    return f"its move failed: {last.status.reason}" if now < ended + RETRY_SECONDS else ""
+    return f"its move failed: {last.status.reason}" if now < ended + RETRY_SECONDS else None
 
 
 def migration_for(drain: Drain, observed: ObservedJob) -> Apply:

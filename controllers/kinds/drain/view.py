@@ -39,7 +39,7 @@ class DrainView:
     """For the pools of the jobs on the node, by name."""
     turns: Mapping[Ref, Turn | None] = field(default_factory=dict)
     """The standing of each job on the node in its pool's queue, which says whom it may preempt."""
-    termination_error: str = ""
+    termination_error: str | None = None
     """The provider's reason for rejecting the termination."""
     has_node_services: bool = False
     """The node runs node services, which a drain never moves."""
@@ -83,7 +83,7 @@ def observe(drain: Drain, reader: FleetReader) -> DrainView:
         fleet=reader.fleet(),
         provisioners={name: reader.provisioner(pool) for name in pools if (pool := reader.by_name(Pool, name))},
         turns={observed.ref: reader.turn(observed.job) for observed in jobs if observed.job and observed.on_node},
-        termination_error="" if node is None else _termination_error(node, reader),
+        termination_error=None if node is None else _termination_error(node, reader),
         has_node_services=any(allocation.service for allocation in allocations),
         cordoned=any(row.reason == DRAINING for row in reader.blocks(drain.spec.node)),
     )
@@ -137,10 +137,10 @@ def _sort_jobs(
     return tuple(sorted(jobs, key=sort_key))
 
 
-def _termination_error(node: Node, reader: FleetReader) -> str:
+def _termination_error(node: Node, reader: FleetReader) -> str | None:
     if node.status.terminate is None:
-        return ""
+        return None
     rejected = (
         effect for effect in reader.effects(node.uid) if effect.kind == TERMINATE and effect.state == "rejected"
     )
-    return next((effect.error or effect.code or "no reason given" for effect in rejected), "")
+    return next((effect.error or effect.code or "no reason given" for effect in rejected), None)

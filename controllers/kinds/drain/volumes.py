@@ -45,20 +45,20 @@ def read_volume_moves(node: str, spec: DrainSpec, started: float | None, reader:
             group = Group.of(volume, reader)
             problem = _last_failure(volume, started, reader.now) or _problem(volume, group, node, spec, reader)
             problem = "" if is_leaving or volume.status.operation else problem
-            moves.append(VolumeMove(volume, frozenset(job.ref for job in group.jobs), problem))
+            moves.append(VolumeMove(volume, frozenset(job.ref for job in group.jobs), problem or ""))
     return moves
 
 
-def _last_failure(volume: Volume, started: float | None, now: float) -> str:
+def _last_failure(volume: Volume, started: float | None, now: float) -> str | None:
     """A drain repeats a failed move, unless it was aborted or has already stopped the jobs once."""
     past = next((past for past in volume.status.finished if past.action == "move"), None)
     if past is None or started is None or (past.ended_at or 0) < started:
-        return ""
+        return None
     is_final = past.stopped_at is not None or past.error == ABORTED
-    return past.error if is_final or now < (past.ended_at or 0) + RETRY_SECONDS else ""
+    return past.error if is_final or now < (past.ended_at or 0) + RETRY_SECONDS else None
 
 
-def _problem(volume: Volume, group: Group, node: str, spec: DrainSpec, reader: FleetReader) -> str:
+def _problem(volume: Volume, group: Group, node: str, spec: DrainSpec, reader: FleetReader) -> str | None:
     fixed = (other for other in group.volumes_on(node) if not (spec.move_volumes or other.spec.movable))
     if (other := next(fixed, None)) is not None:
         return f"{other.ref} is not movable; use --move-volumes"

@@ -75,13 +75,13 @@ def _condition(wanted: Collection[str], missing: Sequence[str], last: Mapping[st
     return condition(PREFETCHED, False, "PullFailed", f"failed to prefetch {count}: {'; '.join(problems)}")
 
 
-def _problem(pull: EffectRecord | None) -> str:
-    """Explain why the image is missing after its last pull. Empty while the pull is in progress."""
+def _problem(pull: EffectRecord | None) -> str | None:
+    """Explain why the image is missing after its last pull. None while the pull is in progress."""
     if pull is None or pull.code == CANCELLED:
-        return ""
+        return None
     if pull.state == "applied":
         return f"{pull.request['image']} was pulled and later removed"
-    return (pull.error or pull.code) if pull.code else ""
+    return (pull.error or pull.code) if pull.code else None
 
 
 def _due(pull: EffectRecord | None) -> float | None:

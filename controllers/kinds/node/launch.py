@@ -132,12 +132,14 @@ def _is_unreachable(effect: EffectRecord) -> bool:
     return trouble is not None and trouble.reason == "Unreachable"
 
 
-def _reason_to_withdraw(node: Node, view: LaunchView, effect: EffectRecord, tier: Tier, age_seconds: float) -> str:
-    """Return why a pending launch should be abandoned through no fault of the provider, or an empty string."""
+def _reason_to_withdraw(
+    node: Node, view: LaunchView, effect: EffectRecord, tier: Tier, age_seconds: float
+) -> str | None:
+    """Return why a pending launch should be abandoned through no fault of the provider, or None."""
     if age_seconds >= tier.provision_timeout_seconds:
         return f"the launch was not sent within {format_duration(tier.provision_timeout_seconds)}"
     launched_for_jobs = node.spec.tier is not None and node.spec.spare is None
-    return "no job needs it anymore" if effect.error and launched_for_jobs and not view.has_allocations else ""
+    return "no job needs it anymore" if effect.error and launched_for_jobs and not view.has_allocations else None
 
 
 def _progress(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatus, now: float) -> Launch:

@@ -146,7 +146,7 @@ def _state(route: Route, status: RouteStatus, view: RouteView, now: float) -> tu
     if spec.basic_auth is not None and status.users is None:
         secret = spec.basic_auth.secret
         remedy = "" if view.passwords else f": {set_secret(route.project, secret, 'USER')}"
-        return "NoUsers", f"lets nobody in, because {users_problem(secret, len(view.passwords))}{remedy}"
+        return "NoUsers", f"lets nobody in, because {users_problem(secret, len(view.passwords)) or ''}{remedy}"
     if spec.redirect is None and (unserved := _backend_state(route, status, view, now)):
         return unserved
     if behind := next((job for job in view.proxies if job.spec.job_name not in status.edges), None):
@@ -210,10 +210,10 @@ def _cause(route: Route, reason: str, view: RouteView) -> Ref | Cause | None:
     return view.service.ref if is_edge_up and route.spec.listen and view.service else edge
 
 
-def _find_broken_path(status: RouteStatus, view: RouteView) -> str:
+def _find_broken_path(status: RouteStatus, view: RouteView) -> str | None:
     """Return why clients of the edge's address do not get to the route. A reload in progress is no such reason."""
     if view.address is None:
-        return ""
+        return None
     if not view.holders:
         return f"no edge node holds {view.address}; see {quoted('why', view.address)}"
     proxies = {job.spec.job_name: job for job in view.proxies}
@@ -225,7 +225,7 @@ def _find_broken_path(status: RouteStatus, view: RouteView) -> str:
             return f"its proxy is not running on {holder}{next(problems, '')}"
         if (deferred := proxies[node].status.deferred) is not None and deferred.cause == "reload":
             return f"it is out of date on {holder}: {deferred.message}"
-    return ""
+    return None
 
 
 def _no_holder(ready: Condition) -> Condition | None:

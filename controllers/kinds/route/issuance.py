@@ -66,7 +66,7 @@ def _after(issuance: Issuance, record: EffectRecord, now: float, *, retries: boo
     return updated(issuance, message=record.error or "", failures=failures, failed_source=source, retry_at=retry_at)
 
 
-def _find_obstacle(route: Route, view: RouteView) -> str:
+def _find_obstacle(route: Route, view: RouteView) -> str | None:
     if view.refusal:
         return view.refusal
     if view.orderer is not None:
@@ -76,7 +76,7 @@ def _find_obstacle(route: Route, view: RouteView) -> str:
     if route.spec.certificate is not None:
         secret = route.spec.certificate.secret
         needed = f'secret "{secret}" needs the keys {CHAIN_KEY} and {PRIVATE_KEY}'
-        return "" if view.source else f"{needed}: {set_secret(route.project, secret, CHAIN_KEY)}"
+        return None if view.source else f"{needed}: {set_secret(route.project, secret, CHAIN_KEY)}"
     if view.edge is None or view.edge.spec.acme is None:
         return "set `certificate` in the route, or `acme` in the edge"
     if not view.source:
@@ -84,4 +84,4 @@ def _find_obstacle(route: Route, view: RouteView) -> str:
     if view.address is not None and not view.holders:
         return f"waiting until an edge node holds {view.address}"
     is_prepared = view.proxies and all(job.status.proxied.get(CHALLENGES) == view.source for job in view.proxies)
-    return "" if is_prepared else "waiting until every edge node can answer the challenge"
+    return None if is_prepared else "waiting until every edge node can answer the challenge"

@@ -34,7 +34,7 @@ class Misaddressed:
 @dataclass(frozen=True)
 class RouteView:
     edge: Edge | None
-    refusal: str
+    refusal: str | None
     service: NodeService | None
     proxies: Sequence[Job]
     """The responding jobs of that service."""
@@ -87,7 +87,7 @@ def observe(route: Route, reader: FleetReader) -> RouteView:
     overlapping = list_overlapping(reader, spec)
     return RouteView(
         edge,
-        "" if edge is None else refusal_of(route, edge, overlapping),
+        None if edge is None else refusal_of(route, edge, overlapping),
         reader.by_name(NodeService, name),
         proxies,
         reader.effects(route.uid),

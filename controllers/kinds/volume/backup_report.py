@@ -12,11 +12,11 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import earliest, rfc3339
 
 
-def describe_failure(builder: DecisionBuilder) -> str:
-    """Return why the last attempt failed, or an empty string."""
+def describe_failure(builder: DecisionBuilder) -> str | None:
+    """Return why the last attempt failed, or None."""
     status, failure = builder.status, builder.status.backup_failure
     if failure is None or status.repository is None:
-        return ""
+        return None
     if status.operation is not None and not status.operation.automatic:
         return "an earlier backup attempt failed"  # its error would read as that of the requested operation
     problem = "its backup repository cannot be used" if failure.is_check else "the last backup failed"
@@ -26,12 +26,12 @@ def describe_failure(builder: DecisionBuilder) -> str:
     return f"{problem}: {failure.error}; the next attempt is at {rfc3339(int(due))}, or run {_back_up(builder)}"
 
 
-def describe_wait(builder: DecisionBuilder) -> str:
-    """Return the disruption rule that a backup is waiting for, or an empty string."""
+def describe_wait(builder: DecisionBuilder) -> str | None:
+    """Return the disruption rule that a backup is waiting for, or None."""
     operation, clearance = builder.status.operation, builder.view.clearance
     if operation is None:
-        return clearance.describe() if clearance.is_blocked and builder.volume.spec.backup is not None else ""
-    return clearance.describe() if (operation.action, operation.phase) == ("backup", "filled") else ""
+        return clearance.describe() if clearance.is_blocked and builder.volume.spec.backup is not None else None
+    return clearance.describe() if (operation.action, operation.phase) == ("backup", "filled") else None
 
 
 def describe_first_backup(builder: DecisionBuilder) -> str:

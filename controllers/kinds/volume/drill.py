@@ -162,11 +162,11 @@ def _overdue_at(builder: DecisionBuilder) -> float | None:
     return None if policy is None or due is None else due + policy.max_age_hours * 3600
 
 
-def describe_wait(builder: DecisionBuilder) -> str:
-    """Return why a drill cannot run, or an empty string. A wrong `verify.job` is reported before a drill is due."""
+def describe_wait(builder: DecisionBuilder) -> str | None:
+    """Return why a drill cannot run, or None. A wrong `verify.job` is reported before a drill is due."""
     verify, target = builder.volume.verify, builder.view.drill_target
     if verify is None or builder.status.operation is not None:
-        return ""
+        return None
     if builder.view.users and isinstance(original := drill_job.find_original(verify, builder.view.users), NoJob):
         return original.reason
-    return "" if target is None else target.problem
+    return None if target is None else target.problem

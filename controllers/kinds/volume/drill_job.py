@@ -189,9 +189,9 @@ def _choose_node(volume: Volume, verify: Verify, users: Sequence[Job], node: str
     return Target(None, f"no existing node fits a second {original.ref}: {problem}")
 
 
-def _find_problem(site: Site) -> str:
+def _find_problem(site: Site) -> str | None:
     if not site.connected:
         return "it is not connected"
     if not site.is_current:
         return "its agent is too old to run drills"
-    return "" if RESTIC in site.drivers else f"it does not have {RESTIC} installed"
+    return None if RESTIC in site.drivers else f"it does not have {RESTIC} installed"

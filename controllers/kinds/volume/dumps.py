@@ -26,8 +26,8 @@ def find_directory(builder: DecisionBuilder) -> str:
     return ""
 
 
-def find_agent_problem(builder: DecisionBuilder, copy: Copy) -> str:
+def find_agent_problem(builder: DecisionBuilder, copy: Copy) -> str | None:
     """An older agent would unpack the archive at the top of the volume."""
     if path_of(builder.volume) and not builder.site(copy).is_current:
         return f"the agent on {copy.node} is too old for dump.path; upgrade it"
-    return ""
+    return None

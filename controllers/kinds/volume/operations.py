@@ -85,12 +85,12 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     return STEPS[operation.phase](builder, operation)
 
 
-def _find_problem(builder: DecisionBuilder, operation: Operation) -> str:
+def _find_problem(builder: DecisionBuilder, operation: Operation) -> str | None:
     view, status, current = builder.view, builder.status, builder.status.current
     if operation.node is not None and view.sites[operation.node].is_lost:
         return f"{operation.node} is lost"
     if operation.phase == "starting":
-        return "an unclaimed copy has turned up" if status.unclaimed else ""
+        return "an unclaimed copy has turned up" if status.unclaimed else None
     if failure := _find_group_failure(builder, operation):
         return failure
     if operation.copy_id is not None and status.find_copy(operation.copy_id) is None:
@@ -98,20 +98,20 @@ def _find_problem(builder: DecisionBuilder, operation: Operation) -> str:
     if operation.action in ("backup", "move") and (current is None or status.unclaimed):
         return "the volume has no current copy, or an unclaimed one"
     if current is None or operation.action == "verify":
-        return ""
+        return None
     site = builder.site(current)
     if operation.action == "restore" and operation.automatic:
-        return "" if site.is_lost else f"{site.name} has returned"
-    return f"{site.name} is lost" if site.is_lost and (operation.action == "move" or not site.abandoned) else ""
+        return None if site.is_lost else f"{site.name} has returned"
+    return f"{site.name} is lost" if site.is_lost and (operation.action == "move" or not site.abandoned) else None
 
 
-def _find_group_failure(builder: DecisionBuilder, operation: Operation) -> str:
+def _find_group_failure(builder: DecisionBuilder, operation: Operation) -> str | None:
     for name, share in builder.view.shares.items():
         if error := "it was deleted" if share is None else share.error:
             if operation.action == "move":
                 return f"a volume that moves with it failed: {error}"
             return f"the {operation.action} of {Ref('volume', name, builder.volume.project)} failed: {error}"
-    return ""
+    return None
 
 
 def _prepare(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:

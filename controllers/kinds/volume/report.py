@@ -68,11 +68,11 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     return _report_loss(backup_report.report_age(builder))
 
 
-def _describe_failed_restore(builder: DecisionBuilder) -> str:
-    """Return why a volume that was to be restored has no data, or an empty string."""
+def _describe_failed_restore(builder: DecisionBuilder) -> str | None:
+    """Return why a volume that was to be restored has no data, or None."""
     last = next((past for past in builder.status.finished if past.action != "verify"), None)
     if builder.status.current is not None or last is None or last.action != "restore" or last.error in ("", ABORTED):
-        return ""
+        return None
     return f"will start empty, because its restore failed: {last.error}; restore it before a job mounts it"
 
 

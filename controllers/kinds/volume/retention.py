@@ -25,9 +25,9 @@ def trigger(operation: Operation, site: Site) -> Literal["", "schedule", "manual
     return "schedule" if operation.automatic else "manual"
 
 
-def find_warning(policy: VolumeBackup, operation: Operation, site: Site) -> str:
+def find_warning(policy: VolumeBackup, operation: Operation, site: Site) -> str | None:
     if policy.keep is None or operation.automatic or site.is_current:
-        return ""
+        return None
     return (
         f"the agent on {site.name} is too old to mark a backup as manual, so after {RECENT_HOURS} hours backup.keep "
         "counts this one as scheduled; upgrade the agent"

@@ -107,7 +107,7 @@ def _choose(
     return next((Target(name) for name in candidates if name not in excluded), Target(None, f"no node fits: {reason}"))
 
 
-def _unsuitable(node: str, volume: Volume, operation: Operation, reader: FleetReader) -> str:
+def _unsuitable(node: str, volume: Volume, operation: Operation, reader: FleetReader) -> str | None:
     site, program = Site.read(node, reader), PROGRAMS.get(operation.action, VOLUMES_DRIVER)
     if operation.action == "move" and node == volume.node:
         return "already holds the volume"
@@ -117,7 +117,7 @@ def _unsuitable(node: str, volume: Volume, operation: Operation, reader: FleetRe
         return "has an agent that is too old to manage volumes"
     if site.connected and CONTAINER not in site.drivers:
         return "has no container engine"
-    return "" if program in site.drivers else f"does not have {program} installed"
+    return None if program in site.drivers else f"does not have {program} installed"
 
 
 def _place(

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.planning.explanation import request_of
 from rmctl.controllers.planning.improvement.relocation import Relocation, claims_of, refuse_empty, size_of
-from rmctl.controllers.planning.improvement.survey import Survey, needs_gpus, price_of
+from rmctl.controllers.planning.improvement.survey import NoAction, Survey, needs_gpus, price_of
 from rmctl.controllers.workloads.disruption.policy import co_located, is_available
 from rmctl.placement import NodeView, Request
 from rmctl.placement.filters import may_host_with_devices
@@ -35,9 +35,9 @@ class Blocked(NamedTuple):
     problem: str
 
 
-Options = Callable[[], Iterable[Action | str]]
+Options = Callable[[], Iterable[Action | NoAction]]
 """Seeks targets, which is the expensive part."""
-Source = tuple[str, Options | str]
+Source = tuple[str, Options | NoAction]
 """A node, and either how jobs could leave it or why they may not."""
 
 
@@ -49,8 +49,8 @@ def list_candidates(survey: Survey, reason: Reason, only: str = "") -> Iterator[
         if is_drained and (problem := survey.check_edge(node, terminates=reason != "makeRoom")):
             yield Blocked(node, problem)
             continue
-        for option in (options,) if isinstance(options, str) else options():
-            yield Blocked(node, option) if isinstance(option, str) else option
+        for option in (options,) if isinstance(options, NoAction) else options():
+            yield Blocked(node, option.message) if isinstance(option, NoAction) else option
         if (trials := trials + callable(options)) >= MAX_TRIALS:
             return
 
@@ -67,7 +67,7 @@ def _separate(survey: Survey, _only: str) -> Iterator[Source]:
             if node is not None and (is_standby or job.spec.member > 1):
                 refs = [job.ref, *(other.ref for other in co_located(job, jobs) if other.status.node == node)]
                 group = survey.check_jobs(node, refs, may_restart=is_standby and is_covered)
-                yield node, group if isinstance(group, str) else partial(_move_apart, survey, node, group)
+                yield node, group if isinstance(group, NoAction) else partial(_move_apart, survey, node, group)
 
 
 def _degraded_bundles(survey: Survey) -> Iterator[Bundle]:
@@ -80,7 +80,7 @@ def _degraded_bundles(survey: Survey) -> Iterator[Bundle]:
             yield bundle
 
 
-def _move_apart(survey: Survey, node: str, jobs: Sequence[Job]) -> Iterator[Action | str]:
+def _move_apart(survey: Survey, node: str, jobs: Sequence[Job]) -> Iterator[Action | NoAction]:
     yield Relocation(survey, "separate", node, jobs).onto_nodes()
     if survey.pool.spec.elastic_tier is not None:
         yield Relocation(survey, "separate", node, jobs).onto_new_instance()
@@ -90,10 +90,15 @@ def _outdated(survey: Survey, only: str) -> Iterator[Source]:
     for node, why in survey.outdated.items():
         if only in ("", node):
             jobs = survey.check_jobs(node, survey.owners_on(node))
-            yield node, f"{why}, but {jobs}" if isinstance(jobs, str) else partial(_replace, survey, node, jobs, why)
+            yield (
+                node,
+                NoAction(f"{why}, but {jobs.message}")
+                if isinstance(jobs, NoAction)
+                else partial(_replace, survey, node, jobs, why),
+            )
 
 
-def _replace(survey: Survey, node: str, jobs: Sequence[Job], why: str) -> Iterator[Action | str]:
+def _replace(survey: Survey, node: str, jobs: Sequence[Job], why: str) -> Iterator[Action | NoAction]:
     """Capacity that is paid for comes first. Launching for all jobs is the fallback if a rehearsal rejects that."""
     source, relocate = survey.nodes[node], partial(Relocation, survey, "outdated", node, jobs, f" ({why})")
     may_shrink = "consolidate" in survey.pool.spec.disruption.improve and _is_on_demand(source)
@@ -105,7 +110,7 @@ def _replace(survey: Survey, node: str, jobs: Sequence[Job], why: str) -> Iterat
         yield for_leftovers
     if jobs:
         yield relocate().onto_replacement(max_price)
-    if isinstance(without_launch, str):
+    if isinstance(without_launch, NoAction):
         yield without_launch
 
 
@@ -125,22 +130,29 @@ def _make_room(survey: Survey, _only: str) -> Iterator[Source]:
                 survey, request, node.name, [key for key, each in node.claims.items() if not each.service]
             ):
                 jobs = _jobs_in_the_way(survey, node.name, job, request)
-                yield node.name, jobs if isinstance(jobs, str) else partial(_clear, survey, node.name, jobs, job.ref)
+                yield (
+                    node.name,
+                    jobs if isinstance(jobs, NoAction) else partial(_clear, survey, node.name, jobs, job.ref),
+                )
 
 
-def _jobs_in_the_way(survey: Survey, node: str, waiting: Job, request: Request) -> list[Job] | str:
+def _jobs_in_the_way(survey: Survey, node: str, waiting: Job, request: Request) -> list[Job] | NoAction:
     """Start with every job that may leave, and keep each one that can stay, smallest first."""
     checked = [survey.check_jobs(node, [ref]) for ref in survey.owners_on(node)]
-    jobs = [each[0] for each in checked if not isinstance(each, str) and each[0].spec.priority <= waiting.spec.priority]
+    jobs = [
+        each[0] for each in checked if not isinstance(each, NoAction) and each[0].spec.priority <= waiting.spec.priority
+    ]
     if not _fits_without(survey, request, node, claims_of(survey, node, jobs)):
-        return next((each for each in checked if isinstance(each, str)), f"its jobs outrank {waiting.ref}")
+        return next(
+            (each for each in checked if isinstance(each, NoAction)), NoAction(f"its jobs outrank {waiting.ref}")
+        )
     for job in sorted(jobs, key=size_of):
         others = [other for other in jobs if other is not job]
         jobs = others if _fits_without(survey, request, node, claims_of(survey, node, others)) else jobs
     if not 0 < len(jobs) <= MAX_MOVES_FOR_ROOM:
-        return f"moving up to {MAX_MOVES_FOR_ROOM} of its jobs would not let {waiting.ref} start"
+        return NoAction(f"moving up to {MAX_MOVES_FOR_ROOM} of its jobs would not let {waiting.ref} start")
     holders = (owner for owner in map(survey.reader.find, survey.owners_on(node)) if isinstance(owner, Job))
-    return next((f"a drain would take the address of {job.ref}" for job in holders if job.spec.address), jobs)
+    return next((NoAction(f"a drain would take the address of {job.ref}") for job in holders if job.spec.address), jobs)
 
 
 def _fits_without(survey: Survey, request: Request, name: str, claims: Sequence[str]) -> bool:
@@ -148,7 +160,7 @@ def _fits_without(survey: Survey, request: Request, name: str, claims: Sequence[
         return (node := view.node(name)) is not None and may_host_with_devices(request, node)
 
 
-def _clear(survey: Survey, node: str, jobs: Sequence[Job], waiting: Ref) -> Iterator[Action | str]:
+def _clear(survey: Survey, node: str, jobs: Sequence[Job], waiting: Ref) -> Iterator[Action | NoAction]:
     yield Relocation(survey, "makeRoom", node, jobs, f", so that {waiting} can start").onto_nodes()
 
 
@@ -163,18 +175,18 @@ def _save(reason: Reason, survey: Survey, only: str) -> Iterator[Source]:
 
     for name in sorted((name for name in views if only in ("", name)), key=waste_per_job, reverse=True):
         jobs = survey.check_jobs(name, survey.owners_on(name), quiet_seconds=survey.pool.spec.disruption.quiet_seconds)
-        yield name, jobs if isinstance(jobs, str) else partial(_empty, reason, survey, survey.nodes[name], jobs)
+        yield name, jobs if isinstance(jobs, NoAction) else partial(_empty, reason, survey, survey.nodes[name], jobs)
 
 
-def _empty(reason: Reason, survey: Survey, node: Node, jobs: Sequence[Job]) -> Iterator[Action | str]:
-    def refuse(target: NodeView) -> str:
+def _empty(reason: Reason, survey: Survey, node: Node, jobs: Sequence[Job]) -> Iterator[Action | NoAction]:
+    def refuse(target: NodeView) -> str | None:
         if survey.nodes[target.name].spec.provider == "agent":
-            return ""
+            return None
         return refuse_empty(target) if reason == "consolidate" else "it is a cloud instance"
 
     relocation = Relocation(survey, reason, node.name, jobs)
     yield (deletion := relocation.onto_nodes(refuse))
-    if reason == "consolidate" and _is_on_demand(node) and isinstance(deletion, str):
+    if reason == "consolidate" and _is_on_demand(node) and isinstance(deletion, NoAction):
         yield relocation.onto_cheaper_instance(MAX_REPLACEMENT_PRICE * price_of(node))
 
 

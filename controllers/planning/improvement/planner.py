@@ -14,7 +14,7 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.improvement.candidates import Blocked, list_candidates
 from rmctl.controllers.planning.improvement.spare_replacement import replace_spare
-from rmctl.controllers.planning.improvement.survey import Survey, moment
+from rmctl.controllers.planning.improvement.survey import NoAction, Survey, moment
 from rmctl.controllers.planning.job_history import JobHistories, JobHistory
 from rmctl.controllers.planning.sandbox import OUT_OF_TIME, Sandbox
 from rmctl.controllers.planning.survival import Case, SurvivalCheck
@@ -127,46 +127,48 @@ class Planner:
         candidates = [each for each in candidates if each.node not in spares]
         for name in spares:
             option = self._check_canary(name) or replace_spare(survey, survey.nodes[name])
-            candidates.append(Blocked(name, option) if isinstance(option, str) else option)
+            candidates.append(Blocked(name, option.message) if isinstance(option, NoAction) else option)
         order = {name: position for position, name in enumerate(survey.outdated)}
         return sorted(
             candidates, key=lambda each: (isinstance(each, Blocked) and each.node in spares, order[each.node])
         )
 
-    def _check_canary(self, spare: str) -> str:
+    def _check_canary(self, spare: str) -> NoAction | None:
         """Only jobs can prove new settings, so a spare waits for a canary as long as its tier could have one."""
         survey, tier = self._survey, self._tier_of(spare)
         rollout = survey.rollouts.get(tier)
         if rollout is None or rollout.phase != "canary" or rollout.canary is not None:
-            return ""
+            return None
         if not any(survey.owners_on(name) for name in survey.outdated if self._tier_of(name) == tier):
-            return ""
-        return f"it is a spare, and waits for an instance with jobs, or for {quoted('promote', self._pool.ref)}"
+            return None
+        return NoAction(
+            f"it is a spare, and waits for an instance with jobs, or for {quoted('promote', self._pool.ref)}"
+        )
 
     def _tier_of(self, node: str) -> str:
         return self._survey.nodes[node].spec.tier or ""
 
     def _find_tier_obstacle(
         self, tier: str, options: Sequence[tuple[Action, Hold | None]], blocked: Sequence[Blocked]
-    ) -> str:
-        """Return why none of the tier's instances will be replaced unless something changes, or an empty string."""
+    ) -> str | None:
+        """Return why none of the tier's instances will be replaced unless something changes, or None."""
         holds = [hold for action, hold in options if action.tier == tier]
         own = [each for each in blocked if self._tier_of(each.node) == tier]
         if any(hold is None or hold.is_routine for hold in holds) or self._survey.rollouts[tier].canary is not None:
-            return ""
+            return None
         if first := next(filter(None, holds), None):
             return first.message
         if not own or any(each.node in self._survey.resting for each in own):
-            return ""
+            return None
         if (node := own[0].node) in self._survey.undrainable:
             return _describe_blocked(own, is_named=True)
         drain = quoted("drain", node, "--move-volumes" if self._survey.reader.volumes_on(node) else "")
         return f"{_describe_blocked(own, is_named=True)}. To replace it yourself, run {drain}"
 
-    def _find_data(self, action: Action) -> str:
+    def _find_data(self, action: Action) -> str | None:
         """This scans all jobs, so only the best actions are checked."""
         data = self._survey.reader.data_on(action.node) if action.terminates else ()
-        return f"it holds {data[0].describe()}" if data else ""
+        return f"it holds {data[0].describe()}" if data else None
 
     def _find_hold(self, action: Action) -> Hold | None:
         """Return why the pool should not start the action now."""
@@ -183,7 +185,7 @@ class Planner:
             return Hold(problem)
         return self._saving_hold if action.reason in SAVING else None
 
-    def _find_provider_problem(self, action: Action) -> str:
+    def _find_provider_problem(self, action: Action) -> str | None:
         """A replacement heeds only its own tiers, since a shortage in another one may last for days."""
         survey, tiers = self._survey, {action.tier, action.launch.tier if action.launch else ""}
         drained = {past.node for past in survey.state.history}
@@ -196,10 +198,10 @@ class Planner:
             return f"{node.name} cannot be terminated: {trouble.message}; {remedy}"
         degraded = conditions.find(self._pool.status.conditions, "ProviderDegraded")
         if degraded is None or degraded.status != "True":
-            return ""
+            return None
         is_troubled = any(node.status.machine and node.status.machine.trouble for node in nodes)
         is_refusing = any(tier.backoff or tier.refused for tier in self._pool.status.tiers if tier.name in tiers)
-        return degraded.message if action.reason != "outdated" or is_troubled or is_refusing else ""
+        return degraded.message if action.reason != "outdated" or is_troubled or is_refusing else None
 
     @cached_property
     def _saving_hold(self) -> Hold | None:
@@ -241,7 +243,7 @@ class Planner:
         survey.wake_times.add(start)
         return Hold(f"the next maintenance window opens at {moment(opening)}", is_routine=True)
 
-    def _rehearse(self, action: Action) -> str:
+    def _rehearse(self, action: Action) -> str | None:
         """Let the pool's own reconcile carry out the action in a sandbox. Return why it is rejected, if it is."""
         if not self._has_time():
             return OUT_OF_TIME
@@ -257,7 +259,7 @@ class Planner:
         proposal = proposals.Proposal(basis=proposals.basis_of(self._pool), findings=findings, rehearsed_at=int(tx.now))
         proposals.ROWS.put(tx, pool.name, proposal)
 
-    def _judge(self, action: Action, sandbox: Sandbox, reader: FleetReader) -> str:
+    def _judge(self, action: Action, sandbox: Sandbox, reader: FleetReader) -> str | None:
         before, pool = self._survey, reader.by_name(Pool, self._pool.name)
         assert pool is not None
         after = Survey(reader, sandbox.fleet, pool)
@@ -274,7 +276,7 @@ class Planner:
         bundles = {job.belongs_to for ref in moved if isinstance(job := before.reader.find(ref), Job)}
         if after.score(bundles) >= before.score(bundles):
             return "the action gained nothing in a rehearsal"
-        return self._find_new_failure(action, after) if pool.spec.survive else ""
+        return self._find_new_failure(action, after) if pool.spec.survive else None
 
     def _is_caused(self, job: Ref, rehearsed: JobHistory) -> bool:
         """Return True if the job fares worse in the rehearsal than it would without the action."""
@@ -290,7 +292,7 @@ class Planner:
             sandbox.settle()
             return sandbox.jobs
 
-    def _find_new_failure(self, action: Action, after: Survey) -> str:
+    def _find_new_failure(self, action: Action, after: Survey) -> str | None:
         """A loss may not leave more jobs down than it would now. A replacement is compared with the old instance."""
         old = SurvivalCheck(self._survey.reader, self._fleet, self._pool)
         new = SurvivalCheck(after.reader, after.fleet, after.pool)
@@ -306,7 +308,7 @@ class Planner:
             if down and (case.name not in earlier or down > old.test(earlier[case.name]).down):
                 subject = "the new instance" if action.launch and case.subject == action.launch.node else case.subject
                 return f"the pool would not survive losing {subject} afterwards, as `survive` requires"
-        return ""
+        return None
 
 
 def _describe_blocked(blocked: Sequence[Blocked], *, is_named: bool) -> str:

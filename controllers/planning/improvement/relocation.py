@@ -9,7 +9,7 @@ from itertools import takewhile
 from rmctl.controllers.fleet.improvement import plan_launch
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.explanation import request_of
-from rmctl.controllers.planning.improvement.survey import Survey, needs_gpus, price_of
+from rmctl.controllers.planning.improvement.survey import NoAction, Survey, needs_gpus, price_of
 from rmctl.controllers.planning.improvement.zone_spread import find_forbidden_zone
 from rmctl.controllers.scheduling.placement_requests import amounts_of, asks_of, owner_of
 from rmctl.controllers.scheduling.provisioner import node_name
@@ -26,8 +26,8 @@ from rmctl.resources.records.messages import abridged
 MAX_NAMED_TARGETS = 3
 LEAVING = "the job is leaving it"
 NO_TYPE = "no instance type suits its jobs"
-Filter = Callable[[NodeView], str]
-"""Returns why a node is not a target, or an empty string."""
+Filter = Callable[[NodeView], str | None]
+"""Returns why a node is not a target, or None."""
 
 
 class Relocation:
@@ -50,31 +50,31 @@ class Relocation:
         """Whether `onto_nodes` found a node for some of the jobs, but not for all."""
         return len(self._unplaced) < len(self._jobs)
 
-    def onto_nodes(self, refuse: Filter = lambda _node: "") -> Action | str:
+    def onto_nodes(self, refuse: Filter = lambda _node: None) -> Action | NoAction:
         return self._try(refuse, None, ())
 
-    def onto_new_instance(self) -> Action | str:
+    def onto_new_instance(self) -> Action | NoAction:
         """Launch an instance for the jobs that `onto_nodes` left over, or for all of them if it was not called."""
-        problem = ""
+        problem = None
         for tier in self._elastic_tiers():
             if isinstance(result := self._launch(tier, tier.shapes), Action):
                 return result
             problem = problem or result
-        return problem or NO_TYPE
+        return problem or NoAction(NO_TYPE)
 
-    def onto_cheaper_instance(self, max_price: float) -> Action | str:
+    def onto_cheaper_instance(self, max_price: float) -> Action | NoAction:
         """Like `onto_new_instance`, with the cheapest type of the source's tier that costs less than `max_price`."""
         own = (tier for tier in self._elastic_tiers() if tier.name == self._source.spec.tier)
-        result = next((self._launch(tier, _cheaper_shapes(tier, max_price)) for tier in own), "")
-        return result or "no much cheaper type suits its jobs"
+        result = next((self._launch(tier, _cheaper_shapes(tier, max_price)) for tier in own), None)
+        return result or NoAction("no much cheaper type suits its jobs")
 
-    def onto_replacement(self, max_price: float = 0.0) -> Action | str:
+    def onto_replacement(self, max_price: float = 0.0) -> Action | NoAction:
         """Like `onto_new_instance`, in the earliest tier that can take the jobs.
 
         In the source's tier, the types below `max_price` come first, and then its own type. If that tier only lacks
         headroom or stock, the replacement waits, because a later tier would raise the bill until the next replacement.
         """
-        spec, problem = self._source.spec, ""
+        spec, problem = self._source.spec, None
         for tier in self._elastic_tiers():
             if tier.name == spec.tier:
                 own_first = sorted(tier.shapes, key=lambda shape: shape.instance_type != spec.instance_type)
@@ -86,8 +86,10 @@ class Relocation:
             problem = problem or result
         for job in self._unplaced:
             if zone := find_forbidden_zone(self._survey, job, {}):
-                return problem or f"{job.ref} is its entry's last member outside zone {zone}, and {NO_TYPE} elsewhere"
-        return problem or NO_TYPE
+                return problem or NoAction(
+                    f"{job.ref} is its entry's last member outside zone {zone}, and {NO_TYPE} elsewhere"
+                )
+        return problem or NoAction(NO_TYPE)
 
     def _elastic_tiers(self) -> list[TierPolicy]:
         """Return the tiers to launch in, in the scheduler's order."""
@@ -125,15 +127,15 @@ class Relocation:
         needed = total_of([amounts_of(job.spec) for job in self._unplaced])
         return shape.capacity.covers(needed) and (not shape.gpu_only or any(map(needs_gpus, self._unplaced)))
 
-    def _launch(self, tier: TierPolicy, shapes: Sequence[Shape]) -> Action | str:
-        """Try the types in order. Returns why the tier cannot launch one now, or an empty string if none suits."""
-        survey, problem = self._survey, ""
+    def _launch(self, tier: TierPolicy, shapes: Sequence[Shape]) -> Action | NoAction | None:
+        """Try the types in order. Returns why the tier cannot launch one now, or None if none suits."""
+        survey, problem = self._survey, None
         if tier.closed:
-            return f"tier {tier.name} cannot launch an instance: {tier.closed}"
+            return NoAction(f"tier {tier.name} cannot launch an instance: {tier.closed}")
         name = node_name(tier.name, f"{survey.pool.uid} {survey.state.started}")
         for shape in filter(self._suits, shapes):
             if obstacle := self._find_launch_obstacle(tier, shape):
-                problem = problem or f"tier {tier.name} cannot launch an instance: {obstacle}"
+                problem = problem or NoAction(f"tier {tier.name} cannot launch an instance: {obstacle}")
                 continue
             for zone in self._zones(tier, shape):
                 launch = PlannedLaunch(node=name, tier=tier.name, instance_type=shape.instance_type, zone=zone)
@@ -141,7 +143,7 @@ class Relocation:
                     return action
         return problem
 
-    def _find_launch_obstacle(self, tier: TierPolicy, shape: Shape) -> str:
+    def _find_launch_obstacle(self, tier: TierPolicy, shape: Shape) -> str | None:
         size = sum(node.tier == tier.name for node in self._survey.view.pool(self._survey.pool.name))
         if tier.max_nodes is not None and size >= tier.max_nodes:
             self._survey.undrainable.add(self._source.name)
@@ -149,7 +151,7 @@ class Relocation:
         if shape.budget is not None:
             self._survey.undrainable.add(self._source.name)
             return f"{shape.closed}, and needs headroom (raise spendPerHour to {shape.budget:g})"
-        return shape.closed
+        return shape.closed or None
 
     def _zones(self, tier: TierPolicy, shape: Shape) -> Sequence[str]:
         """Return the zones to try, the source's first. An empty one lets the provider choose."""
@@ -161,17 +163,17 @@ class Relocation:
         is_spread = any(find_forbidden_zone(survey, job, {}) for job in self._jobs)
         return [own if is_same_region and is_spread else ""]
 
-    def _refuse_idle_instance(self, node: NodeView) -> str:
+    def _refuse_idle_instance(self, node: NodeView) -> str | None:
         """It may be terminated while the new instance boots."""
-        return "" if self._survey.nodes[node.name].spec.provider == "agent" else refuse_empty(node)
+        return None if self._survey.nodes[node.name].spec.provider == "agent" else refuse_empty(node)
 
-    def _try(self, refuse: Filter, launch: PlannedLaunch | None, for_launch: Sequence[Job]) -> Action | str:
+    def _try(self, refuse: Filter, launch: PlannedLaunch | None, for_launch: Sequence[Job]) -> Action | NoAction:
         survey, view = self._survey, self._survey.view
         excluded = dict(self._unsuitable_nodes(refuse))
         machine = plan_launch(launch, survey.provisioner) if launch else None
         pinned = {job.ref: launch.node for job in for_launch if launch}
         targets: dict[Ref, str] = {}
-        problem = ""
+        problem = None
         with view.without(claims_of(survey, self._source.name, self._jobs)), Trial(view) as trial:
             if machine is not None:
                 trial.launch(machine)
@@ -183,7 +185,7 @@ class Relocation:
                 if isinstance(result, Granted):
                     targets[job.ref] = result.placed.node
                     continue
-                problem = problem or f"{job.ref} cannot move: {_describe_refusals(result.plan)}"
+                problem = problem or NoAction(f"{job.ref} cannot move: {_describe_refusals(result.plan)}")
                 if launch or self._reason not in ("consolidate", "outdated"):  # which launch for the leftover jobs
                     break
             broken_rules = survey.count_broken_rules(self._bundles)
@@ -191,7 +193,9 @@ class Relocation:
             self._unplaced = self._unplaced if launch else [job for job in self._jobs if job.ref not in targets]
             return problem
         if broken_rules > self._max_broken_rules:
-            return "no other node is better" if self._reason == "separate" else "a bundle would lose resilience"
+            return NoAction(
+                "no other node is better" if self._reason == "separate" else "a bundle would lose resilience"
+            )
         return self._action(targets, launch, machine)
 
     def _nodes_in_forbidden_zone(self, job: Job, targets: Mapping[Ref, str]) -> Iterator[tuple[str, str]]:
@@ -255,8 +259,8 @@ def _describe_refusals(plan: Plan) -> str:
     return wording.no_node_fits(others, plan.nodes - 1) if others else "the pool has no other node"
 
 
-def refuse_empty(node: NodeView) -> str:
-    return "" if node.in_use else "it is empty"
+def refuse_empty(node: NodeView) -> str | None:
+    return None if node.in_use else "it is empty"
 
 
 def claims_of(survey: Survey, node: str, jobs: Sequence[Job]) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.controllers.fleet.improvement import plan_launch
 from rmctl.controllers.kinds.spare_pool.refill import LaunchObstacle, next_spare
-from rmctl.controllers.planning.improvement.survey import Survey, price_of
+from rmctl.controllers.planning.improvement.survey import NoAction, Survey, price_of
 from rmctl.controllers.scheduling.provisioner import node_name
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool_improvement import Action, PlannedLaunch
@@ -12,18 +12,18 @@ from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.quantities import format_price
 
 
-def replace_spare(survey: Survey, node: Node) -> Action | str:
+def replace_spare(survey: Survey, node: Node) -> Action | NoAction:
     """Return the action, or why there is none. The successor has the spare pool's current type."""
     pool, why = survey.pool, survey.outdated[node.name]
     if problem := survey.check_source(node.name) or survey.check_edge(node.name, terminates=True):
-        return f"{why}, but {problem}"
+        return NoAction(f"{why}, but {problem}")
     if (tier := pool.spec.elastic_tier) is None:
-        return f"{why}, but the pool has no elastic tier for its spares"
+        return NoAction(f"{why}, but the pool has no elastic tier for its spares")
     spares = survey.reader.by_name(SparePool, pool.name)
     instance_type = (node.spec.instance_type or "") if spares is None else spares.spec.shape.instance_type
     size = sum(each.tier == tier.name for each in survey.view.pool(pool.name))
     if isinstance(obstacle := next_spare(survey.provisioner, tier, instance_type, size), LaunchObstacle):
-        return f"the spare's replacement cannot be launched: {obstacle.message}"
+        return NoAction(f"the spare's replacement cannot be launched: {obstacle.message}")
     name = node_name(tier.name, f"{pool.uid} {survey.state.started}")
     launch = PlannedLaunch(node=name, tier=tier.name, instance_type=instance_type, is_spare=True)
     machine = plan_launch(launch, survey.provisioner)

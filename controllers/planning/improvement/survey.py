@@ -54,6 +54,12 @@ class Score(NamedTuple):
     instances: int
 
 
+class NoAction(NamedTuple):
+    """Why jobs may not leave their node, or have nowhere to go."""
+
+    message: str
+
+
 class Survey:
     """`fleet` must be a copy that matches the reader, because candidates are tried out on it."""
 
@@ -148,21 +154,21 @@ class Survey:
     def drain_terms(self, node: str, pool: Pool | None = None) -> DrainContext:
         return DrainContext(DrainSpec(node=node), False, 0.0, self.nodes.get(node), pool, self.now)
 
-    def check_edge(self, node: str, *, terminates: bool) -> str:
-        """Return why a drain of the node would cut off the clients of its proxies, or an empty string."""
+    def check_edge(self, node: str, *, terminates: bool) -> str | None:
+        """Return why a drain of the node would cut off the clients of its proxies, or None."""
         services = (self.reader.find(each.owner) for each in self.reader.allocations(node=node) if each.service)
         edge = find_edge(self.reader)
         if edge is None or not any(isinstance(job, Job) and job.spec.proxy for job in services):
-            return ""
+            return None
         address = self.reader.by_name(Address, edge.spec.address) if edge.spec.address else None
         if address is None or not address.status.holders:
-            return "it is an edge node, and clients may be using its own address" if terminates else ""
+            return "it is an edge node, and clients may be using its own address" if terminates else None
         if node in address.status.holders:
             return f"it holds {address.ref}, whose open connections would break"
-        return ""
+        return None
 
-    def check_source(self, name: str) -> str:
-        """Return why no job may be moved off the node, or an empty string."""
+    def check_source(self, name: str) -> str | None:
+        """Return why no job may be moved off the node, or None."""
         node, view = self.nodes.get(name), self.view.node(name)
         if node is not None and node.status.phase == "lost":
             self.undrainable.add(name)
@@ -196,7 +202,7 @@ class Survey:
                     return f"{past.message}; the launch will be retried"
                 rest = f"its last action did not complete, so it is left alone until {moment(until)}"
                 return f"{rest}, unless you run {quoted('drain', name)}"
-        return ""
+        return None
 
     def _is_booting(self, launch: PlannedLaunch | None) -> bool:
         """Once it has joined, the instance of a cancelled action may have capacity for the remaining jobs."""
@@ -211,61 +217,61 @@ class Survey:
         drain = self.reader.by_name(Drain, node.name)
         return drain is not None and drain.status.phase == "partial" and INTERRUPTION_LABEL not in node.labels
 
-    def _check_job(self, ref: Ref, *, may_restart: bool) -> Job | str:
+    def _check_job(self, ref: Ref, *, may_restart: bool) -> Job | NoAction:
         """Return the job, or why it must stay. `may_restart` makes it movable unless its spec says otherwise."""
         job = self.reader.find(ref)
         if not isinstance(job, Job):
-            return f"{ref} holds capacity on it"
+            return NoAction(f"{ref} holds capacity on it")
         spec, status = job.spec, job.status
         if spec.runs_to_completion:
-            return f"{ref} runs to completion"
+            return NoAction(f"{ref} runs to completion")
         if not is_movable(job, may_restart=may_restart):
             advice = f"; set `movable: true` if {cost_of_move(job)}" if spec.movable is None else ""
-            return f"{ref} is not movable{advice}"
+            return NoAction(f"{ref} is not movable{advice}")
         if spec.address and not spec.floating_ip:
-            return f"{ref} has an Elastic IP"
+            return NoAction(f"{ref} has an Elastic IP")
         if spec.volumes or job.data_node or spec.node or spec.single_use or spec.launch_tier or status.reservation:
-            return f"{ref} is tied to it by its data, its spec or a reservation"
+            return NoAction(f"{ref} is tied to it by its data, its spec or a reservation")
         ready, bundle = conditions.find(status.conditions, "Ready"), self.reader.find(job.belongs_to)
         if spec.end_date_time is not None and spec.end_date_time < self.now + REST_SECONDS:
-            return f"{ref} ends at {moment(spec.end_date_time)}"
+            return NoAction(f"{ref} ends at {moment(spec.end_date_time)}")
         if status.move or not spec.active or job.deleting or len(self.view.nodes_of(owner_of(ref))) != 1:
-            return f"{ref} is moving or stopping"
+            return NoAction(f"{ref} is moving or stopping")
         if ready is None or ready.reason != "Running" or not is_available(job):
-            return f"{ref} {ready.message if ready and ready.reason != 'Running' else 'is not ready'}"
+            return NoAction(f"{ref} {ready.message if ready and ready.reason != 'Running' else 'is not ready'}")
         if not isinstance(bundle, Bundle) or bundle.deleting or (bundle.status.rollout.phase != "idle"):
-            return f"{job.belongs_to} is being updated"
+            return NoAction(f"{job.belongs_to} is being updated")
         migrations = self.reader.migrations(job) if status.moves_made else ()
         moved_at = max((each.created_at for each in migrations), default=None)
         if moved_at is not None and self.now < moved_at + REST_SECONDS and status.node not in self.abandoned:
             self.wake_times.add(moved_at + REST_SECONDS)
             self.resting.add(status.node or "")
-            return f"{ref} was moved recently, and stays until {moment(moved_at + REST_SECONDS)}"
+            return NoAction(f"{ref} was moved recently, and stays until {moment(moved_at + REST_SECONDS)}")
         return job
 
     def check_jobs(
         self, node: str, refs: Sequence[Ref], *, may_restart: bool = False, quiet_seconds: float = 0
-    ) -> list[Job] | str:
+    ) -> list[Job] | NoAction:
         """Return the jobs if all of them may leave the node now, and otherwise the first obstacle."""
         if node in self.abandoned:  # a failing job leaves by itself, which may empty the node
             self.awaited.update(refs)
         if problem := self.check_source(node):
-            return problem
+            return NoAction(problem)
         if self.nodes[node].is_spare:
-            return "it is a spare"
+            return NoAction("it is a spare")
         jobs = []
         for ref in refs:
-            if isinstance(job := self._check_job(ref, may_restart=may_restart), str):
+            if isinstance(job := self._check_job(ref, may_restart=may_restart), NoAction):
                 self.awaited.update((ref,) if node in self.outdated else ())
                 return job
             if quiet_seconds and self.now < (until := (job.status.started_at or 0.0) + quiet_seconds):
-                return f"it received a job recently, and quietSeconds lasts until {moment(until)}"
+                return NoAction(f"it received a job recently, and quietSeconds lasts until {moment(until)}")
             jobs.append(job)
         obstacles = find_obstacles(observe_jobs(refs, (), self.reader), self.drain_terms(node))
         self.awaited.update(obstacles)
         self.undrainable.update((node,) if obstacles else ())
         self.wake_times.update(job.status.protection.until for job in jobs if job.status.protection is not None)
-        return next((f"{ref} {obstacle.predicate}" for ref, obstacle in obstacles.items()), jobs)
+        return next((NoAction(f"{ref} {obstacle.predicate}") for ref, obstacle in obstacles.items()), jobs)
 
 
 def price_of(node: Node) -> float:

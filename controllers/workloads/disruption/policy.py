@@ -250,11 +250,11 @@ def is_movable(job: Job, *, may_restart: bool = False) -> bool:
     return may_restart or not cost_of_move(job)
 
 
-def cost_of_move(job: Job) -> str:
-    """Return what the job's users would notice of a move, or an empty string."""
+def cost_of_move(job: Job) -> str | None:
+    """Return what the job's users would notice of a move, or None."""
     if job.spec.migration_strategy == "stopThenStart":
         return "it may be restarted"
-    return "its address's open connections may break" if job.spec.address and not job.spec.is_standby else ""
+    return "its address's open connections may break" if job.spec.address and not job.spec.is_standby else None
 
 
 def protection_in_force(job: Job, budget: Budget, now: float) -> Protection | None:
@@ -321,11 +321,11 @@ def _would_stay_down(job: Job) -> bool:
     return deferred is not None and (meaning_of("job", deferred.reason).cannot_start or bool(deferred.needs))
 
 
-def find_start_problem(job: Job) -> str:
-    """Return why a job that is stopped now could not start again, as a clause to follow "because", or ""."""
+def find_start_problem(job: Job) -> str | None:
+    """Return why a job that is stopped now could not start again, as a clause to follow "because", or None."""
     deferred = job.status.deferred
     if deferred is None or not _would_stay_down(job):
-        return ""
+        return None
     return f"its update is deferred: {deferred.message}"
 
 

@@ -106,7 +106,7 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
         stopped=is_service(job.spec) and not job.spec.active,
         ready_since=0.0 if ready is None or status.phase == "completed" else ready.last_transition_time,
         failure=failure,
-        stuck=_stuck(job) if state == "unready" and observed else "",
+        stuck=(_stuck(job) or "") if state == "unready" and observed else "",
         detail="" if ready is None or ready.status == "True" else ready.message.rstrip("."),
     )
 
@@ -129,17 +129,17 @@ def _state(job: Job) -> State:
     return "ready" if is_ready or status.cancellation is not None else "unready"
 
 
-def _stuck(job: Job) -> str:
+def _stuck(job: Job) -> str | None:
     status = job.status
     if status.cancellation is not None:
-        return ""
+        return None
     if status.verdict is not None:
         return status.verdict.message
     if status.deferred is not None and meaning_of("job", status.deferred.reason).nature == "needsOperator":
         return status.deferred.message.rstrip(".")
     stalled = conditions.find(status.conditions, "Stalled")
     if stalled is None or stalled.status != "True":
-        return ""
+        return None
     return job.blocker_for(stalled.reason) or stalled.message
 
 

@@ -34,12 +34,12 @@ def protection_of(resource: ManagedResource[Any, Any]) -> Protection | None:
         return None
 
 
-def protection_problem(kind: str, text: str, now: float) -> str:
-    """Return why the annotation cannot be set, or "". A past time is harmless, and backups may contain one."""
+def protection_problem(kind: str, text: str, now: float) -> str | None:
+    """Return why the annotation cannot be set, or None. A past time is harmless, and backups may contain one."""
     if kind not in ("bundle", "job"):
         return f"only bundles and jobs can be protected, not a {kind}"
     try:
         is_too_late = timestamp(text) > now + MAX_PROTECTION_DAYS * 24 * HOUR + 60  # the client's clock may be ahead
     except ValueError as error:
         return f"{quoted(text)}: {error}"
-    return f"{quoted(text)}: must be at most {MAX_PROTECTION_DAYS} days from now" if is_too_late else ""
+    return f"{quoted(text)}: must be at most {MAX_PROTECTION_DAYS} days from now" if is_too_late else None

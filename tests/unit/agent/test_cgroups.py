@@ -105,7 +105,7 @@ def test_an_agent_in_its_unit_reports_what_is_wrong_with_limits(
 ):
     machine.place(os.getpid(), agent)
     machine.place(SERVER_PID, server or agent)
-    assert check_cgroups(SERVER_PID, error) == "; ".join(parts)
+    assert check_cgroups(SERVER_PID, error) == ("; ".join(parts) or None)
 
 
 def test_a_kernel_without_the_memory_controller_or_cgroup_v2_is_reported(machine: Machine):

@@ -113,8 +113,8 @@ def test_only_the_acting_thread_loses_root_and_only_for_the_block(tmp_path: Path
 
 
 @pytest.mark.needs("root")
-@pytest.mark.parametrize(("mode", "problem"), [(0o755, ""), (0o700, "./train: Permission denied")])
-def test_the_program_check_sees_the_submit_directory_as_the_owner(mode: int, problem: str) -> None:
+@pytest.mark.parametrize(("mode", "problem"), [(0o755, None), (0o700, "./train: Permission denied")])
+def test_the_program_check_sees_the_submit_directory_as_the_owner(mode: int, problem: str | None) -> None:
     with TemporaryDirectory(dir="/dev/shm") as directory:
         Path(directory).chmod(0o755)
         Path(directory, "train").touch()

@@ -35,17 +35,17 @@ def cache_release(node: Node) -> None:
 @pytest.mark.parametrize(
     ("program", "fields", "problem"),
     [
-        ("true", {}, ""),
+        ("true", {}, None),
         ("pyhton3", {}, f"pyhton3: {MISSING}"),
         ("/etc/passwd", {}, f"/etc/passwd: {DENIED}"),
         ("/usr", {}, f"/usr: {DENIED}"),
         ("true", {"env": {"PATH": "/nowhere"}}, f"true: {MISSING}"),
         ("${param.tool}", {"parameters": {"tool": "pyhton3"}}, f"pyhton3: {MISSING}"),
-        ("./bin/app", {}, ""),
-        ("app", {"env": {"PATH": "/nowhere:bin"}}, ""),
-        ("./app", {"working_dir": "bin"}, ""),
-        ("../bin/app", {"working_dir": "new"}, ""),
-        ("./current/app", {}, ""),
+        ("./bin/app", {}, None),
+        ("app", {"env": {"PATH": "/nowhere:bin"}}, None),
+        ("./app", {"working_dir": "bin"}, None),
+        ("../bin/app", {"working_dir": "new"}, None),
+        ("./current/app", {}, None),
         ("./bin/ap", {}, f"./bin/ap: {MISSING}"),
         ("./notes", {}, f"./notes: {DENIED}"),
         ("./run.sh", {}, f"./run.sh: {DENIED}"),
@@ -53,7 +53,7 @@ def cache_release(node: Node) -> None:
         ("true", {"working_dir": "notes/x"}, 'workingDir: "notes" is not a directory inside the job directory'),
     ],
 )
-async def test_the_check_predicts_the_start(tmp_path: Path, program: str, fields: dict, problem: str) -> None:
+async def test_the_check_predicts_the_start(tmp_path: Path, program: str, fields: dict, problem: str | None) -> None:
     order = an_order(instance=f"check-{os.getpid()}", command=(program,), **fields)
     async with a_node(tmp_path) as node:
         cache_release(node)
@@ -73,7 +73,7 @@ async def test_a_program_that_only_the_previous_files_provide_is_missing(tmp_pat
         await node.exit_of(order.instance)
         check = node.supervisor.check_program
         problems = [await check(replace(order, command=(program,)), {}, ()) for program in ("./bin/app", "./built")]
-        assert problems == [f"./bin/app: {MISSING}", ""]
+        assert problems == [f"./bin/app: {MISSING}", None]
 
 
 async def test_an_instance_is_not_prepared_without_its_program(tmp_path: Path) -> None:
@@ -94,7 +94,7 @@ async def test_an_instance_is_not_prepared_without_its_program(tmp_path: Path) -
         ("directory", "cannot write {}: it is a directory"),
     ],
 )
-async def test_a_start_is_rejected_without_a_required_path(tmp_path: Path, path: str, problem: str) -> None:
+async def test_a_start_is_rejected_without_a_required_path(tmp_path: Path, path: str, problem: str | None) -> None:
     (home := tmp_path / "home").joinpath("directory").mkdir(parents=True)
     (home / "file").write_text("kept")
     order = an_order(instance=f"paths-{os.getpid()}", command=("true",), required_paths=(f"{home}/{path}",))

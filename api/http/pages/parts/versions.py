@@ -85,7 +85,7 @@ def list_changes(tx: Tx, resource: AnyResource) -> tuple[Change, ...]:
             "" if new.undone_at is None else f"undone by {new.undone_by}",
         )
         outcome = ", ".join(filter(None, outcomes))
-        changes.append(Change(new.number, new.written_by, new.at or 0.0, fields, problem, outcome, is_current))
+        changes.append(Change(new.number, new.written_by, new.at or 0.0, fields, problem or "", outcome, is_current))
     return tuple(changes)
 
 

@@ -43,11 +43,11 @@ def _shares_replica_with(builder: DecisionBuilder, peer: Sibling) -> bool:
     return builder.job.spec.shares_replica and peer.job.spec.shares_replica
 
 
-def colocation_blocker(builder: DecisionBuilder, node: str) -> str:
-    """Return why the job cannot leave the node if a co-located job is staying there, or an empty string."""
+def colocation_blocker(builder: DecisionBuilder, node: str) -> str | None:
+    """Return why the job cannot leave the node if a co-located job is staying there, or None."""
     staying = [peer for peer in builder.colocated if peer.node == node and not peer.is_moving]
     if not staying:
-        return ""
+        return None
     name = job_display_name(staying[0].ref.name)
     return f"must share a node with {name}, which is not moving; drain the node to move both"
 

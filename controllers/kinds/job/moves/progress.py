@@ -285,7 +285,7 @@ def _observe_move(builder: DecisionBuilder, move: Move) -> MoveState:
         paused=_step_state(builder, "pause") == "applied" and _step_state(builder, "apply") != "rejected",
         booting=_is_booting(builder, move),
         late=move_record.is_timed_out(move, builder.now),
-        abort=_handover_refusal(builder, move) or ("" if follows else _abort_reason(builder, move)),
+        abort=_handover_refusal(builder, move) or (None if follows else _abort_reason(builder, move)) or "",
         superseded=builder.outdated,
     )
 
@@ -313,8 +313,8 @@ def _find_target_allocation(builder: DecisionBuilder, move: Move) -> Allocation 
     return None
 
 
-def _abort_reason(builder: DecisionBuilder, move: Move) -> str:
-    """Return why the job must stay on its node, or an empty string.
+def _abort_reason(builder: DecisionBuilder, move: Move) -> str | None:
+    """Return why the job must stay on its node, or None.
 
     The disruption budget is checked again for a job with co-located jobs. Even an overlapping move may interrupt them,
     and their peers may have failed since the permit was acquired. A protection may have begun since then, too.
@@ -328,7 +328,7 @@ def _abort_reason(builder: DecisionBuilder, move: Move) -> str:
     verdict = permits.check(builder, move_start.request_of(builder))
     if isinstance(verdict, Wait) and (is_grouped or verdict.reason == PROTECTED):
         return explain(verdict, "move")
-    return ""
+    return None
 
 
 def _target_state(builder: DecisionBuilder, move: Move) -> TargetState:
@@ -367,14 +367,14 @@ def _progress_of(builder: DecisionBuilder, row: Instance) -> TargetState:
             return "ordered"
 
 
-def _handover_refusal(builder: DecisionBuilder, move: Move) -> str:
-    """Return the reason if an agent rejected the output handover, or an empty string."""
+def _handover_refusal(builder: DecisionBuilder, move: Move) -> str | None:
+    """Return the reason if an agent rejected the output handover, or None."""
     records = builder.view.effects
     for name in ("pause", "apply"):
         record = records.get(f"{name}/{move.number}")
         if record is not None and record.state == "rejected":
             return record.error or f"the {name} command was rejected"
-    return ""
+    return None
 
 
 def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -> DecisionBuilder:

@@ -36,8 +36,8 @@ def migration_of(builder: DecisionBuilder) -> Migration | None:
     return next((migration for migration in builder.view.migrations if migration.name == name), None)
 
 
-def abort_reason(builder: DecisionBuilder) -> str:
-    """Return why the move should be aborted, or an empty string."""
+def abort_reason(builder: DecisionBuilder) -> str | None:
+    """Return why the move should be aborted, or None."""
     job, move, migration = builder.job, current_move(builder), migration_of(builder)
     if job.deleting:
         return "the job is being deleted"
@@ -54,7 +54,7 @@ def abort_reason(builder: DecisionBuilder) -> str:
         return f"the job has {'completed' if builder.status.phase == 'completed' else 'failed'}"
     if run_fingerprint(job.spec) != (move.fingerprint or builder.status.run_fingerprint):
         return "the job's spec has changed"
-    return ""
+    return None
 
 
 def with_fields(builder: DecisionBuilder, **fields: object) -> DecisionBuilder:

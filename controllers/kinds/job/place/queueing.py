@@ -184,19 +184,21 @@ def if_preempting(status: QueueStatus | None) -> QueueStatus | None:
     return status if victims_of(status) else None
 
 
-def limit_problem(builder: DecisionBuilder, request: Request, fleet: FleetView, result: Granted | NoFit | None) -> str:
-    """Return why a running job's next instance would exceed a limit of its project, or an empty string.
+def limit_problem(
+    builder: DecisionBuilder, request: Request, fleet: FleetView, result: Granted | NoFit | None
+) -> str | None:
+    """Return why a running job's next instance would exceed a limit of its project, or None.
 
     `fleet` must exclude the running instance.
     """
     turn, allocation = builder.view.turn, builder.wanted_allocation
     if turn is None or allocation is None:
-        return ""
+        return None
     charges, inside = turn.charges(fleet), result.placed.reservation if isinstance(result, Granted) else None
     charge = charges.of_placement(result.assignments) if isinstance(result, Granted) else charges.expected([request])
     replaced = charges.of_claims([claim_of(allocation)])
     resource = turn.exceeded_limit(request, charge, fleet, inside=inside, replaced=replaced)
-    return "" if resource is None else describe_limit(turn.project, resource, turn.limits[resource])
+    return None if resource is None else describe_limit(turn.project, resource, turn.limits[resource])
 
 
 def is_slot_over_limit(builder: DecisionBuilder, granted: Granted, fleet: FleetView) -> bool:

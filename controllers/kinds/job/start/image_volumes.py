@@ -15,7 +15,7 @@ def list_own(job: Job, view: JobView) -> Iterator[Volume]:
     return (volume for volume in view.image_volumes if volume.image_job == job.name)
 
 
-def find_reason_to_stop(job: Job, view: JobView, node: str, start: Document | None) -> str:
+def find_reason_to_stop(job: Job, view: JobView, node: str, start: Document | None) -> str | None:
     """`start` is the request of the job's desired instance."""
     mounted = {mount["name"] for mount in (start or {}).get("mounts", {}).values()}
     for volume in list_own(job, view):
@@ -25,7 +25,7 @@ def find_reason_to_stop(job: Job, view: JobView, node: str, start: Document | No
         is_new = current is not None and not current.claim and current.node == node and volume.was_placed
         if is_new and current is not None and start is not None and current.name not in mounted:
             return f"{volume.ref} has a new copy on {node}"
-    return ""
+    return None
 
 
 def find_unready(job: Job, view: JobView, node: str) -> Volume | None:

@@ -36,8 +36,8 @@ def stage_of(status: JobStatus) -> GangStage:
     return "waiting" if status.gang is None or status.gang.attempt != status.attempt else status.gang.stage
 
 
-def describe_missing_addresses(builder: DecisionBuilder) -> str:
-    """Describe what a placed member needs before it can be prepared, or return an empty string.
+def describe_missing_addresses(builder: DecisionBuilder) -> str | None:
+    """Describe what a placed member needs before it can be prepared, or return None.
 
     A process cannot be given new addresses later, so references to other members must be up to date first.
     """
@@ -48,7 +48,7 @@ def describe_missing_addresses(builder: DecisionBuilder) -> str:
         lacks_address = other.spec.rank == 0 and not status.address
         if not is_placed or lacks_address or known.get(name, status.node) != status.node:
             return f"is waiting for the address of {name}"
-    return ""
+    return None
 
 
 def leader_of(builder: DecisionBuilder) -> Place:

@@ -132,8 +132,8 @@ def wait_for_straggler(
     return waiting.holding("Straggler", message, *straggler.refs, Ref("node", node), node=node, cite=cite)
 
 
-def describe_misplacement(builder: DecisionBuilder, node: str) -> str:
-    """Return why the job must give up an allocation on `node` that it has not used yet, or an empty string.
+def describe_misplacement(builder: DecisionBuilder, node: str) -> str | None:
+    """Return why the job must give up an allocation on `node` that it has not used yet, or None.
 
     This happens if a lost node returns, or a job stores data, after only some of the jobs have left.
     """
@@ -141,7 +141,7 @@ def describe_misplacement(builder: DecisionBuilder, node: str) -> str:
         return f"its replica's data is on {bound}"
     straggler = find_straggler(builder, node)
     if straggler is None or _must_follow(builder, straggler) or _is_leaving(builder, straggler):
-        return ""
+        return None
     return f"{job_display_name(straggler.job.name)} is staying on {straggler.node}"
 
 

@@ -107,17 +107,17 @@ def _follow(
     return sending, min(current, wanted), confirming
 
 
-def _find_obstacle(builder: DecisionBuilder, allocation: Allocation, ends_at: float) -> str:
+def _find_obstacle(builder: DecisionBuilder, allocation: Allocation, ends_at: float) -> str | None:
     node = builder.view.fleet.node(allocation.node)
     if node is None or node.label(driver_label(CONTROL)) is None:
         return f"the agent on {allocation.node} is too old to change the limit of a running job"
     return find_reservation(node, allocation, ends_at)
 
 
-def find_reservation(node: NodeView, allocation: Allocation, ends_at: float) -> str:
+def find_reservation(node: NodeView, allocation: Allocation, ends_at: float) -> str | None:
     """Describe a reservation that begins between the allocation's estimated end and `ends_at`, if there is one."""
     booked_from = (allocation.ends_at if allocation.end_is_estimate else None) or math.inf
     for claim in node.claims.values():
         if claim.reservation and not claim.inside and claim.start is not None and booked_from <= claim.start < ends_at:
             return f"a reservation begins on {node.name} at {rfc3339(claim.start)}"
-    return ""
+    return None

@@ -103,7 +103,7 @@ def _has_volumes(builder: DecisionBuilder) -> bool:
     return bool(view.volumes or view.neighbor_volumes or view.image_volumes or view.leaving_volume)
 
 
-def _reason_to_stop(builder: DecisionBuilder, node: str) -> str:
+def _reason_to_stop(builder: DecisionBuilder, node: str) -> str | None:
     start = start_of(builder.view, builder.wanted)
     mounts = None if start is None else start.request.get("mounts")
     mounted = {mount["volume"]: mount["name"] for mount in (mounts or {}).values()}
@@ -124,9 +124,9 @@ def _reason_to_stop(builder: DecisionBuilder, node: str) -> str:
         return f"{leaving.ref} {leaving.status.hold}"
     moved = _new_home(builder)
     if moved is None or moved.node == node:
-        return ""
+        return None
     if builder.outdated and not moved.status.is_moving:
-        return ""  # only the new spec may share that node, and its update has to pass the rules
+        return None  # only the new spec may share that node, and its update has to pass the rules
     return f"{moved.ref} is now on {moved.node}"
 
 
@@ -220,8 +220,8 @@ def _is_unavailable(builder: DecisionBuilder, volume: Volume) -> bool:
     return volume.is_persistent and current is not None and builder.view.node(current.node).abandoned
 
 
-def describe_misplacement(builder: DecisionBuilder, node: str) -> str:
-    """Return why the job must give up an allocation on `node` that it has not used yet, or an empty string."""
+def describe_misplacement(builder: DecisionBuilder, node: str) -> str | None:
+    """Return why the job must give up an allocation on `node` that it has not used yet, or None."""
     if find_placement_wait(builder) is not None:
         return "it is waiting for a volume"
     if builder.view.node(node).lost and describe_start_wait(builder, node):
@@ -229,11 +229,11 @@ def describe_misplacement(builder: DecisionBuilder, node: str) -> str:
     homes, moved = _homes(builder), _new_home(builder)
     if not homes and moved is not None and moved.node is not None:
         homes = {moved.node: moved.ref}
-    return next((f"{ref} is on {home}" for home, ref in homes.items() if home != node), "")
+    return next((f"{ref} is on {home}" for home, ref in homes.items() if home != node), None)
 
 
-def describe_start_wait(builder: DecisionBuilder, node: str) -> str:
-    """Return what the job is waiting for before it can mount its volumes on `node`, or an empty string."""
+def describe_start_wait(builder: DecisionBuilder, node: str) -> str | None:
+    """Return what the job is waiting for before it can mount its volumes on `node`, or None."""
     for name, ref, volume in _list(builder):
         current = None if volume is None else volume.status.current
         if volume is None or current is None or not volume.is_for(builder.job.claim_on(name)):
@@ -245,7 +245,7 @@ def describe_start_wait(builder: DecisionBuilder, node: str) -> str:
         return _describe(unready)
     if builder.view.leaving_volume is not None:  # an instance that started now would be stopped to follow it
         return _describe(builder.view.leaving_volume)
-    return "" if builder.view.volume_rival is None else f"{builder.view.volume_rival}, which shares a volume, to stop"
+    return None if builder.view.volume_rival is None else f"{builder.view.volume_rival}, which shares a volume, to stop"
 
 
 def mounts(builder: DecisionBuilder) -> Document:

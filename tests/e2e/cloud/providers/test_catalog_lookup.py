@@ -140,7 +140,7 @@ def test_a_stock_image_is_pinned_until_machine_changes(clouds: Clouds, ec2: Cata
     tagged = a_tier(machine={**STOCK, "tags": {"image": "2"}})
     ec2.errors["GetParameter"] = denied("GetParameter")
     failed = refreshed(clouds, tagged, first)
-    assert (failed.image, obstacle_of(tagged, failed)) == (AMI, "")
+    assert (failed.image, obstacle_of(tagged, failed)) == (AMI, None)
     assert refreshed(clouds, a_tier(machine={**STOCK, "architecture": "arm64"}), first).image == ""
     assert refreshed(clouds, a_tier(machine=STOCK, region="eu-west-1"), first).image == ""
     ec2.errors.clear()
@@ -151,7 +151,7 @@ def test_an_image_parameter_is_followed_and_its_value_is_never_quoted(clouds: Cl
     tier = a_tier(machine={"image": "resolve:ssm:/images/fleet"})
     ec2.parameters["/images/fleet"] = "hunter2"
     broken = refreshed(clouds, tier)
-    assert (broken.image, obstacle_of(tier, broken)) == ("", "")
+    assert (broken.image, obstacle_of(tier, broken)) == ("", None)
     assert problems_of(tier, broken) == (
         "ssm:GetParameter /images/fleet: the value is not an image ID; EC2 resolves the parameter at each launch",
     )
@@ -229,7 +229,7 @@ def test_oci_reports_which_declared_shapes_are_flexible(clouds: Clouds, oci: Cat
     assert [(offering.flexible, offering.zones) for offering in catalog.types] == [(False, None), (True, None)]
     oci.errors["GET shapes"] = oci_error(404, "NotAuthorizedOrNotFound", "Not found.")
     failed = refreshed(clouds, tier)
-    assert (shapes_of(tier, failed), obstacle_of(tier, failed)) == (tier.candidate_instance_types, "")
+    assert (shapes_of(tier, failed), obstacle_of(tier, failed)) == (tier.candidate_instance_types, None)
     assert problems_of(tier, failed) == (
         "ListShapes: NotAuthorizedOrNotFound: Not found; the declared types are still launched",
     )

@@ -267,7 +267,7 @@ def test_the_memory_that_an_instance_reports_replaces_the_estimate_until_the_ima
 def test_a_new_release_of_a_stock_image_makes_no_instance_outdated(server: Server, ec2: CatalogEc2) -> None:
     """Karpenter's issue 6952: every node was replaced overnight."""
 
-    def difference() -> str:
+    def difference() -> str | None:
         with server.store.read() as tx:
             supply = Supply.of(FleetReader(tx, server.manager.fleet, 0.0), POOL.name)
             return find_difference(node, resources.get(tx, POOL).spec, supply, tx.now)
@@ -278,9 +278,9 @@ def test_a_new_release_of_a_stock_image_makes_no_instance_outdated(server: Serve
     (node,) = server.launched()
     ec2.parameters[DEBIAN] = NEWER_AMI
     server.refresh(after=3600)
-    assert difference() == ""
+    assert difference() is None
     server.apply_pool({**DISCOVERED, "machine": {**STOCK, "tags": {"image": "2"}}})
-    assert difference() == ""
+    assert difference() is None
     server.refresh()
     assert difference() == "its tier's machine.image has changed"
 

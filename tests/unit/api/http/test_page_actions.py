@@ -150,7 +150,7 @@ async def test_a_form_token_is_single_use_across_servers_and_expires_after_ten_m
     purpose, now = TokenBinding("ben", "/ui/x", "1"), float(int(time.time()))
     token = await first.issue(purpose, now)
     assert await second.consume(token, purpose, now + TOKEN_TTL_SECONDS) == "this form expired after 10 minutes"
-    assert await second.consume(token, purpose, now - 1 + TOKEN_TTL_SECONDS) == ""
+    assert await second.consume(token, purpose, now - 1 + TOKEN_TTL_SECONDS) is None
     for forms in (first, second):
         assert (
             await forms.consume(token, purpose, now - 1 + TOKEN_TTL_SECONDS) == "this form has already been submitted"
