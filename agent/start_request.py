@@ -21,14 +21,11 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.copies import ref_from_wire
 from rmctl.api.proto.translate import (
     INTERACTIVE,
-    TOO_OLD_FOR_BATCH,
-    TOO_OLD_FOR_CONTAINER_LIMITS,
-    TOO_OLD_FOR_CONTAINER_OPTIONS,
     TOO_OLD_FOR_FILES,
     TOO_OLD_FOR_HANDOVER,
-    TOO_OLD_FOR_HTTP_PROBES,
     WRITABLE_DIRECTORY,
 )
+from rmctl.resources.agent_features import FEATURE_MARKERS
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import JobKey, job_key, label_problem
 from rmctl.resources.ports import is_host_port
@@ -368,10 +365,7 @@ def _environment(start: wire.Start) -> dict[str, str]:
     understood = {
         TOO_OLD_FOR_HANDOVER: start.takes_over,
         TOO_OLD_FOR_FILES: bool(start.files),
-        TOO_OLD_FOR_BATCH: True,
-        TOO_OLD_FOR_CONTAINER_OPTIONS: True,
-        TOO_OLD_FOR_CONTAINER_LIMITS: True,
-        TOO_OLD_FOR_HTTP_PROBES: True,
+        **dict.fromkeys(FEATURE_MARKERS, True),
         INTERACTIVE: True,
         WRITABLE_DIRECTORY: True,
     }

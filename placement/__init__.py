@@ -11,13 +11,8 @@ from rmctl.placement.node import Claim, NodeView, Spare, in_order
 from rmctl.placement.planner import plan
 from rmctl.placement.policy import LEXICOGRAPHIC, WEIGHTED, PoolPolicy, Ranking, Shape, TierPolicy, ranking_from
 from rmctl.placement.request import (
-    BATCH,
     CONTAINER,
-    CONTAINER_LIMITS,
-    CONTAINER_OPTIONS,
-    ENV_REFERENCES,
     PROCESS,
-    STREAMS,
     Forbid,
     Request,
     capability_labels,
@@ -31,15 +26,10 @@ from rmctl.placement.search.search import place
 Answer, Atom = Outcome, DeviceView  # the names that 0.2.0 exported
 
 __all__ = [
-    "BATCH",
     "CONTAINER",
-    "CONTAINER_LIMITS",
-    "CONTAINER_OPTIONS",
-    "ENV_REFERENCES",
     "LEXICOGRAPHIC",
     "NOTHING",
     "PROCESS",
-    "STREAMS",
     "WEIGHTED",
     "WHOLE",
     "Amounts",

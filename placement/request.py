@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 from rmctl.placement.amounts import Amounts
 from rmctl.placement.devices.matching import Ask, DeviceRequest, device_request
 from rmctl.placement.errors import InvalidRequest
+from rmctl.resources.agent_features import FEATURE_DESCRIPTIONS
 from rmctl.resources.commands import quoted
 from rmctl.resources.ports import is_host_port
 from rmctl.resources.records.floating import ADDRESS_DRIVER_PREFIX
@@ -18,7 +19,6 @@ from rmctl.resources.selectors import Expression
 ANY_VALUE = "*"
 CAPABILITY_PREFIX = "rmctl/cap."
 DRIVER_PREFIX = "rmctl/driver."
-TRAFFIC = "traffic"
 PERMISSION_PREFIX = "rmctl/allow."
 SYSTEM_PREFIX = "rmctl/"
 SameZone = Literal["hard", "soft", "off"]
@@ -178,31 +178,6 @@ OWNER = "owner"
 """The driver that runs commands under a member's account. An agent with `--run-as-owner` has it instead of PROCESS."""
 CONTAINER = "container"
 """The driver that runs container images."""
-BATCH = "batch"
-"""The driver that marks agents with support for time limits, gangs, arrays and blobs."""
-CONTROL = "control"
-"""The driver that marks agents with support for warnings, changed time limits and signals for tasks."""
-CONTAINER_OPTIONS = "container-options"
-"""The driver that marks agents with support for container options, private networks and probe timeouts."""
-CONTAINER_LIMITS = "container-limits"
-"""The driver that marks agents with support for a container's CPU and process limits."""
-ENV_REFERENCES = "env-references"
-"""The driver that marks agents that substitute secrets in a job's `env`."""
-HTTP_PROBES = "http-probes"
-"""The driver that marks agents with support for HTTPS and headers in probes."""
-STREAMS = "streams"
-"""The driver that marks agents with support for interactive jobs, file copies and tunnels."""
-NEWER_FEATURES = {
-    BATCH: "batch jobs",
-    CONTROL: "warning signals",
-    CONTAINER_OPTIONS: "container options",
-    CONTAINER_LIMITS: "CPU and process limits",
-    ENV_REFERENCES: "secret references in env",
-    HTTP_PROBES: "HTTPS and headers in probes",
-    STREAMS: "interactive jobs and file copies",
-    TRAFFIC: "port ranges, ${replica.state} and reloaded secrets",
-}
-"""What a node without one of these drivers lacks, because its agent is too old."""
 
 
 def driver_label(driver: str) -> str:
@@ -226,7 +201,7 @@ def label_text(key: str, value: str) -> str:
     if key.startswith(PERMISSION_PREFIX):
         name = key.removeprefix(PERMISSION_PREFIX)
         return f"permission {name} (start its agent with --allow {name})"
-    if key.startswith(DRIVER_PREFIX) and (feature := NEWER_FEATURES.get(key.removeprefix(DRIVER_PREFIX))):
+    if key.startswith(DRIVER_PREFIX) and (feature := FEATURE_DESCRIPTIONS.get(key.removeprefix(DRIVER_PREFIX))):
         return f"support for {feature} (upgrade its agent)"
     if key == driver_label(EDGE):
         return "support for the edge (upgrade its agent; with --containers-only, add --allow edge)"

@@ -13,6 +13,7 @@ import psutil
 from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.settings import AgentSettings
 from rmctl.api.proto import agent_pb2 as wire
+from rmctl.resources.agent_features import FEATURE_DRIVERS
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.permissions import EDGE
 from rmctl.resources.version import VERSION
@@ -59,15 +60,7 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
                 else []
             ),
             *([wire.Driver(id="owner", version=VERSION)] if settings.run_as_owner else []),
-            wire.Driver(id="batch", version=VERSION),
-            wire.Driver(id="control", version=VERSION),
-            wire.Driver(id="container-limits", version=VERSION),
-            wire.Driver(id="container-options", version=VERSION),
-            wire.Driver(id="env-references", version=VERSION),
-            wire.Driver(id="http-probes", version=VERSION),
-            wire.Driver(id="streams", version=VERSION),
-            wire.Driver(id="traffic", version=VERSION),
-            wire.Driver(id="volumes", version=VERSION),
+            *(wire.Driver(id=driver, version=VERSION) for driver in FEATURE_DRIVERS),
         ],
     )
 

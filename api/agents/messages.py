@@ -16,12 +16,8 @@ from rmctl.api.proto.translate import (
     FIRST_RUN,
     INTERACTIVE,
     MAX_HANDOVER_BYTES,
-    TOO_OLD_FOR_BATCH,
-    TOO_OLD_FOR_CONTAINER_LIMITS,
-    TOO_OLD_FOR_CONTAINER_OPTIONS,
     TOO_OLD_FOR_FILES,
     TOO_OLD_FOR_HANDOVER,
-    TOO_OLD_FOR_HTTP_PROBES,
     WRITABLE_DIRECTORY,
     instance_from_wire,
     inventory_from_wire,
@@ -49,6 +45,7 @@ from rmctl.controllers.providers.agent_commands import (
 )
 from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.controllers.providers.volume_commands import CopyCommand
+from rmctl.resources.agent_features import FEATURE_MARKERS, TOO_OLD_FOR_BATCH
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant, rfc3339
 from rmctl.resources.kinds.job import JobSpec
@@ -380,10 +377,7 @@ def _start(command: StartJob) -> wire.Start:
             **({FIRST_RUN: "1"} if command.is_first_run else {}),
             **({TOO_OLD_FOR_HANDOVER: ""} if command.takes_over else {}),
             **({TOO_OLD_FOR_FILES: ""} if command.files else {}),
-            **({TOO_OLD_FOR_BATCH: ""} if spec.needs_batch_agent else {}),
-            **({TOO_OLD_FOR_CONTAINER_OPTIONS: ""} if spec.needs_container_options else {}),
-            **({TOO_OLD_FOR_CONTAINER_LIMITS: ""} if spec.needs_container_limits else {}),
-            **({TOO_OLD_FOR_HTTP_PROBES: ""} if spec.needs_http_probes else {}),
+            **{marker: "" for marker, feature in FEATURE_MARKERS.items() if feature.is_needed_by(spec)},
             **({INTERACTIVE: ""} if spec.interactive else {}),
             **({WRITABLE_DIRECTORY: ""} if spec.writable_directory else {}),
         },

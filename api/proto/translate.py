@@ -38,20 +38,9 @@ Agents without handover support reject the start, because the variable's prefix 
 """
 TOO_OLD_FOR_FILES = "RM_AGENT_TOO_OLD_FOR_FILES"
 """Like `TOO_OLD_FOR_HANDOVER`, but set when starting a job that has files."""
-TOO_OLD_FOR_BATCH = "RM_AGENT_TOO_OLD_FOR_BATCH"
-"""Like `TOO_OLD_FOR_HANDOVER`, but set when starting a job that needs the `batch` driver.
-
-A job can be assigned to a cloud instance before its agent has connected and reported its drivers.
-"""
-TOO_OLD_FOR_CONTAINER_OPTIONS = "RM_AGENT_TOO_OLD_FOR_CONTAINER_OPTIONS"
-"""Like `TOO_OLD_FOR_BATCH`, but for the `container-options` driver."""
-TOO_OLD_FOR_CONTAINER_LIMITS = "RM_AGENT_TOO_OLD_FOR_CONTAINER_LIMITS"
-"""Like `TOO_OLD_FOR_BATCH`, but for the `container-limits` driver."""
-TOO_OLD_FOR_HTTP_PROBES = "RM_AGENT_TOO_OLD_FOR_HTTP_PROBES"
-"""Like `TOO_OLD_FOR_BATCH`, but for the `http-probes` driver."""
 INTERACTIVE = "RM_AGENT_TOO_OLD_FOR_INTERACTIVE_JOBS"
 WRITABLE_DIRECTORY = "RM_AGENT_TOO_OLD_FOR_WRITABLE_DIRECTORIES"
-"""Like `TOO_OLD_FOR_BATCH`. For an agent that knows them, these two variables also turn the feature on."""
+"""Like `TOO_OLD_FOR_HANDOVER`. For an agent that knows them, these two variables also turn the feature on."""
 FIRST_RUN = "RMCTL_FIRST_RUN"
 """Tells a job that its earlier attempts were rejected starts. Older agents would refuse a name with `RM_`."""
 CPU_LIST = re.compile(r"[0-9]{1,5}([-,][0-9]{1,5}){0,8191}")

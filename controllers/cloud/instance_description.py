@@ -12,13 +12,8 @@ from rmctl.controllers.cloud.boot_script import boot_script
 from rmctl.controllers.cloud.provider_requests import MachineRequest
 from rmctl.controllers.cloud.supply import NO_CATALOG, NO_SUPPLY
 from rmctl.placement import (
-    BATCH,
     CONTAINER,
-    CONTAINER_LIMITS,
-    CONTAINER_OPTIONS,
-    ENV_REFERENCES,
     PROCESS,
-    STREAMS,
     Amounts,
     DeviceView,
     Shape,
@@ -27,13 +22,12 @@ from rmctl.placement import (
     node_devices,
     permission_label,
 )
-from rmctl.placement.request import CONTROL, HTTP_PROBES, TRAFFIC
+from rmctl.resources.agent_features import FEATURE_DRIVERS
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import InstanceDescription, Node, NodeSpec
 from rmctl.resources.kinds.oci_shapes import FlexibleSize, flexible_size, is_flexible
 from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, Tier
 from rmctl.resources.names import capability_problem
-from rmctl.resources.records.copies import VOLUMES_DRIVER
 from rmctl.resources.records.machine import PLANNED
 from rmctl.resources.records.permissions import EDGE, granted_permissions
 from rmctl.resources.tier_catalog import TierCatalog
@@ -72,15 +66,7 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
     capacity = Amounts(int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib)
     enabled = {
         PROCESS: not machine.containers_only,
-        BATCH: True,
-        CONTROL: True,
-        CONTAINER_LIMITS: True,
-        CONTAINER_OPTIONS: True,
-        ENV_REFERENCES: True,
-        HTTP_PROBES: True,
-        STREAMS: True,
-        VOLUMES_DRIVER: True,
-        TRAFFIC: True,
+        **dict.fromkeys(FEATURE_DRIVERS, True),
         EDGE: EDGE in machine.allow or not machine.containers_only,
         CONTAINER: machine.containers,
     }

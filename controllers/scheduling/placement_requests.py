@@ -12,13 +12,8 @@ from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.placement import (
-    BATCH,
     CONTAINER,
-    CONTAINER_LIMITS,
-    CONTAINER_OPTIONS,
-    ENV_REFERENCES,
     PROCESS,
-    STREAMS,
     WHOLE,
     Amounts,
     Ask,
@@ -32,7 +27,8 @@ from rmctl.placement import (
     driver_label,
     permission_label,
 )
-from rmctl.placement.request import ANY_VALUE, CONTROL, HTTP_PROBES, NO_FORBID, OWNER, TRAFFIC, SparePreference
+from rmctl.placement.request import ANY_VALUE, NO_FORBID, OWNER, SparePreference
+from rmctl.resources.agent_features import AGENT_FEATURES, BATCH, CONTAINER_OPTIONS, CONTROL, TRAFFIC
 from rmctl.resources.counted import counts_of
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.instants import earliest, next_after, rfc3339
@@ -42,7 +38,6 @@ from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec
 from rmctl.resources.names import JobKey, Ref
 from rmctl.resources.quantities import milli
-from rmctl.resources.records.copies import VOLUMES_DRIVER
 from rmctl.resources.records.floating import address_driver
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.records.permissions import EDGE
@@ -217,16 +212,12 @@ def runner_of(spec: JobSpec) -> str:
 def _agent_labels(*group: JobSpec) -> dict[str, str]:
     """Return the labels for the drivers and permissions that these jobs need."""
     labels = {driver_label(runner_of(spec)): ANY_VALUE for spec in group}
-    labels |= {driver_label(TRAFFIC): ANY_VALUE for spec in group if spec.needs_traffic_agent}
-    labels |= {driver_label(address_driver(spec.floating_ip)): ANY_VALUE for spec in group if spec.floating_ip}
-    labels |= {driver_label(BATCH): ANY_VALUE for spec in group if spec.needs_batch_agent}
-    labels |= {driver_label(CONTROL): ANY_VALUE for spec in group if spec.warning is not None}
-    labels |= {driver_label(CONTAINER_OPTIONS): ANY_VALUE for spec in group if spec.needs_container_options}
-    labels |= {driver_label(CONTAINER_LIMITS): ANY_VALUE for spec in group if spec.needs_container_limits}
-    labels |= {driver_label(ENV_REFERENCES): ANY_VALUE for spec in group if spec.has_secrets_in_env}
-    labels |= {driver_label(HTTP_PROBES): ANY_VALUE for spec in group if spec.needs_http_probes}
-    labels |= {driver_label(STREAMS): ANY_VALUE for spec in group if spec.interactive or spec.writable_directory}
-    labels |= {driver_label(VOLUMES_DRIVER): ANY_VALUE for spec in group if spec.used_volumes}
+    addresses = [address_driver(spec.floating_ip) for spec in group if spec.floating_ip]
+    needed = addresses + [feature.driver for feature in AGENT_FEATURES for spec in group if feature.is_needed_by(spec)]
+    # A node's rejection names only the first label that it lacks.
+    for driver in (TRAFFIC, *addresses, BATCH, CONTROL, CONTAINER_OPTIONS, *needed):
+        if driver in needed:
+            labels[driver_label(driver)] = ANY_VALUE
     containers = (spec.container for spec in group if spec.container is not None)
     return labels | {permission_label(name): ANY_VALUE for container in containers for name in container.permissions}
 

@@ -291,14 +291,6 @@ class JobSpec(EntryFields, Work, Spec):
         return DEFAULT_DRAIN_SECONDS if self.drain_seconds is None else self.drain_seconds
 
     @property
-    def needs_container_limits(self) -> bool:
-        return self.container is not None and self.container.has_limits
-
-    @property
-    def needs_http_probes(self) -> bool:
-        return any(probe is not None and probe.has_http_options for probe in (self.readiness, self.liveness))
-
-    @property
     def max_run_seconds(self) -> float | None:
         """The longest that an attempt's process can live: its time limit plus the stop grace period."""
         return None if self.time_limit_seconds is None else self.time_limit_seconds + self.stop_grace_seconds

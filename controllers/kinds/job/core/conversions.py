@@ -13,7 +13,8 @@ from rmctl.controllers.kinds.job.core.view import JobView
 from rmctl.controllers.messages import counted, refused_start
 from rmctl.controllers.scheduling import placement_requests
 from rmctl.controllers.scheduling.charges import is_charged_whole
-from rmctl.placement import BATCH, FleetView, NodeView, Placed, Request, driver_label
+from rmctl.placement import FleetView, NodeView, Placed, Request, driver_label
+from rmctl.resources.agent_features import BATCH
 from rmctl.resources.devices import Booking
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, Refusal, TakenFrom
 from rmctl.resources.model import updated

@@ -16,7 +16,8 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import start_of
 from rmctl.controllers.kinds.job.core.life import ENDED
 from rmctl.placement import NodeView
-from rmctl.placement.request import CONTROL, driver_label
+from rmctl.placement.request import driver_label
+from rmctl.resources.agent_features import CONTROL
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_entry import MAX_TIME_LIMIT_SECONDS
 from rmctl.resources.names import Ref
