@@ -232,7 +232,11 @@ class Agent:
         assert sum(job.gpus for job in self._running.values()) <= self._gpus
         fleet.moves += is_moved
         ends_at = job.submitted_at + fleet.waits.setdefault(name, scheduler.monotonic - job.submitted_at) + job.seconds
-        ready: dict[str, Any] = {"state": "ready", "started_at": began, "ready_at": began + MOVE_SECONDS * is_moved}
+        ready: dict[str, Any] = {
+            "state": "ready",
+            "started_at": began,
+            "ready_at": began + (MOVE_SECONDS if is_moved else 0.0),
+        }
         self._report(start, **({"state": "running", "started_at": began} if is_moved else ready))
         resolve()
         if is_moved:

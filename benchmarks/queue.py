@@ -86,7 +86,7 @@ def measure() -> Iterator[Result]:
 
 
 def _against(huey: Peer | str, items: Items, callers: int, per_caller: int, min_ratio: float) -> Result:
-    name, goal = f"queue: {callers} caller{'s' * (callers > 1)}", f"≥ {min_ratio} × huey"
+    name, goal = f"queue: {callers} caller{'s' if callers > 1 else ''}", f"≥ {min_ratio} × huey"
     if isinstance(huey, str):
         (ours,) = interleaved(ROUNDS, lambda: items.work(callers, per_caller))
         return Result(name, f"{ours:.0f}/s; no huey: {huey}", goal, None)

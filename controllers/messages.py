@@ -12,7 +12,7 @@ from rmctl.resources.names import Ref
 
 def counted(number: int, noun: str) -> str:
     """Format a count with its noun, such as `1 job` or `2 jobs`."""
-    return f"{number} {noun}" + "s" * (number != 1)
+    return f"{number} {noun}" + ("s" if number != 1 else "")
 
 
 def missing_pool(pool: str, kind: str) -> str:

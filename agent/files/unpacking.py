@@ -148,7 +148,7 @@ def _list(file: JobFile, path: Path) -> list[str]:
 
 
 def _path_of(target: str, entry: Entry) -> str:
-    return _join(target, entry.path) + "/" * (entry.type == "directory")
+    return _join(target, entry.path) + ("/" if entry.type == "directory" else "")
 
 
 def _is_single_file(entries: Sequence[Entry]) -> bool:

@@ -62,7 +62,7 @@ def find_taken_port(request: StartRequest, node_address: str) -> str | None:
             _bind(port, address)
         except OSError as error:
             if error.errno not in UNSUPPORTED_PROTOCOL_ERRNOS and not (request.image and error.errno == errno.EACCES):
-                hint = "; lower the sysctl net.ipv4.ip_unprivileged_port_start" * (error.errno == errno.EACCES)
+                hint = "; lower the sysctl net.ipv4.ip_unprivileged_port_start" if error.errno == errno.EACCES else ""
                 return f"{port} at {address}: {error.strerror or error}{hint}"
     return None
 

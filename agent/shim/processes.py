@@ -101,7 +101,7 @@ def scan_processes(marks: set[bytes], *, session: int | None = None, roots: Coll
 
 
 def stopped_in_background(count: int) -> str:
-    return f"it left {count} process{'es' * (count != 1)} running in the background, which rmctl stopped"
+    return f"it left {count} process{'es' if count != 1 else ''} running in the background, which rmctl stopped"
 
 
 def shim_failed(error: str) -> str:

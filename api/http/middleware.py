@@ -82,7 +82,8 @@ class AuthMiddleware:
                 headers = [*message["headers"], (b"rmctl-version", version)]
                 if (caller := scope["state"].get("caller")) is not None and caller.is_limited:
                     headers.append((b"rmctl-limited", b"true"))
-                    headers += [(b"rmctl-member", b"true")] * caller.is_member
+                    if caller.is_member:
+                        headers.append((b"rmctl-member", b"true"))
                 message = {**message, "headers": headers}
             await stream.send(message)
 

@@ -137,9 +137,8 @@ def apply(
     if undo_on_failure and (dry_run or not wait):
         raise UsageError("--undo-on-failure requires --wait and cannot be combined with --dry-run")
     pruning = PruneOptions(prune, selector)
-    pruning.check_flags(
-        conflicting="--undo-on-failure" if undo_on_failure else "--dry-run=client" * (dry_run == "client")
-    )
+    client_flag = "--dry-run=client" if dry_run == "client" else ""
+    pruning.check_flags(conflicting="--undo-on-failure" if undo_on_failure else client_flag)
     manifests = load_manifests(session, files, recursive, ComposeOptions(env_files, profiles, pool, name))
     pruning.check_input(files, manifests)
     compose = next((manifest for manifest in manifests if manifest.is_compose), None)
@@ -566,7 +565,7 @@ def _plan(
         response = {"items": _check_offline(manifests)}
     else:
         complete_manifests(session, manifests)
-        query = urlencode([("trace", "true")] * trace + [("lose", what) for what in lose])
+        query = urlencode(([("trace", "true")] if trace else []) + [("lose", what) for what in lose])
         path = f"{paths.PLAN}?{query}" if query else paths.PLAN
         body = {"fieldManager": MANAGER, **pruning.request_fields(delete_volumes=True)}
         response = _post(session, path, body, manifests, timeout_seconds=PLAN_TIMEOUT_SECONDS)
@@ -588,7 +587,8 @@ def _plan(
         out_lines(pruned_lines(response, "would be pruned"))
         out_lines(launch_lines(provisioning))
         out_lines(line for pool in provisioning.get("replacements", ()) for line in replacement_lines(pool))
-        out_lines([*[""] * bool(files), *loss_lines(loss)] if loss else ())
+        separator = [""] if files else []
+        out_lines([*separator, *loss_lines(loss)] if loss else ())
     refuse_incomplete(loss, response.get("admission", {}))
     changed = bool(pruned) or any(
         item.get("outcome") in ("created", "configured") or item.get("secret") for item in items
@@ -596,7 +596,7 @@ def _plan(
     if files and not output_format and not offline:
         arguments = [word for name in files for word in ("-f", name)]
         arguments += [word for pair in compose.arguments() for word in pair]
-        arguments += ["-R"] * recursive + pruning.arguments()
+        arguments += (["-R"] if recursive else []) + pruning.arguments()
         guarded = items if any(manifest.is_compose for manifest in manifests) else pruned
         if any(item.get("deletesVolumes") for item in guarded):
             arguments.append("--delete-volumes")
@@ -673,7 +673,7 @@ def _next_after_plan(session: Session, items: Sequence[Item], arguments: Sequenc
     apply_command = safe(session.command("apply", *arguments))
     if not unschedulable:
         return f"Next: {apply_command}"
-    count = f"{unschedulable} of {len(placements)} job{'s' * (len(placements) != 1)} would be unschedulable"
+    count = f"{unschedulable} of {len(placements)} job{'s' if len(placements) != 1 else ''} would be unschedulable"
     if (pool := _find_empty_pool(session, items)) is None:
         return f"{count}. To apply anyway: {apply_command}"
     join = session.command("node", "join", "NAME", "--pool", pool)

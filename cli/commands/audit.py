@@ -165,7 +165,7 @@ def queue(context: typer.Context) -> int:
     else:
         queued, dropped = response.get("woken"), response.get("dropped")
         out(
-            f"queue rebuilt: {queued} resource{'s' * (queued != 1)} queued, "
+            f"queue rebuilt: {queued} resource{'s' if queued != 1 else ''} queued, "
             f"{dropped} {'entry' if dropped == 1 else 'entries'} dropped"
         )
     return 0

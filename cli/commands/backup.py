@@ -57,7 +57,7 @@ def backup(
         emit_json(result)
         return 0
     size, resources, revision = (result[key] for key in ("bytes", "resources", "revision"))
-    stored = f"{resources} resource{'s' * (resources != 1)}"
+    stored = f"{resources} resource{'s' if resources != 1 else ''}"
     out(safe(f"{file} written and verified: {size} bytes, {stored}, revision {revision}"))
     restore_command = command("restore", str(file), "--data", "DIR")
     print_info(f"Back up DIR/secrets too, or secrets will be lost. To restore: {restore_command}")
@@ -187,7 +187,7 @@ def restore(
         )
         return 0
     count = verified.rows["resources"]
-    summary = f"{count} resource{'s' * (count != 1)}, revision {verified.revision}, schema {verified.schema}"
+    summary = f"{count} resource{'s' if count != 1 else ''}, revision {verified.revision}, schema {verified.schema}"
     source = origin or file
     out(safe(f"{source} is valid: {summary}" if verify_only else f"{target} restored from {source}: {summary}"))
     if aside is not None:

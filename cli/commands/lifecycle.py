@@ -308,7 +308,7 @@ def _control_server(session: Session, path: str, body: dict[str, Any], done: str
     out(f"server {done}")
     findings = response.get("findings") or ()
     if repaired := response.get("repaired"):
-        print_info(f"made {repaired} correction{'s' * (repaired != 1)} to claimed capacity")
+        print_info(f"made {repaired} correction{'s' if repaired != 1 else ''} to claimed capacity")
     out_lines(f"  {line}" for line in table_lines([finding_cells(finding) for finding in findings]))
     if advice:
         print_info(f"Next: {advice}")

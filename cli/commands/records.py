@@ -104,7 +104,7 @@ def run_cells(run: dict[str, Any], clock: ReferenceClock) -> tuple[str, ...]:
     done = sum(step.get("state") == "done" for step in steps)
     note = f"waiting for {run['waitsFor']}" if run.get("waitsFor") else str(run.get("error") or "")
     age = clock.age(run.get("createdAt"))
-    progress = f"{done} step{'s' * (done != 1)} done"
+    progress = f"{done} step{'s' if done != 1 else ''} done"
     if cut_off := run.get("cutOff"):
         progress += f", {len(cut_off)} cut off ({shortened(', '.join(cut_off))})"
     return (str(run.get("workflow")), str(run.get("state")), age, progress, str(run.get("key")), note)

@@ -144,7 +144,7 @@ def _get_snapshot(session: Session, volume: Target, wanted: str, node: str | Non
     else:
         matching = [snapshot for snapshot in snapshots if wanted == snapshot.id[: max(len(wanted), 8)]]
     if not matching:
-        problem = f"{volume} has no good backup" + f' "{wanted}"' * (wanted != "latest")
+        problem = f"{volume} has no good backup" + (f' "{wanted}"' if wanted != "latest" else "")
         raise ApiStatusError(404, "NotFound", problem, hint=session.command("volume history", volume))
     chosen, newest = matching[-1], find_latest(snapshots, ())
     if chosen.incomplete:

@@ -23,7 +23,9 @@ HEADER = ("USER", "NAME", "TITLE", "POOL", "STATE", "AGE", "LIMIT", "VCPU", "GPU
 def list_workload(session: Session, *, ended: bool, headers: bool) -> int:
     workload = session.client.get(paths.WORKLOAD, {"ended": str(ended).lower()})
     if workload["items"]:
-        out_lines(table_lines([*[HEADER] * headers, *(_cells(row, workload["now"]) for row in workload["items"])]))
+        out_lines(
+            table_lines([*([HEADER] if headers else []), *(_cells(row, workload["now"]) for row in workload["items"])])
+        )
     else:
         print_info("no jobs" if ended else "no jobs are queued or running; use --all to include finished ones")
     return 0

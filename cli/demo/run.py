@@ -205,8 +205,10 @@ def _outcome(session: Session, item: dict[str, Any]) -> tuple[str, str]:
     crashes = sum(status(job).get("restarts", {}).get("failed", 0) for job in jobs)
     devices = sum(len(status(job).get("devices", ())) for job in jobs)
     if crashes:
-        return "running", f"after {crashes} crash{'es' * (crashes != 1)}"
-    return "running", f"with {devices} device{'s' * (devices != 1)}" if devices else ""
+        return "running", f"after {crashes} crash{'es' if crashes != 1 else ''}"
+    if not devices:
+        return "running", ""
+    return "running", f"with {devices} device{'s' if devices != 1 else ''}"
 
 
 def _jobs_of(session: Session, item: dict[str, Any]) -> list[dict[str, Any]]:

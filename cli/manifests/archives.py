@@ -144,7 +144,7 @@ class Archive:
             elif is_wanted and (stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)):
                 yield LocalFile(path, status.st_mode, status.st_size if stat.S_ISREG(status.st_mode) else 0)
             else:
-                self.ignored.append(path + "/" * stat.S_ISDIR(status.st_mode))
+                self.ignored.append(path + ("/" if stat.S_ISDIR(status.st_mode) else ""))
 
     def _listed_by_git(self, directory: str) -> set[str]:
         """Return a directory's tracked and unignored files, and their parent directories."""

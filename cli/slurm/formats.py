@@ -126,7 +126,7 @@ class Listing:
                 texts = [safe(str(part.field.read(row))) for row in rows]
                 width = max([MIN_FITTED_WIDTH, *map(len, texts)]) if part.width is None else part.width
                 texts = [text[: width or None] for text in texts] if part.field.is_cut else texts
-                texts[:0] = [part.field.heading[: width or None]] * headings
+                texts[:0] = [part.field.heading[: width or None]] if headings else []
                 columns.append([text.rjust(width) if part.is_right_aligned else text.ljust(width) for text in texts])
         out_lines(map("".join, zip(*columns, strict=True)))
 

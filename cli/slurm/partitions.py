@@ -97,9 +97,8 @@ def fit(request: Request, options: Options, partition: Partition, project: str) 
     for names, description, is_met in checks:
         nodes = list(filter(is_met, nodes))
         if len(nodes) < len(request.tasks) and not is_elastic:
-            problem = (
-                f'partition "{partition.name}" has {len(nodes) or "no"} node{"s" * (len(nodes) != 1)} {description}'
-            )
+            noun = "node" if len(nodes) == 1 else "nodes"
+            problem = f'partition "{partition.name}" has {len(nodes) or "no"} {noun} {description}'
             cause = next((options[each] for each in names if each in options), None)
             hint = "tasks share one node unless you set --nodes" if len(request.tasks) == 1 < request.tasks[0] else ""
             raise CliError(cause.describe(problem) if cause else problem, hint=hint)

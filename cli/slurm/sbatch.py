@@ -220,7 +220,7 @@ def _one_off(options: Options, request: Request, secret: str, limit: int) -> One
     if warning and limit and warning[1] >= limit:
         warning = warning[0], limit // 2
         options.warn(options["signal"].describe(f"sent {limit // 2}s before the end, because the limit is {limit}s"))
-    priority = PREEMPTIBLE_PRIORITY * is_preemptible - options.value("nice", 0)
+    priority = (PREEMPTIBLE_PRIORITY if is_preemptible else 0) - options.value("nice", 0)
     if abs(priority) > MAX_PRIORITY:
         priority = max(-MAX_PRIORITY, min(priority, MAX_PRIORITY))
         options.warn(options["nice"].describe(f"limited to the priority {priority}"))

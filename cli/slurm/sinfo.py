@@ -64,7 +64,7 @@ def _time_limit(heading: str, unlimited: str) -> Field:
 
 
 OF_PARTITION = {
-    "Partition": Field("PARTITION", lambda group: group.partition.name + "*" * group.partition.is_default),
+    "Partition": Field("PARTITION", lambda group: group.partition.name + ("*" if group.partition.is_default else "")),
     "PartitionName": Field("PARTITION", lambda group: group.partition.name),
     "Time": _time_limit("TIMELIMIT", "infinite"),
     "DefaultTime": _time_limit("DEFAULTTIME", "n/a"),

@@ -53,7 +53,7 @@ def _cells(job: Document) -> tuple[str, str, str]:
     name = _qualified(job["job"], job)
     if job["outcome"] != "back":
         return name, OUTCOMES.get(job["outcome"], "unknown"), job.get("reason", "")
-    notes = ["spare"] * job["spare"] + ["without its latest data"] * bool(job["volumes"])
+    notes = (["spare"] if job["spare"] else []) + (["without its latest data"] if job["volumes"] else [])
     return name, format_duration(job["backAfterSeconds"]), job["target"] + (f" ({', '.join(notes)})" if notes else "")
 
 
@@ -74,7 +74,7 @@ def _describe_launches(launches: Sequence[Document]) -> str:
     unpriced = f" plus {prices.count(None)} without a price" if any(prices) and None in prices else ""
     spares = sum(launch["spare"] for launch in launches)
     replacing = f"; {spares} {'replaces a spare' if spares == 1 else 'replace spares'}" if spares else ""
-    return f"launches: {len(launches)} instance{'s' * (len(launches) > 1)}, {price}{unpriced}{replacing}"
+    return f"launches: {len(launches)} instance{'s' if len(launches) > 1 else ''}, {price}{unpriced}{replacing}"
 
 
 def _describe_loss(loss: Document) -> str:
@@ -90,4 +90,4 @@ def _describe_assumptions(assumptions: Document, nodes: int) -> str:
     lost = format_duration(assumptions["lostSeconds"])
     boot = " or ".join(map(format_duration, assumptions["bootSeconds"]))
     launches = f", {boot} to boot, instances in stock" if boot else ""
-    return f"Assumes {lost} to declare the node{'s' * (nodes > 1)} lost{launches} and no image pulls."
+    return f"Assumes {lost} to declare the node{'s' if nodes > 1 else ''} lost{launches} and no image pulls."

@@ -38,7 +38,7 @@ def _catalog_lines(plan: Document) -> Iterator[str]:
         if types := catalog.get("types"):
             count, first = integer(catalog.get("typeCount")), types[0]
             cheapest = f"{first.get('instanceType')} ({format_price(first.get('pricePerHour'))})"
-            parts.append(f"{count} instance type{'s' * (count != 1)}, starting with {cheapest}")
+            parts.append(f"{count} instance type{'s' if count != 1 else ''}, starting with {cheapest}")
         if catalog.get("image"):
             parts.append(f"image {catalog['image']}")
         if parts:

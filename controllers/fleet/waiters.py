@@ -63,7 +63,11 @@ class Waiters:
             return
         waiters = self._by_target.get((changed.project, str(changed)), {})
         jobs = [job for job, wait in waiters.items() if not for_capacity or wait.reason in CAPACITY_WAITS]
-        delay = min(len(jobs) * DEBOUNCE_SECONDS_PER_WAITER, MAX_DEBOUNCE_SECONDS) * (len(jobs) > MAX_IMMEDIATE_WAITERS)
+        delay = (
+            min(len(jobs) * DEBOUNCE_SECONDS_PER_WAITER, MAX_DEBOUNCE_SECONDS)
+            if len(jobs) > MAX_IMMEDIATE_WAITERS
+            else 0.0
+        )
         for job in jobs:
             self.woken[job] = min(delay, self.woken.get(job, delay))
 

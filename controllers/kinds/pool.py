@@ -407,7 +407,8 @@ def _conditions(
             *([f"{counted(queued, 'job')} queued"] if queued else []),
             *([waiting] if waiting else []),
         ]
-        parts += [f"{abandoned} abandoned launch{'es' * (abandoned > 1)}"] if abandoned else []
+        if abandoned:
+            parts.append(f"{abandoned} abandoned launch{'es' if abandoned > 1 else ''}")
         parts += ["`survive` is not met"] if view.survival is not None and view.survival.holds is False else []
         if is_down:
             down = condition("Ready", False, "NodesUnavailable", ", ".join(parts) + all_notes)

@@ -88,7 +88,7 @@ def _conclude(
         return None, "ZoneUnknown", message
     if doubtful := next((each for each in forecasts if each.doubt), None):
         return None, "LaunchFailed", f"may not survive losing {doubtful.case.subject}: {doubtful.doubt}"
-    losses = " or ".join(["node"] * promise.nodes + ["zone"] * promise.zones)
+    losses = " or ".join(loss for loss, count in (("node", promise.nodes), ("zone", promise.zones)) if count)
     message = f"would survive losing any {losses}, assuming that {describe_assumed_loss(1 + promise.zones)}"
     if uncovered := sorted({casualty.name for each in forecasts for casualty in each.uncovered}):
         message += f"; not covered, and would stay down: {abridged(uncovered, MAX_NAMED)}"

@@ -87,7 +87,7 @@ class CertificateDriver:
         try:
             return Applied(steps[effect.kind](effect))
         except TryLater as error:
-            return Deferred(str(error), error.seconds or backoff, "UNAVAILABLE" * error.is_failure)
+            return Deferred(str(error), error.seconds or backoff, "UNAVAILABLE" if error.is_failure else "")
         except AccountLost as error:
             self._store.write(_mark_account_lost)
             return Rejected(str(error), "REFUSED")

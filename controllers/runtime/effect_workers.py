@@ -333,7 +333,7 @@ class EffectWorkers:
             events.add_new(
                 tx, stored.owner, stored.uid, Event("EffectApplied", f"{stored.description}: {stored.external_ref}")
             )
-        if resources.enqueue_by_uid(tx, stored.uid, ROUTINE_DELAY_SECONDS * is_routine) and stored.final:
+        if resources.enqueue_by_uid(tx, stored.uid, ROUTINE_DELAY_SECONDS if is_routine else 0.0) and stored.final:
             owner = resources.by_uid(tx, stored.uid)
             if owner is not None:
                 resources.remove_if_free(tx, owner)

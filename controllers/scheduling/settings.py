@@ -85,8 +85,10 @@ def changes(recorded: Document, current: Document) -> str:
     differences = [f"plugin {name} was removed" for name in before if name not in after]
     differences += [f"plugin {name} was added" for name in after if name not in before]
     differences += [f"plugin {name} has changed" for name in before if name in after and before[name] != after[name]]
-    differences += ["placement.weights has changed"] * (recorded.get("weights") != current.get("weights"))
-    differences += ["placement.topN has changed"] * (recorded.get("topN") != current.get("topN"))
+    if recorded.get("weights") != current.get("weights"):
+        differences.append("placement.weights has changed")
+    if recorded.get("topN") != current.get("topN"):
+        differences.append("placement.topN has changed")
     return ", ".join(differences)
 
 

@@ -67,7 +67,7 @@ Bundle authors need pool names, labels and capacity. Messages are omitted becaus
 def denied(caller: Caller, action: str, *, hint: str = "") -> Denied:
     """Return the 403 for a project-scoped caller. `action` completes the phrase "may not …"."""
     names = sorted(caller.projects or ())
-    scope = f"project{'s' * (len(names) != 1)} {', '.join(names)}"
+    scope = f"project{'s' if len(names) != 1 else ''} {', '.join(names)}"
     return Denied(f'{caller.role} "{caller.name}" may not {action}: the token is limited to {scope}', hint=hint)
 
 

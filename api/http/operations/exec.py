@@ -127,7 +127,9 @@ def running_instance(tx: Tx, job: Job) -> Instance:
 def describe_command(command: tuple[str, ...]) -> str:
     """Describe a command for the audit log. The arguments are only counted, because they may contain secrets."""
     count = len(command) - 1
-    return f"exec {command[0]}" + (f" with {count} argument{'s' * (count != 1)}" if count else "")
+    if not count:
+        return f"exec {command[0]}"
+    return f"exec {command[0]} with {count} argument{'s' if count != 1 else ''}"
 
 
 def _result_document(instance: Instance, detail: Document) -> Document:

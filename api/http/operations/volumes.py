@@ -100,7 +100,7 @@ class VolumeRoutes(RouteGroup):
             restore = await messages.document(request, partial(parse, BundleRestoreRequest, path="", by_name=False))
             return await self._write(request, lambda tx: (_restore(tx, ref, caller, restore), []), restore.dry_run)
         if ref.kind != "volume" or volume_name(ref.name) is None:
-            raise bad_request(f"{ref} is not a volume" + f": {VOLUME_RULE}" * (ref.kind == "volume"))
+            raise bad_request(f"{ref} is not a volume" + (f": {VOLUME_RULE}" if ref.kind == "volume" else ""))
         wanted = await messages.document(request, partial(parse, OperationRequest, path="", by_name=False))
 
         def operate(tx: Tx) -> tuple[Document, list[str]]:

@@ -73,11 +73,11 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     reason = None if verdict is None else verdict.reason
     if job.status.ended and ending_of(job) is not None:
         edit = f"{command('edit', job.belongs_to)}   # to set a later endDateTime"
-        return (*[command("logs", Name(job.ref))] * (job.status.ever_ran and job.spec.tasks is None), edit)
+        return (*([command("logs", Name(job.ref))] if job.status.ever_ran and job.spec.tasks is None else []), edit)
     if reason == "Cancelled":
         has_output = job.status.last_exit is not None and job.spec.tasks is None
         restart = command("restart", Name(job.ref), "--all" if job.spec.tasks else "")
-        return (*[command("logs", Name(job.ref))] * has_output, f"{restart}   # to run it again")
+        return (*([command("logs", Name(job.ref))] if has_output else []), f"{restart}   # to run it again")
     if reason == "TimeLimit":
         edit = f"{command('edit', job.belongs_to)}   # to raise timeLimitSeconds"
         return (command("logs", Name(job.ref), "--previous"), edit)

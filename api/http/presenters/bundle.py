@@ -75,7 +75,9 @@ class BundlePresenter(Presenter[Bundle]):
             cause = f" since {rfc3339(int(active.since))}: {active.message}" if active.message else ""
             yield Fact("Active", f"{active.role}, term {active.term}{cause}")
         for _, (kind, name) in spec.claims():
-            yield Fact(kind.capitalize(), name, Ref(kind, route_name(name), self.resource.project * (kind == "route")))
+            yield Fact(
+                kind.capitalize(), name, Ref(kind, route_name(name), self.resource.project if kind == "route" else "")
+            )
         if spec.network is not None:
             yield Fact("Network", spec.network)
         for role, data in status.data.items():

@@ -306,7 +306,7 @@ def _history_facts(job: Job, now: float) -> Iterator[Fact]:
         yield Fact(
             "Waiting",
             f"{format_duration(int(now - status.waiting_since))}, "
-            f"{status.plans} scheduling attempt{'s' * (status.plans != 1)}",
+            f"{status.plans} scheduling attempt{'s' if status.plans != 1 else ''}",
             wide=True,
         )
     if status.attempt or restarts.last_hour:

@@ -41,7 +41,9 @@ class PoolPresenter(Presenter[Pool]):
         yield Fact("Ranking", spec.ranking if isinstance(spec.ranking, str) else "custom")
         if (queue := spec.queue) is not None:
             half_life = f" with a half-life of {queue.half_life_hours:g}h" if queue.half_life_hours else ""
-            features = joined("backfill" * queue.backfill, f"fair share{half_life}" * queue.fair_share)
+            features = joined(
+                "backfill" if queue.backfill else "", f"fair share{half_life}" if queue.fair_share else ""
+            )
             yield Fact("Queue", features or "by priority and age")
         rollouts = [rollout for rollout in rollouts_of(self.resource) if rollout.is_active]
         wait = _replacement_wait(status.improvement) if len(rollouts) == 1 else ""

@@ -32,7 +32,7 @@ class SparePoolPresenter(Presenter[SparePool]):
         yield Fact("Instances", f"{spec.shape.instance_type} in {spec.shape.region}")
         yield Fact("Consumed", f"{status.consumed_last_hour} in the last hour")
         yield Fact("Warm for", joined(*spec.warm_for) or "-")
-        yield Fact("Reserved for", (joined(*spec.reserved_for) or "-") + (" (exclusive)" * spec.exclusive))
+        yield Fact("Reserved for", (joined(*spec.reserved_for) or "-") + (" (exclusive)" if spec.exclusive else ""))
         yield from (Fact(node.name, joined(*self._state(node)), Ref("node", node.name)) for node in status.nodes)
 
     def explain(self, _tx: Tx, _sources: Sources) -> Findings:

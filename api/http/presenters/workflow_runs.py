@@ -49,5 +49,7 @@ def _wait_reason(tx: Tx, run: RunRecord) -> str:
         return f"the server is paused: {hold.reason}"
     if run.state == "pending":
         others = workflow_runs.count(tx, "running")
-        return f"queued behind {others} active run{'s' * (others != 1)}" if others else "next in the queue"
+        if not others:
+            return "next in the queue"
+        return f"queued behind {others} active run{'s' if others != 1 else ''}"
     return "in progress"

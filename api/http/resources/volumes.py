@@ -150,7 +150,7 @@ def _describe_limit(tx: Tx, names: Collection[str]) -> str:
     days = min((retired_days(node.name, Reader(tx, 0.0)) for node in nodes), default=RETIRED_VOLUME_DAYS)
     instance = next((node.name for node in nodes if node.spec.provider != "agent"), None)
     limit = "" if instance is None else f", but only until the cloud instance {instance} is terminated"
-    return f"for {days:g} day{'s' * (days != 1)}{limit}"
+    return f"for {days:g} day{'s' if days != 1 else ''}{limit}"
 
 
 def _list_named(tx: Tx, bundle: Bundle, lookups: Lookups) -> dict[Ref, Volume | None]:

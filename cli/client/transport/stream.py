@@ -158,7 +158,9 @@ class Stream:
                     unsent = memoryview(self._outgoing.popleft())
                     self._changed.notify_all()
                 is_reading = len(self._incoming) < MAX_QUEUED_FRAMES
-            self._wait(select.POLLIN * is_reading | select.POLLOUT * bool(unsent), pinged_at + self._ping_seconds)
+            self._wait(
+                (select.POLLIN if is_reading else 0) | (select.POLLOUT if unsent else 0), pinged_at + self._ping_seconds
+            )
             try:
                 unsent = unsent[self._socket.send(unsent) :] if unsent else unsent
             except WOULD_BLOCK:

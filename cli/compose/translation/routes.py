@@ -130,7 +130,7 @@ def _publish(bundle: BundleDraft, job: JobDraft, target: int, origin: Setting) -
         job.add("requirements.requiredHostPorts", f"{target}/tcp", origin)
         return target
     number = _derive_port(bundle, job, origin)
-    job.add("requirements.requiredHostPorts", f"{number}{'+' * (_replicas(job) > 1)}:{target}/tcp", origin)
+    job.add("requirements.requiredHostPorts", f"{number}{'+' if _replicas(job) > 1 else ''}:{target}/tcp", origin)
     return number
 
 

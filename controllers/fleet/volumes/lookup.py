@@ -97,7 +97,9 @@ def new_id(now: float, *salt: object) -> str:
 def old_engine_name(volume: Ref) -> str | None:
     """Return the engine volume that an older agent mounts for this volume, or None if it cannot mount it."""
     owner, _, name = volume.name.rpartition(".")
-    return legacy_name(volume.project, owner if owner.count(".") == 2 else f"{owner}.{SHARED}", name) if owner else None
+    if not owner:
+        return None
+    return legacy_name(volume.project, owner if owner.count(".") == 2 else f"{owner}.{SHARED}", name)
 
 
 def list_users(volume: Ref, reader: Reader) -> list[Job]:

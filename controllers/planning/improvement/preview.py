@@ -37,6 +37,6 @@ def explain_instance(planner: Planner, pool: Pool, node: Node) -> Iterator[tuple
     for reason in (each for each in INSTANCE_REASONS if each in pool.spec.disruption.improve):
         finding = planner.find(reason, node.name)
         if text := finding.describe():
-            yield reason, "may be next: " * finding.is_ready + text
+            yield reason, ("may be next: " if finding.is_ready else "") + text
     if node.status.jobs and set(SAVING).isdisjoint(pool.spec.disruption.improve):
         yield "consolidate", f"is not enabled; {quoted('plan --improve', pool.name)} shows what it would save"

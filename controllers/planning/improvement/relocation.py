@@ -237,7 +237,7 @@ class Relocation:
             for job in self._jobs
         )
         action = Action(reason=self._reason, node=source.name, summary="", moves=moves, launch=launch)
-        saving = round(price_of(source) * action.terminates - ((machine and machine.price) or 0.0), 6)
+        saving = round((price_of(source) if action.terminates else 0.0) - ((machine and machine.price) or 0.0), 6)
         names = sorted({machine.describe() if machine and node == machine.node else node for node in targets.values()})
         where = abridged(names, MAX_NAMED_TARGETS)
         if action.terminates:

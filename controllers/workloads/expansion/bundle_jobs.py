@@ -604,14 +604,14 @@ def _files_of_run(spec: JobSpec) -> Document:
     """
     if spec.reload_signal is None:
         return {path: file.content for path, file in spec.files.items()}
-    return {
-        path: ["secret", file.read_only]
-        if file.reload
-        else file.content
-        if file.digest is None
-        else "readOnly"
-        if file.read_only
-        else "text"
-        for path, file in spec.files.items()
-        if file.digest is None or path.startswith("/")
-    }
+    identities: dict[str, object] = {}
+    for path, file in spec.files.items():
+        if file.digest is not None and not path.startswith("/"):
+            continue
+        if file.reload:
+            identities[path] = ["secret", file.read_only]
+        elif file.digest is None:
+            identities[path] = file.content
+        else:
+            identities[path] = "readOnly" if file.read_only else "text"
+    return identities

@@ -84,13 +84,18 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
     status = job.status
     observed = status.observed_generation == job.generation
     ready = conditions.find(status.conditions, "Ready")
-    state = "outdated" if outdated else _state(job) if observed else "unready"
+    if observed and not outdated:
+        state = _state(job)
+    else:
+        state = "outdated" if outdated else "unready"
     last = status.last_exit
     failure = None
     if last is not None and last.cause in FAILURE_CAUSES and status.consecutive_failures:
         is_old_run = status.run_fingerprint != run_fingerprint(job.spec)
         failure = Failure(last.at, _describe_exit(last), excused or is_old_run)
-    waits_for = status.deferred.reason if status.deferred is not None else "" if ready is None else ready.reason
+    waits_for = "" if ready is None else ready.reason
+    if status.deferred is not None:
+        waits_for = status.deferred.reason
     gated = state == "unready" and observed and waits_for == "WaitingForJob"
     return Member(
         name=job.name,
@@ -122,8 +127,9 @@ def _state(job: Job) -> State:
     status = job.status
     if status.deferred is not None and status.deferred.cause != "move":
         reason = status.deferred.reason
-        is_busy = meaning_of("job", reason).awaits_turn or reason == PROTECTED
-        return "busy" if is_busy else "lastReady" if reason == "LastReady" else "unready"
+        if meaning_of("job", reason).awaits_turn or reason == PROTECTED:
+            return "busy"
+        return "lastReady" if reason == "LastReady" else "unready"
     ready = conditions.find(status.conditions, "Ready")
     is_ready = ready is not None and ready.status == "True" and status.run_fingerprint == run_fingerprint(job.spec)
     return "ready" if is_ready or status.cancellation is not None else "unready"

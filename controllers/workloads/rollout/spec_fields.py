@@ -42,7 +42,9 @@ class Field(NamedTuple):
     in_job: bool = False
 
     def __str__(self) -> str:
-        parent = f"jobs[{self.entry}]" if self.entry else "job" if self.in_job else ""
+        parent = "job" if self.in_job else ""
+        if self.entry:
+            parent = f"jobs[{self.entry}]"
         return ".".join(filter(None, (parent, self.name)))
 
     @property

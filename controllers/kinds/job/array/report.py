@@ -120,7 +120,9 @@ def _finished(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
             message += f"; {left} left pending because {cause}"
         verdict = Verdict(reason="TasksFailed", message=message)
         result = mark_failed(array.job, builder.status, verdict)
-        builder = changed(builder, status=result.status).adding(events=result.events * (stored.verdict != verdict))
+        builder = changed(builder, status=result.status).adding(
+            events=result.events if stored.verdict != verdict else ()
+        )
         return decide_if_idle(builder) or builder
     if left:
         return ended(builder, f" with {left} of {tasks} unfinished")

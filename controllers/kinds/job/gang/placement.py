@@ -177,7 +177,7 @@ def _diagnose(
     pool, policy, size, nodes = provisioner.pool, provisioner.policy, len(requests), no_fit.plan.nodes
     never_fits = not builder.view.unconnected and not fits_when_empty(requests, fleet, policy)
     is_spread = any(other.owner in requests[0].separate for other in requests[1:])
-    gang_of = f"its gang of {size} " + f"needs {size} separate nodes, and " * is_spread
+    gang_of = f"its gang of {size} " + (f"needs {size} separate nodes, and " if is_spread else "")
     reason = f"{gang_of}does not fit: {no_fit.reason}"
     if never_fits and nodes and not builder.status.refusals:
         is_small = is_spread and nodes < size and pool.spec.elastic_tier is None
