@@ -276,12 +276,12 @@ def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
     return move_record.start_over(builder) if is_target_drained else builder
 
 
-def _launch_problem(builder: DecisionBuilder, name: str) -> str:
-    """Return why the node that the job is waiting for cannot run it, or an empty string."""
+def _launch_problem(builder: DecisionBuilder, name: str) -> str | None:
+    """Return why the node that the job is waiting for cannot run it, or None."""
     node = builder.view.nodes.get(name)
     if node is None:
         return "the node no longer exists"
-    return node.failed_machine or ("" if node.terminating_since is None else "its instance is being terminated")
+    return node.failed_machine or (None if node.terminating_since is None else "its instance is being terminated")
 
 
 def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
