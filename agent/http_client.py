@@ -40,7 +40,7 @@ class Deadline:
         return min(remaining, self._idle_seconds)
 
 
-class Connection(HTTPConnection):
+class DeadlineConnection(HTTPConnection):
     """An HTTP connection with a deadline. `address` is a container engine's socket path or a (host, port) pair."""
 
     def __init__(self, address: Path | tuple[str, int], deadline: Deadline) -> None:
@@ -83,7 +83,7 @@ class _Socket(socket.socket):
         super().sendall(*arguments)
 
 
-class TlsConnection(Connection):
+class TlsConnection(DeadlineConnection):
     """A connection that accepts any certificate. `server_name` selects one on a server that has several."""
 
     def __init__(self, address: tuple[str, int], deadline: Deadline, server_name: str) -> None:
@@ -117,7 +117,7 @@ def fetch(
     """
     deadline = Deadline()
     deadline.start(timeout_seconds)
-    with closing(Connection(address, deadline)) as connection:
+    with closing(DeadlineConnection(address, deadline)) as connection:
         connection.request(method, path, headers=headers)
         with connection.getresponse() as response:
             return response.status, response.read(max_bytes)

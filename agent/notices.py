@@ -50,12 +50,12 @@ class MetadataUnavailable(AgentError):
     """The metadata service returned no usable response, so it is unknown whether a notice is pending."""
 
 
-class Address(NamedTuple):
+class MetadataAddress(NamedTuple):
     host: str
     port: int
 
 
-def parse_address(text: str, environment: Mapping[str, str] = os.environ) -> Address:
+def parse_address(text: str, environment: Mapping[str, str] = os.environ) -> MetadataAddress:
     """Parse `ec2` or `http://HOST[:PORT]`. Raises InvalidSettings."""
     url = (environment.get(ENDPOINT_VARIABLE) or EC2_ADDRESS) if text == EC2 else text
     try:
@@ -68,7 +68,7 @@ def parse_address(text: str, environment: Mapping[str, str] = os.environ) -> Add
         if text == EC2:
             raise InvalidSettings(f'{ENDPOINT_VARIABLE}: expected http://HOST[:PORT], got "{url}"')
         raise InvalidSettings(f'--metadata: expected {EC2} or http://HOST[:PORT], got "{text}"')
-    return Address(parts.hostname, port)
+    return MetadataAddress(parts.hostname, port)
 
 
 class MetadataService:
@@ -76,7 +76,7 @@ class MetadataService:
 
     def __init__(
         self,
-        address: Address,
+        address: MetadataAddress,
         *,
         now: Callable[[], float] = time.time,
         timeout_seconds: float = REQUEST_TIMEOUT_SECONDS,

@@ -16,7 +16,7 @@ import psutil
 from anyio import to_thread
 
 from rmctl.agent.shim.files import read_json, replace_json
-from rmctl.agent.start_request import Applied, Deferred, Outcome
+from rmctl.agent.start_request import Applied, CommandDeferred, Outcome
 from rmctl.resources.records.floating import RANK_DIRECTORY, Rank, check_ip, config_file, parse_router, pid_file
 
 POLL_SECONDS = 0.1
@@ -42,7 +42,7 @@ class Ranks:
                 document = {ip: [each.rank, each.instances] for ip, each in granted.items()}
                 await to_thread.run_sync(replace_json, self._record, document)
             except OSError as error:
-                return Deferred(f"the agent cannot write to its disk: {error.strerror}", IDLE_POLL_SECONDS)
+                return CommandDeferred(f"the agent cannot write to its disk: {error.strerror}", IDLE_POLL_SECONDS)
             self._granted = granted
         self._refresh()
         return Applied()

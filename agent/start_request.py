@@ -46,7 +46,7 @@ DEFAULT_LOG_MIB = 50
 
 
 @dataclass(frozen=True)
-class Probe:
+class ProbeRequest:
     """A readiness or liveness probe. Exactly one of `exec`, `tcp` and `http` is set."""
 
     exec: tuple[str, ...] = ()
@@ -128,8 +128,8 @@ class StartRequest:
     ports: tuple[str, ...] = ()
     devices: tuple[str, ...] = ()
     gpu_index: int | None = None
-    readiness: Probe | None = None
-    liveness: Probe | None = None
+    readiness: ProbeRequest | None = None
+    liveness: ProbeRequest | None = None
     stop_grace_seconds: float = 30
     on_disconnect: str = "replace"
     takes_over: bool = False
@@ -214,10 +214,10 @@ class StartRequest:
 def _field_to_document(value: object) -> object:
     if isinstance(value, PrivateNetwork):
         return asdict(value)
-    return _without_unused(value) if isinstance(value, Probe | Container) else value
+    return _without_unused(value) if isinstance(value, ProbeRequest | Container) else value
 
 
-def _without_unused(value: Probe | Container) -> Document:
+def _without_unused(value: ProbeRequest | Container) -> Document:
     """Return the fields, except for unused ones that version 0.1 agents do not recognize."""
     defaults = asdict(type(value)())
     newer = (
@@ -268,8 +268,8 @@ def _stored_network(document: Document | None) -> PrivateNetwork | None:
     return PrivateNetwork(document["replica"], {job: tuple(names) for job, names in document["members"].items()})
 
 
-def _stored_probe(document: Document | None) -> Probe | None:
-    return None if document is None else Probe(**(document | {"exec": tuple(document["exec"])}))
+def _stored_probe(document: Document | None) -> ProbeRequest | None:
+    return None if document is None else ProbeRequest(**(document | {"exec": tuple(document["exec"])}))
 
 
 def from_wire(start: wire.Start) -> StartRequest:
@@ -429,12 +429,12 @@ def _is_valid_duration(value: float) -> bool:
     return math.isfinite(value) and 0 <= value <= 86400
 
 
-def _probe(message: wire.Probe) -> Probe:
-    probe = Probe(
-        period_seconds=message.period_seconds or Probe.period_seconds,
-        grace_seconds=message.grace_seconds or Probe.grace_seconds,
-        failures=message.failures or Probe.failures,
-        timeout_seconds=message.timeout_seconds or Probe.timeout_seconds,
+def _probe(message: wire.Probe) -> ProbeRequest:
+    probe = ProbeRequest(
+        period_seconds=message.period_seconds or ProbeRequest.period_seconds,
+        grace_seconds=message.grace_seconds or ProbeRequest.grace_seconds,
+        failures=message.failures or ProbeRequest.failures,
+        timeout_seconds=message.timeout_seconds or ProbeRequest.timeout_seconds,
     )
     durations = (probe.period_seconds, probe.timeout_seconds, probe.grace_seconds)
     if not (all(map(_is_valid_duration, durations)) and probe.failures > 0):
@@ -463,13 +463,13 @@ class Applied:
 
 
 @dataclass(frozen=True)
-class Rejected:
+class CommandRejected:
     code: str
     detail: str
 
 
 @dataclass(frozen=True)
-class Deferred:
+class CommandDeferred:
     """The command was not executed and may be retried. `code` is set if it was attempted and failed."""
 
     detail: str
@@ -477,21 +477,21 @@ class Deferred:
     code: str = ""
 
     @classmethod
-    def after(cls, error: OSError, detail: str, retry_after: float) -> Deferred:
+    def after(cls, error: OSError, detail: str, retry_after: float) -> CommandDeferred:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             return cls(detail, retry_after, "")
         return cls(f"{detail}: {error.filename}" if error.filename else detail, retry_after, DISK_FULL)
 
 
-FinalOutcome = Applied | Rejected
-Outcome = Applied | Rejected | Deferred
+FinalOutcome = Applied | CommandRejected
+Outcome = Applied | CommandRejected | CommandDeferred
 
 
 def to_document(outcome: FinalOutcome) -> Document:
     match outcome:
         case Applied(pid, detail):
             return {"applied": {"pid": pid, "detail": detail}}
-        case Rejected(code, detail):
+        case CommandRejected(code, detail):
             return {"rejected": {"code": code, "detail": detail}}
 
 
@@ -500,5 +500,5 @@ def outcome_from_document(document: Document) -> FinalOutcome:
         case {"applied": {"pid": int(pid), "detail": str(detail)}}:
             return Applied(pid, detail)
         case {"rejected": {"code": str(code), "detail": str(detail)}}:
-            return Rejected(code, detail)
+            return CommandRejected(code, detail)
     raise ValueError("neither applied nor rejected")

@@ -92,7 +92,7 @@ class AgentCall:
         """Send pings until cancelled."""
         while True:
             await anyio.sleep(seconds)
-            await self.write(streams.Frame(streams.Channel.PING).encode())
+            await self.write(streams.Frame(streams.StreamChannel.PING).encode())
 
 
 def attach(channel: aio.Channel, ticket: str, credential: str, *, forwarded_by: str = "") -> AgentCall:

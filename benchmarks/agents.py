@@ -21,7 +21,7 @@ import httpx
 import psutil
 from grpc import aio
 
-from benchmarks.results import Result
+from benchmarks.results import BenchmarkResult
 from rmctl.agent.server.connection import OPTIONS
 from rmctl.agent.server.session import until_heartbeat
 from rmctl.api.agents import service
@@ -87,7 +87,7 @@ def start_echo_server(directory: Path) -> ReadyProcess:
     return ReadyProcess("-c", ECHO, f"unix:{directory}/echo.sock", json.dumps(service.OPTIONS))
 
 
-def measure() -> list[Result]:
+def measure() -> list[BenchmarkResult]:
     with tempfile.TemporaryDirectory(prefix="rmbench-") as name:
         directory = Path(name)
         names = [f"node-{number:05d}" for number in range(AGENTS)]
@@ -95,7 +95,7 @@ def measure() -> list[Result]:
         return asyncio.run(_run(directory, names))
 
 
-async def _run(directory: Path, names: list[str]) -> list[Result]:
+async def _run(directory: Path, names: list[str]) -> list[BenchmarkResult]:
     fakes = FakeAgents(f"unix:{directory}/agents.sock", names)
     server = await asyncio.to_thread(start_server, directory)
     await asyncio.sleep(SETTLE_SECONDS)
@@ -124,30 +124,36 @@ async def _run(directory: Path, names: list[str]) -> list[Result]:
     echo_bytes, echo_idle = await _idle_echo(directory, len(names))
     share = _busiest_second(fakes.arrivals)
     return [
-        Result(
+        BenchmarkResult(
             "agents: memory",
             f"{bytes_per_agent / 1000:.0f} KB per agent, {len(names)} agents",
             "≤ 60 KB",
             bytes_per_agent <= 60_000,
         ),
-        Result("agents: idle", f"{idle:.1%} of a core, {len(names) / 5:.0f} heartbeats/s", "≤ 3 %", idle <= 0.03),
-        Result("agents: idle echo", f"{echo_bytes / 1000:.0f} KB per stream, {echo_idle:.1%} of a core", "", None),
-        Result(
+        BenchmarkResult(
+            "agents: idle", f"{idle:.1%} of a core, {len(names) / 5:.0f} heartbeats/s", "≤ 3 %", idle <= 0.03
+        ),
+        BenchmarkResult(
+            "agents: idle echo", f"{echo_bytes / 1000:.0f} KB per stream, {echo_idle:.1%} of a core", "", None
+        ),
+        BenchmarkResult(
             "agents: heartbeats",
             f"{ratio:.2f} × ({stored:.0f} stored, {bare:.0f} echoed/s)",
             "≥ 0.5 × echo",
             ratio >= 0.5,
         ),
-        Result("agents: connect", f"all connected in {connect_seconds:.1f} s", "", None),
-        Result(
+        BenchmarkResult("agents: connect", f"all connected in {connect_seconds:.1f} s", "", None),
+        BenchmarkResult(
             "agents: reconnect",
             f"all reconnected in {reconnect_seconds:.1f} s after {DOWNTIME_SECONDS:.0f} s",
             "≤ 10 s",
             reconnect_seconds <= 10,
         ),
-        Result("reconnect: spread", f"{share:.0%} in the busiest second", "≤ 15 %", share <= MAX_SHARE_PER_SECOND),
-        Result("reconnect: get", f"slowest {max(gets):.2f} s of {len(gets)}", "< 1 s", max(gets) < 1),
-        Result("reconnect: lost", f"{lost} nodes", "0", lost == 0),
+        BenchmarkResult(
+            "reconnect: spread", f"{share:.0%} in the busiest second", "≤ 15 %", share <= MAX_SHARE_PER_SECOND
+        ),
+        BenchmarkResult("reconnect: get", f"slowest {max(gets):.2f} s of {len(gets)}", "< 1 s", max(gets) < 1),
+        BenchmarkResult("reconnect: lost", f"{lost} nodes", "0", lost == 0),
     ]
 
 

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from benchmarks.results import Result
+from benchmarks.results import BenchmarkResult
 from benchmarks.served import JOB_VCPU, run_in_subprocess, served
 from rmctl.controllers.kinds.job.core.decision import LARGE_BACKLOG, RETRY_SECONDS
 
 JOBS_PER_NODE = 200
 
 
-def measure(jobs: int = 1000) -> Iterator[Result]:
+def measure(jobs: int = 1000) -> Iterator[BenchmarkResult]:
     yield from run_in_subprocess(_run, max(jobs, 2 * JOBS_PER_NODE))
 
 
-async def _run(jobs: int) -> list[Result]:
+async def _run(jobs: int) -> list[BenchmarkResult]:
     async with served(2, JOBS_PER_NODE * JOB_VCPU) as server:
         await server.rmctl("cordon", "node-1")
         await server.burst(JOBS_PER_NODE)
@@ -28,17 +28,17 @@ async def _run(jobs: int) -> list[Result]:
         await server.add_backlog(2 * JOBS_PER_NODE, first=jobs)
         idle = await server.idle(RETRY_SECONDS * max(1.0, jobs / LARGE_BACKLOG))
     return [
-        Result(
+        BenchmarkResult(
             "node uncordoned",
             f"{uncordon_seconds:.1f} s until {JOBS_PER_NODE} of {jobs:,} pending jobs are running",
             "",
             None,
         ),
-        Result(
+        BenchmarkResult(
             "jobs deleted one by one",
             f"{delete_seconds:.1f} s for {JOBS_PER_NODE}, {cpu_seconds * 1000:.0f} ms of CPU time per job",
             "",
             None,
         ),
-        Result("idle with a backlog", f"{idle:.1%} of a core for {jobs:,} jobs", "", None),
+        BenchmarkResult("idle with a backlog", f"{idle:.1%} of a core for {jobs:,} jobs", "", None),
     ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from benchmarks.results import Result, interleaved
+from benchmarks.results import BenchmarkResult, interleaved
 from tests.support.fleet import Fleet, a_fleet
 
 ROUNDS = 25
@@ -14,13 +14,13 @@ FLOOR = (sys.executable, "-c", "import typer, http.client, json")
 TYPER = (sys.executable, "-c", "import typer")
 
 
-def measure() -> list[Result]:
+def measure() -> list[BenchmarkResult]:
     with a_fleet() as fleet:
         fleet.server()
         return list(_run(fleet))
 
 
-def _run(fleet: Fleet) -> list[Result]:
+def _run(fleet: Fleet) -> list[BenchmarkResult]:
     environment = with_bytecode_cache(fleet)
 
     def run(*argv: str) -> int:
@@ -54,7 +54,7 @@ def with_bytecode_cache(fleet: Fleet) -> dict[str, str]:
     return environment
 
 
-def _result(name: str, measured: float, floor: float, goal: str, max_ratio: float) -> Result:
-    return Result(
+def _result(name: str, measured: float, floor: float, goal: str, max_ratio: float) -> BenchmarkResult:
+    return BenchmarkResult(
         name, f"{measured / floor:.2f} × ({measured:.0f} of {floor:.0f} ms)", goal, measured <= max_ratio * floor
     )

@@ -8,8 +8,8 @@ from statistics import mean
 
 from benchmarks import cost_fleet
 from benchmarks.cost_prices import TYPES, InstanceType, bill, lower_bound
-from benchmarks.cost_workloads import GPUS_PER_NODE, MINUTE, Job, burst, day, gpu_week, shrink
-from benchmarks.results import Result
+from benchmarks.cost_workloads import GPUS_PER_NODE, MINUTE, WorkloadJob, burst, day, gpu_week, shrink
+from benchmarks.results import BenchmarkResult
 
 SEEDS = 5
 GOALS = ((burst, 1.75, 1.70), (day, 1.40, 1.28), (shrink, 1.35, 1.22))
@@ -20,7 +20,7 @@ MAX_WAIT_RATIO = 0.5
 BASELINE = next(type_ for type_ in TYPES if type_.name == "m6i.4xlarge")
 
 
-def measure(seeds: int = SEEDS) -> Iterator[Result]:
+def measure(seeds: int = SEEDS) -> Iterator[BenchmarkResult]:
     """The goals apply to the mean, so they are only checked with at least `SEEDS` seeds."""
 
     def met(value: float, goal: float) -> bool | None:
@@ -29,24 +29,31 @@ def measure(seeds: int = SEEDS) -> Iterator[Result]:
     for workload, goal, improved_goal in GOALS:
         samples = {seed: workload(Random(seed)) for seed in range(1, seeds + 1)}
         bounds = [lower_bound(jobs, TYPES) for jobs in samples.values()]
-        yield Result(f"cost: {workload.__name__}", f"lower bound ${mean(bounds):.2f}", "", None)
+        yield BenchmarkResult(f"cost: {workload.__name__}", f"lower bound ${mean(bounds):.2f}", "", None)
         ratio, text, _ = _compare(samples, bounds, TYPES)
-        yield Result("  cheapest", text, f"≤ {goal:.2f} × the bound", met(ratio, goal))
+        yield BenchmarkResult("  cheapest", text, f"≤ {goal:.2f} × the bound", met(ratio, goal))
         ratio, text, moves = _compare(samples, bounds, TYPES, ["consolidate"])
-        yield Result("  cheapest, consolidate", text, f"≤ {improved_goal:.2f} × the bound", met(ratio, improved_goal))
+        yield BenchmarkResult(
+            "  cheapest, consolidate", text, f"≤ {improved_goal:.2f} × the bound", met(ratio, improved_goal)
+        )
         if movable := sum(job.movable for jobs in samples.values() for job in jobs):
             text = f"{moves / movable:.2f} per movable job and day"
-            yield Result("  moves", text, f"≤ {MAX_MOVES_PER_JOB}", met(moves / movable, MAX_MOVES_PER_JOB))
-        yield Result(f"  {BASELINE.name} only", _compare(samples, bounds, [BASELINE])[1], "", None)
+            yield BenchmarkResult("  moves", text, f"≤ {MAX_MOVES_PER_JOB}", met(moves / movable, MAX_MOVES_PER_JOB))
+        yield BenchmarkResult(f"  {BASELINE.name} only", _compare(samples, bounds, [BASELINE])[1], "", None)
     for workload in GPU_WORKLOADS:
         samples = {seed: workload(Random(seed)) for seed in range(1, seeds + 1)}
         (before, text), (after, improved_text) = _wait(samples), _wait(samples, ["makeRoom"])
-        yield Result(f"cost: {workload.__name__}", text, "", None)
-        yield Result("  makeRoom", improved_text, f"≤ {MAX_WAIT_RATIO} × the wait", met(after, MAX_WAIT_RATIO * before))
+        yield BenchmarkResult(f"cost: {workload.__name__}", text, "", None)
+        yield BenchmarkResult(
+            "  makeRoom", improved_text, f"≤ {MAX_WAIT_RATIO} × the wait", met(after, MAX_WAIT_RATIO * before)
+        )
 
 
 def _compare(
-    samples: dict[int, list[Job]], bounds: Sequence[float], types: Sequence[InstanceType], improve: Sequence[str] = ()
+    samples: dict[int, list[WorkloadJob]],
+    bounds: Sequence[float],
+    types: Sequence[InstanceType],
+    improve: Sequence[str] = (),
 ) -> tuple[float, str, int]:
     """The mean ratio of bill to bound, a summary of the runs, and their total number of moves."""
     outcomes = [cost_fleet.run(jobs, types, seed, improve) for seed, jobs in samples.items()]
@@ -58,7 +65,7 @@ def _compare(
     return mean(ratios), text, sum(outcome.moves for outcome in outcomes)
 
 
-def _wait(samples: dict[int, list[Job]], improve: Sequence[str] = ()) -> tuple[float, str]:
+def _wait(samples: dict[int, list[WorkloadJob]], improve: Sequence[str] = ()) -> tuple[float, str]:
     """The mean wait of the jobs that need a whole GPU server, and a summary of the runs."""
     runs = [(jobs, cost_fleet.run(jobs, (), seed, improve)) for seed, jobs in samples.items()]
     pairs = (pair for jobs, outcome in runs for pair in zip(jobs, outcome.waits, strict=True))

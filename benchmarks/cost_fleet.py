@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from benchmarks.cost_prices import InstanceType, Rental
-from benchmarks.cost_workloads import DAY, GPU_NODES, GPUS_PER_NODE, HOUR, Job
+from benchmarks.cost_workloads import DAY, GPU_NODES, GPUS_PER_NODE, HOUR, WorkloadJob
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import Welcomed
 from rmctl.controllers.fleet.liveness import silence
@@ -50,7 +50,7 @@ NEVER_SECONDS = 100 * DAY
 MAX_STEPS = 10**7
 
 
-class Outcome(NamedTuple):
+class CostOutcome(NamedTuple):
     """`waits` are the seconds from each job's submission to its start, in the order of the jobs."""
 
     rentals: list[Rental]
@@ -58,7 +58,9 @@ class Outcome(NamedTuple):
     moves: int
 
 
-def run(jobs: Sequence[Job], types: Sequence[InstanceType], seed: int, improve: Sequence[str] = ()) -> Outcome:
+def run(
+    jobs: Sequence[WorkloadJob], types: Sequence[InstanceType], seed: int, improve: Sequence[str] = ()
+) -> CostOutcome:
     """Run `jobs`, in order of submission, until all have completed and all instances are terminated.
 
     Without `types`, the pool consists of GPU servers. `improve` is its `disruption.improve`.
@@ -74,7 +76,7 @@ def run(jobs: Sequence[Job], types: Sequence[InstanceType], seed: int, improve: 
         patch.object(ImprovementSweeper, "poll_seconds", SLOW_POLL_SECONDS),
         closing(Scheduler(seed, drift=0.0)) as scheduler,
     ):
-        fleet = Fleet(scheduler, jobs, types, improve)
+        fleet = CostFleet(scheduler, jobs, types, improve)
         deadline = max(job.submitted_at + job.seconds for job in jobs) + DAY
         scheduler.spawn("workload", fleet.submit_jobs)
         try:
@@ -83,14 +85,14 @@ def run(jobs: Sequence[Job], types: Sequence[InstanceType], seed: int, improve: 
                 raise RuntimeError(f"seed {seed} did not finish: {'; '.join(fleet.unfinished())}")
         finally:
             fleet.store.engine.dispose()
-    return Outcome(fleet.rentals, [fleet.waits[name] for name in fleet.jobs], fleet.moves)
+    return CostOutcome(fleet.rentals, [fleet.waits[name] for name in fleet.jobs], fleet.moves)
 
 
-class Fleet:
+class CostFleet:
     """A server with one elastic tier, and the cloud in which it launches instances."""
 
     def __init__(
-        self, scheduler: Scheduler, jobs: Sequence[Job], types: Sequence[InstanceType], improve: Sequence[str]
+        self, scheduler: Scheduler, jobs: Sequence[WorkloadJob], types: Sequence[InstanceType], improve: Sequence[str]
     ) -> None:
         self.scheduler, self._improve = scheduler, improve
         self.jobs = {f"job-{number}": job for number, job in enumerate(jobs)}
@@ -179,10 +181,10 @@ class Agent:
     A job starts immediately. After a move, it takes `MOVE_SECONDS` to become ready, and ends when it would have anyway.
     """
 
-    def __init__(self, fleet: Fleet, node: str, token: str, type_: InstanceType, gpus: int = 0) -> None:
+    def __init__(self, fleet: CostFleet, node: str, token: str, type_: InstanceType, gpus: int = 0) -> None:
         self._fleet, self._node, self._token, self._type, self._gpus = fleet, node, token, type_, gpus
         self._starts: dict[str, StartJob] = {}
-        self._running: dict[str, Job] = {}
+        self._running: dict[str, WorkloadJob] = {}
         self._sequence = count(1)
 
     def connect(self) -> None:
@@ -282,7 +284,7 @@ def _pool(types: Sequence[InstanceType]) -> Document:
     return a_pool(disconnect=disconnect) | ({"tiers": [tier]} if types else {})
 
 
-def _create_bundles(tx: Tx, jobs: Mapping[str, Job]) -> None:
+def _create_bundles(tx: Tx, jobs: Mapping[str, WorkloadJob]) -> None:
     for name, job in jobs.items():
         needs: Document = {"requiredCapacity": job.vcpu, "requiredMemoryMiB": job.memory_mib}
         needs |= {"devices": [{"class": "gpu", "count": job.gpus}]} if job.gpus else {}

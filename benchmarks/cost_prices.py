@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from itertools import combinations, pairwise
 from typing import NamedTuple
 
-from benchmarks.cost_workloads import HOUR, Job
+from benchmarks.cost_workloads import HOUR, WorkloadJob
 
 USABLE_MEMORY = 0.925
 FAMILIES = (("c6i", 2, 0.0425), ("m6i", 4, 0.048), ("r6i", 8, 0.063))
@@ -41,7 +41,7 @@ def bill(rentals: Iterable[Rental]) -> float:
     return sum(rental.type.price_per_hour * (rental.terminated_at - rental.launched_at) / HOUR for rental in rentals)
 
 
-def lower_bound(jobs: Sequence[Job], types: Sequence[InstanceType]) -> float:
+def lower_bound(jobs: Sequence[WorkloadJob], types: Sequence[InstanceType]) -> float:
     """Return the cost in dollars if jobs started immediately on fractional instances that exactly match demand."""
     starts = [(job.submitted_at, job.vcpu, job.memory_mib) for job in jobs]
     ends = [(job.submitted_at + job.seconds, -job.vcpu, -job.memory_mib) for job in jobs]

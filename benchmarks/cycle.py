@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.floor import describe_floor, floor_of
-from benchmarks.peers import Peer, peer
+from benchmarks.peers import PeerLibrary, peer
 from benchmarks.raw import raw_store, raw_writes
-from benchmarks.results import Result, interleaved
+from benchmarks.results import BenchmarkResult, interleaved
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -107,7 +107,7 @@ class Cycles:
             self._done.set()
 
 
-def measure() -> Iterator[Result]:
+def measure() -> Iterator[BenchmarkResult]:
     best = 0.0
     for flight, min_ratio, max_commits in ((10, 0.8, 0.5), (100, 2.0, None)):
         figure, cycles = _against_commits(flight, min_ratio, max_commits)
@@ -117,7 +117,7 @@ def measure() -> Iterator[Result]:
     yield _against_dbos()
 
 
-def _against_commits(flight: int, min_ratio: float, max_commits: float | None) -> tuple[Result, float]:
+def _against_commits(flight: int, min_ratio: float, max_commits: float | None) -> tuple[BenchmarkResult, float]:
     with tempfile.TemporaryDirectory() as directory:
         raw = raw_store(Path(directory))
         cycles = Cycles(Path(directory) / "data", flight, KEYS * ROUNDS)
@@ -129,10 +129,10 @@ def _against_commits(flight: int, min_ratio: float, max_commits: float | None) -
     ok = rate / ceiling >= min_ratio and (max_commits is None or commits <= max_commits)
     goal = f"≥ {min_ratio} × one commit" + (f", ≤ {max_commits} commits per key" if max_commits else "")
     text = f"{rate / ceiling:.2f} × ({rate:.0f} of {ceiling:.0f}/s), {commits:.2f} commits per key"
-    return Result(f"cycle: {flight} in flight", text, goal, ok), rate
+    return BenchmarkResult(f"cycle: {flight} in flight", text, goal, ok), rate
 
 
-def _against_floor() -> Result:
+def _against_floor() -> BenchmarkResult:
     with tempfile.TemporaryDirectory() as directory:
         cycles = Cycles(Path(directory), 100, KEYS * ROUNDS)
         floor = floor_of(cycles.store, cycles.run, KEYS, ROUNDS)
@@ -140,17 +140,17 @@ def _against_floor() -> Result:
     return describe_floor("cycle", floor)
 
 
-def _against_dbos() -> Result:
+def _against_dbos() -> BenchmarkResult:
     with tempfile.TemporaryDirectory() as directory, peer("dbos", Path(directory)) as dbos:
         cycles = Cycles(Path(directory) / "data", 100, KEYS * 3)
-        if isinstance(dbos, Peer):
+        if isinstance(dbos, PeerLibrary):
             theirs, ours = interleaved(3, lambda: dbos.work(DBOS_CYCLES), cycles.run)
             text = f"{ours / theirs:.1f} × DBOS {dbos.version} ({theirs:.0f}/s)"
         else:
             (ours,) = interleaved(3, cycles.run)
             theirs, text = None, f"{ours:.0f}/s; DBOS {DBOS_FLOOR}: {dbos}"
         cycles.stop()
-    return Result("cycle: against DBOS", text, "≥ 10 ×", None if theirs is None else ours / theirs >= 10)
+    return BenchmarkResult("cycle: against DBOS", text, "≥ 10 ×", None if theirs is None else ours / theirs >= 10)
 
 
 def _ref(number: int) -> Ref:

@@ -7,7 +7,7 @@ from random import Random
 from statistics import median
 from time import thread_time
 
-from benchmarks.results import Result, percentile
+from benchmarks.results import BenchmarkResult, percentile
 from rmctl.placement import (
     Amounts,
     Ask,
@@ -90,7 +90,7 @@ def timed(request: Request, fleet: FleetView, planner: Callable[..., object]) ->
     return thread_time() - began, placement.outcome  # type: ignore[attr-defined]
 
 
-def measure() -> list[Result]:
+def measure() -> list[BenchmarkResult]:
     """Place long-running jobs, and check a sample of the results against the full plan."""
     fleet = a_fleet(Random(5))
     index_seconds: list[float] = []
@@ -111,21 +111,21 @@ def measure() -> list[Result]:
     window, slowest, no_window, windows_right = time_windows(fleet)
     mismatches += (not same) + (not windows_right)
     return [
-        Result(
+        BenchmarkResult(
             "gpu: placed",
             f"{placed * 1e6:.0f} µs, full plan {median(plan_seconds) * 1e3:.0f} ms",
             "≤ 150 µs",
             placed <= 150e-6,
         ),
-        Result("gpu: unschedulable", f"{failed * 1e6:.0f} µs", "≤ 500 µs", failed <= 500e-6),
-        Result(
+        BenchmarkResult("gpu: unschedulable", f"{failed * 1e6:.0f} µs", "≤ 500 µs", failed <= 500e-6),
+        BenchmarkResult(
             "gpu: any future window",
             f"{window * 1e6:.0f} µs, p90 {slowest * 1e6:.0f} µs",
             "≤ 1000 µs",
             window <= 1e-3,
         ),
-        Result("gpu: no free window", f"{no_window * 1e6:.0f} µs", "≤ 1000 µs", no_window <= 1e-3),
-        Result(
+        BenchmarkResult("gpu: no free window", f"{no_window * 1e6:.0f} µs", "≤ 1000 µs", no_window <= 1e-3),
+        BenchmarkResult(
             "gpu: same result",
             f"{CHECKED_PLACEMENTS + 2 - mismatches} of {CHECKED_PLACEMENTS + 2}",
             "all",

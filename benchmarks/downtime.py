@@ -6,13 +6,13 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 
-from benchmarks.results import Result
+from benchmarks.results import BenchmarkResult
 from benchmarks.served import fill_directory
 from tests.support.fleet import a_fleet
 from tests.support.postgres import Postgres
 
 
-def measure(jobs: int = 1000) -> Iterator[Result]:
+def measure(jobs: int = 1000) -> Iterator[BenchmarkResult]:
     with closing(Postgres()) as database, a_fleet() as fleet:
         fill_directory(fleet.directory, jobs // 10, 16, jobs)
         fleet.server()
@@ -22,4 +22,4 @@ def measure(jobs: int = 1000) -> Iterator[Result]:
         assert fleet.rmctl("server", "stop").code == fleet.rmctl("restore", str(backup), *store).code == 0
         assert "ready" in fleet.server(*store).line
         text = f"{time.monotonic() - began:.1f} s with a backup of {backup.stat().st_size / 1e6:.0f} MB"
-    yield Result(f"migrate {jobs} jobs", text, "", None)
+    yield BenchmarkResult(f"migrate {jobs} jobs", text, "", None)

@@ -13,7 +13,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from benchmarks.one_thread import BATCH, SingleThreadedServer
-from benchmarks.results import Result, cpu_seconds
+from benchmarks.results import BenchmarkResult, cpu_seconds
 from rmctl.store.store import Store
 
 BATCHES = 9
@@ -73,9 +73,9 @@ def measure_floor(batches: int = BATCHES) -> Floor:
         return floor_of(server.store, server.run, BATCH, batches)
 
 
-def describe_floor(name: str, floor: Floor) -> Result:
+def describe_floor(name: str, floor: Floor) -> BenchmarkResult:
     text = f"{floor.work_seconds * 1e6:.0f} µs per unit, {floor.cpu_seconds * 1e6:.0f} µs of it in SQL"
-    return Result(f"{name} CPU time", f"{text} ({floor.statements:.0f} statements)", "", None)
+    return BenchmarkResult(f"{name} CPU time", f"{text} ({floor.statements:.0f} statements)", "", None)
 
 
 def floor_of(store: Store, work: Callable[[], object], units: int, batches: int) -> Floor:

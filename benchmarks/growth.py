@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 
-from benchmarks.results import Result
+from benchmarks.results import BenchmarkResult
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.auth import node_credentials
@@ -23,9 +23,9 @@ IDLE_MINUTES = 5
 SETTLE_SECONDS = 30
 
 
-def measure(nodes: int = 300) -> Iterator[Result]:
+def measure(nodes: int = 300) -> Iterator[BenchmarkResult]:
     for size in (nodes // 10, nodes):
-        world, results = World(1, PROFILE), list[Result]()
+        world, results = World(1, PROFILE), list[BenchmarkResult]()
         world.play(partial(_scenario, world, size, results.append), limit=10**8)
         yield from results
 
@@ -41,7 +41,7 @@ def _count_writes(world: World) -> Counter[str]:
     return counts
 
 
-def _scenario(world: World, size: int, report: Callable[[Result], None]) -> None:
+def _scenario(world: World, size: int, report: Callable[[BenchmarkResult], None]) -> None:
     world.scheduler.sleep(1)
     counts, store = _count_writes(world), world.server.store
 
@@ -51,7 +51,7 @@ def _scenario(world: World, size: int, report: Callable[[Result], None]) -> None
             counts["reconciles"] += server.manager.reconciler.reconcile_count
             server.manager.reconciler.reconcile_count = 0
         text = ", ".join(f"{counts[key] / units:.1f} {key}" for key in ("reconciles", "rows", "notification bytes"))
-        report(Result(f"{size} nodes: {name}", text, "", None))
+        report(BenchmarkResult(f"{size} nodes: {name}", text, "", None))
         counts.clear()
 
     for name in (f"node-{number}" for number in range(size)):

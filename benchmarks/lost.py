@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from statistics import median
 
-from benchmarks.results import Result
+from benchmarks.results import BenchmarkResult
 from benchmarks.served import run_in_subprocess, served
 
 NODES, BUNDLES, JOBS = 10, 10, 10
@@ -16,11 +16,11 @@ GOAL_SECONDS = 1.0
 DISCONNECT = {"silentSeconds": 3, "lostSeconds": 5}
 
 
-def measure() -> Iterator[Result]:
+def measure() -> Iterator[BenchmarkResult]:
     durations = [run_in_subprocess(_round) for _ in range(ROUNDS)]
     p50, worst = median(durations), max(durations)
     text = f"p50 {p50:.2f} s of {ROUNDS}, worst {worst:.2f} s; {BUNDLES * JOBS} jobs, {NODES} nodes"
-    yield Result("lost node → rescheduled", text, f"≤ {GOAL_SECONDS:g} s", p50 <= GOAL_SECONDS)
+    yield BenchmarkResult("lost node → rescheduled", text, f"≤ {GOAL_SECONDS:g} s", p50 <= GOAL_SECONDS)
 
 
 async def _round() -> float:

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from benchmarks.results import Result
-from rmctl.cli.client.transport.address import Address
-from rmctl.cli.client.transport.http import Client
+from benchmarks.results import BenchmarkResult
+from rmctl.cli.client.transport.address import ServerAddress
+from rmctl.cli.client.transport.http import ApiClient
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
@@ -27,7 +27,7 @@ POOL = {"tiers": [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"
 GOAL_MB = 250
 
 
-def measure() -> Iterator[Result]:
+def measure() -> Iterator[BenchmarkResult]:
     with a_fleet() as fleet:
         store = Store.open(fleet.directory, Threads(), WATCHES)
         store.write(lambda tx: resources.create(tx, Ref("pool", "default"), POOL))
@@ -39,10 +39,10 @@ def measure() -> Iterator[Result]:
         server = fleet.server().popen
         fresh = _resident(server.pid)
         _wait_for_jobs(fleet.directory)
-        Client(Address("unix", str(fleet.directory / "rmctl.sock"))).get("/apis/rmctl/v1/jobs")
+        ApiClient(ServerAddress("unix", str(fleet.directory / "rmctl.sock"))).get("/apis/rmctl/v1/jobs")
         used = _resident(server.pid)
     text = f"{used:.0f} MB, {fresh:.0f} MB at startup"
-    yield Result("memory: 10,000 resources", text, f"≤ {GOAL_MB} MB", used <= GOAL_MB)
+    yield BenchmarkResult("memory: 10,000 resources", text, f"≤ {GOAL_MB} MB", used <= GOAL_MB)
 
 
 def _nodes(tx: Tx, first: int) -> None:
@@ -59,9 +59,9 @@ def _bundles(tx: Tx, first: int) -> None:
 
 def _wait_for_jobs(directory: Path) -> None:
     """Wait until every job has been reconciled."""
-    address = Address("unix", str(directory / "rmctl.sock"))
+    address = ServerAddress("unix", str(directory / "rmctl.sock"))
     while True:
-        jobs = Client(address).get("/apis/rmctl/v1/jobs")["items"]
+        jobs = ApiClient(address).get("/apis/rmctl/v1/jobs")["items"]
         if len(jobs) == BUNDLES and all(job["status"].get("observedGeneration") for job in jobs):
             return
         time.sleep(2.0)

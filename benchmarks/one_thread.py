@@ -13,9 +13,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from benchmarks.results import Result, cpu_seconds
+from benchmarks.results import BenchmarkResult, cpu_seconds
 from rmctl.api.agents.messages import Hello
-from rmctl.api.agents.reports import Report
+from rmctl.api.agents.reports import SequencedReport
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
@@ -148,7 +148,7 @@ class SingleThreadedServer:
             else:
                 instance = _stopped(self._instances.pop(command.instance), self.clock.time)
             self._reports += 1
-            reports.append(Report(node, self._reports, instance))
+            reports.append(SequencedReport(node, self._reports, instance))
             self._connections.resolve(node, command.effect, Applied(command.instance))
         self._commands.clear()
         self.facts.report_all(reports)
@@ -181,7 +181,7 @@ class TimedController:
         return decision
 
 
-def measure(jobs: int = 1000) -> Iterator[Result]:
+def measure(jobs: int = 1000) -> Iterator[BenchmarkResult]:
     timed = list(map(TimedController, CONTROLLERS))
     with (
         tempfile.TemporaryDirectory() as directory,
@@ -194,8 +194,8 @@ def measure(jobs: int = 1000) -> Iterator[Result]:
         median(batches) / BATCH * 1000,
         (sum(controller.seconds for controller in timed) - before) / sum(batches),
     )
-    yield Result("single-threaded", f"{ms_per_job:.2f} ms of CPU time per job, without sockets", "", None)
-    yield Result("  of which", f"{ms_per_job * share:.2f} ms in its four pure decisions", "", None)
+    yield BenchmarkResult("single-threaded", f"{ms_per_job:.2f} ms of CPU time per job, without sockets", "", None)
+    yield BenchmarkResult("  of which", f"{ms_per_job * share:.2f} ms in its four pure decisions", "", None)
 
 
 def _create(tx: Tx, name: str, fields: dict[str, Any]) -> None:

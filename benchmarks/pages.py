@@ -10,7 +10,7 @@ from http.client import HTTPConnection
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.results import Result, percentile
+from benchmarks.results import BenchmarkResult, percentile
 from rmctl.api.http.pages.etag_cache import CACHE_TTL_SECONDS
 from rmctl.api.http.pages.render import DIRECTORY
 from rmctl.resources.names import Ref
@@ -40,7 +40,7 @@ class Response(NamedTuple):
     tag: str
 
 
-class Reader:
+class PageReader:
     """An HTTP client that behaves like a browser: it uses loopback, a session cookie and compression."""
 
     def __init__(self, scene: Scene) -> None:
@@ -66,13 +66,15 @@ class Reader:
         self._connection.close()
 
 
-def measure(nodes: int = NODES) -> Iterator[Result]:
+def measure(nodes: int = NODES) -> Iterator[BenchmarkResult]:
     for name, max_kib in (("style.css", 16), ("live.js", 6)):
         size = (DIRECTORY / "static" / name).stat().st_size / 1024
-        yield Result(f"pages {name}", f"{size:.1f} KiB", f"≤ {max_kib} KiB", size <= max_kib)
+        yield BenchmarkResult(f"pages {name}", f"{size:.1f} KiB", f"≤ {max_kib} KiB", size <= max_kib)
     with a_scene(JOBS, nodes) as scene:
-        with closing(Reader(scene)) as reader:
-            yield Result("pages first request", f"{reader.get('').milliseconds:.0f} ms, builds the index", "", None)
+        with closing(PageReader(scene)) as reader:
+            yield BenchmarkResult(
+                "pages first request", f"{reader.get('').milliseconds:.0f} ms, builds the index", "", None
+            )
             for name in scene.pages:
                 yield _page(scene, reader, name)
             yield _refresh(reader)
@@ -81,7 +83,7 @@ def measure(nodes: int = NODES) -> Iterator[Result]:
         yield from _paints(scene)
 
 
-def _page(scene: Scene, reader: Reader, name: str) -> Result:
+def _page(scene: Scene, reader: PageReader, name: str) -> BenchmarkResult:
     """Time one page. A job is updated before each request, so that no response comes from the cache."""
     responses = []
     for _ in range(ROUNDS):
@@ -95,7 +97,7 @@ def _page(scene: Scene, reader: Reader, name: str) -> Result:
         responses[-1].sent / 1024,
     )
     max_plain, max_sent = KIB.get(name, OTHER_KIB)
-    return Result(
+    return BenchmarkResult(
         f"pages {name}",
         f"p50 {p50:.0f} ms, p99 {p99:.0f} ms, {plain:.0f} KiB, {sent:.1f} KiB sent",
         f"≤ 50 ms, 150 ms, {max_plain} KiB, {max_sent} KiB",
@@ -107,16 +109,16 @@ def _change(tx: Tx) -> None:
     resources.replace(tx, resources.get(tx, Ref("job", FAILING_JOB, "default")), annotations={"at": str(tx.now)})
 
 
-def _refresh(reader: Reader) -> Result:
+def _refresh(reader: PageReader) -> BenchmarkResult:
     tag = reader.get("/jobs").tag
     responses = [reader.get("/jobs", tag) for _ in range(ROUNDS)]
     p50, sent = median(response.milliseconds for response in responses), max(response.sent for response in responses)
-    return Result(
+    return BenchmarkResult(
         "pages not modified", f"p50 {p50:.1f} ms, {sent} bytes", "≤ 5 ms, 300 bytes", p50 <= 5 and sent <= 300
     )
 
 
-def _open_pages(scene: Scene, reader: Reader, state: str) -> Result:
+def _open_pages(scene: Scene, reader: PageReader, state: str) -> BenchmarkResult:
     """Poll distinct pages for one cache lifetime. This thread is the client; all other threads count as the server."""
     live = [path for name, path in scene.pages.items() if name not in (*CONFIRMATION_PAGES, "log")]
     paths = [*live, *(f"/jobs?q={number}" for number in range(OPEN_PAGES - len(live)))]
@@ -126,10 +128,10 @@ def _open_pages(scene: Scene, reader: Reader, state: str) -> Result:
         tags[path] = reader.get(path, tags[path]).tag
         time.sleep(max(0.0, began + number * REFRESH_SECONDS[state] / len(paths) - time.monotonic()))
     share = (time.process_time() - time.thread_time() - before) / (time.monotonic() - began)
-    return Result(f"pages {len(paths)} {state}", f"{share:.1%} of a core", "≤ 2%", share <= 0.02)
+    return BenchmarkResult(f"pages {len(paths)} {state}", f"{share:.1%} of a core", "≤ 2%", share <= 0.02)
 
 
-def _paints(scene: Scene) -> Iterator[Result]:
+def _paints(scene: Scene) -> Iterator[BenchmarkResult]:
     with browser() as page:
         page.show(1440, 900, dark=False)
         page.visit(scene.login())
@@ -141,4 +143,4 @@ def _paints(scene: Scene) -> Iterator[Result]:
             loaded = page.evaluate("performance.getEntriesByType('resource').map(one => one.renderBlockingStatus)")
             p50, requests = median(times), 1 + loaded.count("blocking")
             text = f"p50 {p50:.0f} ms, after {requests} requests"
-            yield Result(f"pages paint {name}", text, "≤ 400 ms, 2 requests", p50 <= 400 and requests <= 2)
+            yield BenchmarkResult(f"pages paint {name}", text, "≤ 400 ms, 2 requests", p50 <= 400 and requests <= 2)

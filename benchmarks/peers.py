@@ -14,7 +14,7 @@ from pathlib import Path
 SIDES = Path(__file__).with_name("peer_sides.py")
 
 
-class Peer:
+class PeerLibrary:
     """A subprocess that runs another library. `work` blocks until it finishes, and returns the operation count."""
 
     def __init__(self, process: subprocess.Popen[str], version: str) -> None:
@@ -30,7 +30,7 @@ class Peer:
 
 
 @contextmanager
-def peer(name: str, directory: Path) -> Iterator[Peer | str]:
+def peer(name: str, directory: Path) -> Iterator[PeerLibrary | str]:
     """Start a peer with its files in the given directory. Yields the reason instead if it cannot be started."""
     python = os.environ.get("RMCTL_PEERS")
     if not python:
@@ -44,7 +44,7 @@ def peer(name: str, directory: Path) -> Iterator[Peer | str]:
     assert process.stdout is not None
     try:
         version = process.stdout.readline().strip()
-        yield Peer(process, version) if version else f"failed to start under {python}"
+        yield PeerLibrary(process, version) if version else f"failed to start under {python}"
     finally:
         process.stdin.close()
         process.wait()

@@ -10,7 +10,7 @@ from statistics import median
 from time import thread_time
 from typing import NamedTuple
 
-from benchmarks.results import Result, percentile
+from benchmarks.results import BenchmarkResult, percentile
 from rmctl.placement import (
     Amounts,
     Claim,
@@ -105,7 +105,7 @@ def brute_force(request: Request, members: Mapping[str, NodeView]) -> str | None
     return None if best is None else best[1]
 
 
-class Run(NamedTuple):
+class PlacementRun(NamedTuple):
     """CPU seconds: the medians for the scan, the index and a write, and the 99th percentile for the index."""
 
     loop: float
@@ -116,7 +116,7 @@ class Run(NamedTuple):
     mismatches: int
 
 
-def run(nodes: int, placements: int, checks: int) -> Run:
+def run(nodes: int, placements: int, checks: int) -> PlacementRun:
     """Place and remove jobs, periodically checking the index's choice against the linear scan."""
     random = Random(nodes)
     fleet, source = a_fleet(nodes, random), requests(random)
@@ -146,7 +146,7 @@ def run(nodes: int, placements: int, checks: int) -> Run:
         if len(live) > 400:
             fleet.drop_claim(live.pop(random.randrange(len(live))))
     settled = index_seconds[WARM_UP:]
-    return Run(
+    return PlacementRun(
         median(scan_seconds), median(settled), percentile(settled, 0.99), median(writes), len(scan_seconds), mismatches
     )
 
@@ -165,7 +165,7 @@ def time_unschedulable(nodes: int) -> tuple[float, bool]:
     return median(seconds), placement.outcome == plan(request, fleet, POLICY).outcome
 
 
-def measure() -> list[Result]:
+def measure() -> list[BenchmarkResult]:
     """Alternate between the linear scan and the index on the same fleet.
 
     The scan evicts the CPU caches, but runs too rarely to affect the index's 99th percentile.
@@ -177,18 +177,18 @@ def measure() -> list[Result]:
     return [
         against_loop("placement: 10,000 nodes", small, 100),
         against_loop("placement: 100,000 nodes", large, 1000),
-        Result("placement: 10,000 p99", f"{small.p99 * 1e6:.0f} µs", "≤ 100 µs", small.p99 <= 100e-6),
-        Result("placement: 100,000 p99", f"{large.p99 * 1e6:.0f} µs", "-", None),
-        Result("placement: growth", f"{growth:.2f} × from 10,000 to 100,000", "≤ 2 ×", growth <= 2),
-        Result(
+        BenchmarkResult("placement: 10,000 p99", f"{small.p99 * 1e6:.0f} µs", "≤ 100 µs", small.p99 <= 100e-6),
+        BenchmarkResult("placement: 100,000 p99", f"{large.p99 * 1e6:.0f} µs", "-", None),
+        BenchmarkResult("placement: growth", f"{growth:.2f} × from 10,000 to 100,000", "≤ 2 ×", growth <= 2),
+        BenchmarkResult(
             "placement: unschedulable", f"{unschedulable * 1e6:.0f} µs at 10,000", "≤ 500 µs", unschedulable <= 500e-6
         ),
-        Result("placement: view update", f"{small.write * 1e6:.0f} and {large.write * 1e6:.0f} µs", "-", None),
-        Result("placement: same result", f"{checks + 1 - mismatches} of {checks + 1}", "all", mismatches == 0),
+        BenchmarkResult("placement: view update", f"{small.write * 1e6:.0f} and {large.write * 1e6:.0f} µs", "-", None),
+        BenchmarkResult("placement: same result", f"{checks + 1 - mismatches} of {checks + 1}", "all", mismatches == 0),
     ]
 
 
-def against_loop(name: str, timings: Run, goal: float) -> Result:
+def against_loop(name: str, timings: PlacementRun, goal: float) -> BenchmarkResult:
     ratio = timings.loop / timings.index
     text = f"{ratio:.0f} × the scan: {timings.index * 1e6:.0f} µs, {timings.loop * 1e3:.1f} ms"
-    return Result(name, text, f"≥ {goal:.0f} × the scan", ratio >= goal)
+    return BenchmarkResult(name, text, f"≥ {goal:.0f} × the scan", ratio >= goal)

@@ -16,8 +16,8 @@ import psycopg
 
 from benchmarks.cycle import DOCUMENT, InstantDriver, OneEffect
 from benchmarks.interpreter import configure_like_server
-from benchmarks.peers import Peer, peer
-from benchmarks.results import Result, interleaved
+from benchmarks.peers import PeerLibrary, peer
+from benchmarks.results import BenchmarkResult, interleaved
 from benchmarks.served import run_in_subprocess
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import WATCHES
@@ -111,7 +111,7 @@ def _callers(write: Callable[[int, int], object]) -> int:
     return CALLERS * WRITES
 
 
-def _writes(url: str, directory: Path) -> Result:
+def _writes(url: str, directory: Path) -> BenchmarkResult:
     with ExitStack() as stack:
         store = stack.enter_context(closing(postgres.open_store(url, directory, Threads())))
         drivers = [stack.enter_context(psycopg.connect(url, autocommit=True)) for _ in range(CALLERS)]
@@ -121,7 +121,7 @@ def _writes(url: str, directory: Path) -> Result:
             lambda: _callers(lambda caller, value: store.write(lambda tx: meta.put(tx, f"own{caller}", value))),
         )
     text = f"{ours / raw:.2f} × ({ours:.0f} of {raw:.0f} writes/s)"
-    return Result(f"postgres: {CALLERS} callers", text, "≥ 0.7 × the bare driver", ours / raw >= 0.7)
+    return BenchmarkResult(f"postgres: {CALLERS} callers", text, "≥ 0.7 × the bare driver", ours / raw >= 0.7)
 
 
 _relay = cache(Relay)
@@ -154,20 +154,22 @@ async def _run_bursts(url: str, jobs: int) -> dict[tuple[str, float], list[tuple
     return samples
 
 
-def _latency(url: str, jobs: int) -> Iterator[Result]:
+def _latency(url: str, jobs: int) -> Iterator[BenchmarkResult]:
     samples = run_in_subprocess(_run_bursts, url, jobs)
     medians = {key: tuple(map(median, zip(*rounds, strict=True))) for key, rounds in samples.items()}
     for action in ("start", "delete"):
         name, (local, trips) = f"postgres: {action} {jobs} jobs", medians[action, 0.0]
         text = f"local: {local:.0f}/s, {trips:.1f} round trips per job"
-        yield Result(name, text, f"≤ {MAX_ROUND_TRIPS} round trips", trips <= MAX_ROUND_TRIPS)
+        yield BenchmarkResult(name, text, f"≤ {MAX_ROUND_TRIPS} round trips", trips <= MAX_ROUND_TRIPS)
         for latency, goal in LATENCY_GOALS.items():
             rate, trips = medians[action, latency]
             text = f"+{latency * 1000:g} ms: {rate / local:.2f} × ({rate:.0f}/s, {trips:.1f} round trips per job)"
-            yield Result(name, text, f"≥ {goal} × local" if goal else "", rate / local >= goal if goal else None)
+            yield BenchmarkResult(
+                name, text, f"≥ {goal} × local" if goal else "", rate / local >= goal if goal else None
+            )
 
 
-def measure(jobs: int | None = None) -> Iterator[Result]:
+def measure(jobs: int | None = None) -> Iterator[BenchmarkResult]:
     """With `jobs`, measure only the effect of latency, on bursts of that size."""
     with ExitStack() as stack:
         database = stack.enter_context(closing(postgres.Postgres()))
@@ -183,10 +185,10 @@ def measure(jobs: int | None = None) -> Iterator[Result]:
         }
         (directory / "url").write_text(database.create())
         other = stack.enter_context(peer("procrastinate", directory))
-        if isinstance(other, Peer):
+        if isinstance(other, PeerLibrary):
             sides[f"procrastinate {other.version}"] = lambda: other.work(CYCLES)
         else:
-            yield Result("postgres: procrastinate", f"not measured: {other}", "", None)
+            yield BenchmarkResult("postgres: procrastinate", f"not measured: {other}", "", None)
         rates = interleaved(ROUNDS, *sides.values())
     for name, rate in zip(sides, rates, strict=True):
-        yield Result("postgres: cycles", f"{name}: {rate:.0f}/s, {rate / rates[0]:.2f} × SQLite", "", None)
+        yield BenchmarkResult("postgres: cycles", f"{name}: {rate:.0f}/s, {rate / rates[0]:.2f} × SQLite", "", None)

@@ -11,7 +11,7 @@ from statistics import median
 from typing import get_args
 
 from benchmarks.one_thread import BATCH, SingleThreadedServer
-from benchmarks.results import Result, cpu_seconds
+from benchmarks.results import BenchmarkResult, cpu_seconds
 from rmctl.controllers.planning.improvement.planner import Planner
 from rmctl.controllers.planning.loss_preview import Loss, preview_loss
 from rmctl.controllers.planning.survival_sweep import SurvivalSweeper
@@ -35,7 +35,7 @@ CLOUD |= {"candidateInstanceTypes": [SHAPE], "machine": {"image": "ami-1"}}
 POOL = Ref("pool", "default")
 
 
-def measure(nodes: int = 1000) -> Iterator[Result]:
+def measure(nodes: int = 1000) -> Iterator[BenchmarkResult]:
     with (
         tempfile.TemporaryDirectory() as directory,
         closing(SingleThreadedServer(Path(directory), nodes, NODE_VCPU)) as server,
@@ -47,14 +47,14 @@ def measure(nodes: int = 1000) -> Iterator[Result]:
         server.wait(6.0)
         for name, work, goal in (("plan of one bundle", _plan, 0.4), ("plan --lose node", _lose, 0.6)):
             seconds = median(cpu_seconds(lambda: work(server)) for _ in range(ROUNDS))  # noqa: B023
-            yield Result(name, f"{seconds:.2f} s of CPU time, {nodes:,} nodes", f"≤ {goal} s", seconds <= goal)
+            yield BenchmarkResult(name, f"{seconds:.2f} s of CPU time, {nodes:,} nodes", f"≤ {goal} s", seconds <= goal)
         began, elapsed = time.process_time(), _sweep(server)
         busy = time.process_time() - began
         text = f"{busy:.1f} s of CPU time, {elapsed:.0f} s with its pauses"
-        yield Result("survive, every node", text, "≤ 6 s, ≤ 120 s", busy <= 6 and elapsed <= 120)
+        yield BenchmarkResult("survive, every node", text, "≤ 6 s, ≤ 120 s", busy <= 6 and elapsed <= 120)
         _rent_nodes(server)
         seconds = cpu_seconds(lambda: _propose(server))
-        yield Result("a proposal, with survive", f"{seconds:.1f} s of CPU time", "≤ 10 s", seconds <= 10)
+        yield BenchmarkResult("a proposal, with survive", f"{seconds:.1f} s of CPU time", "≤ 10 s", seconds <= 10)
 
 
 def _plan(server: SingleThreadedServer) -> None:

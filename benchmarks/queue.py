@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.floor import describe_floor, floor_of
-from benchmarks.peers import Peer, peer
-from benchmarks.results import Result, interleaved
+from benchmarks.peers import PeerLibrary, peer
+from benchmarks.results import BenchmarkResult, interleaved
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
@@ -72,7 +72,7 @@ class Items:
         return Ref("item", f"item-{next(self._names)}", "default")
 
 
-def measure() -> Iterator[Result]:
+def measure() -> Iterator[BenchmarkResult]:
     with tempfile.TemporaryDirectory() as directory, peer("huey", Path(directory)) as huey:
         items = Items(Path(directory) / "data")
         for callers, per_caller, min_ratio in CALLERS:
@@ -85,16 +85,18 @@ def measure() -> Iterator[Result]:
     yield _against_backlog()
 
 
-def _against(huey: Peer | str, items: Items, callers: int, per_caller: int, min_ratio: float) -> Result:
+def _against(huey: PeerLibrary | str, items: Items, callers: int, per_caller: int, min_ratio: float) -> BenchmarkResult:
     name, goal = f"queue: {callers} caller{'s' if callers > 1 else ''}", f"≥ {min_ratio} × huey"
     if isinstance(huey, str):
         (ours,) = interleaved(ROUNDS, lambda: items.work(callers, per_caller))
-        return Result(name, f"{ours:.0f}/s; no huey: {huey}", goal, None)
+        return BenchmarkResult(name, f"{ours:.0f}/s; no huey: {huey}", goal, None)
     theirs, ours = interleaved(ROUNDS, lambda: huey.work(callers, per_caller), lambda: items.work(callers, per_caller))
-    return Result(name, f"{ours / theirs:.2f} × huey {huey.version} ({theirs:.0f}/s)", goal, ours >= min_ratio * theirs)
+    return BenchmarkResult(
+        name, f"{ours / theirs:.2f} × huey {huey.version} ({theirs:.0f}/s)", goal, ours >= min_ratio * theirs
+    )
 
 
-def _against_backlog() -> Result:
+def _against_backlog() -> BenchmarkResult:
     """Compare the throughput of eight callers under a long backlog and a short one."""
     with tempfile.TemporaryDirectory() as directory:
         short, long = Items(Path(directory) / "short", SHORT), Items(Path(directory) / "long", BACKLOG)
@@ -103,4 +105,4 @@ def _against_backlog() -> Result:
         short.store.close()
         long.store.close()
     text = f"{many / few:.2f} × at {BACKLOG:,} ready ({many:.0f} of {few:.0f}/s)"
-    return Result("queue: backlog", text, f"≥ 0.8 × the rate at {SHORT:,}", many >= 0.8 * few)
+    return BenchmarkResult("queue: backlog", text, f"≥ 0.8 × the rate at {SHORT:,}", many >= 0.8 * few)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 
-class Result(NamedTuple):
+class BenchmarkResult(NamedTuple):
     """A result with its goal. `ok` is None if there is no goal."""
 
     name: str

@@ -14,7 +14,7 @@ from statistics import median
 
 from sqlalchemy import insert
 
-from benchmarks.results import Result, interleaved, percentile
+from benchmarks.results import BenchmarkResult, interleaved, percentile
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
@@ -74,7 +74,7 @@ class PopulatedStore:
         self.store.close()
 
 
-def measure(rows: int = ROWS) -> Iterator[Result]:
+def measure(rows: int = ROWS) -> Iterator[BenchmarkResult]:
     """The goals are for a million rows: `size=1000000`."""
     with tempfile.TemporaryDirectory() as directory:
         many = PopulatedStore(Path(directory) / "many", rows)
@@ -85,16 +85,16 @@ def measure(rows: int = ROWS) -> Iterator[Result]:
         small, large = interleaved(ROUNDS, few.updates, many.updates)
         share = large / small
         text_ = f"{share:.2f} × the rate at {BASELINE_ROWS:,} ({large:.0f} of {small:.0f}/s)"
-        yield Result(f"{label} update", text_, "≥ 0.5 ×", share >= 0.5)
+        yield BenchmarkResult(f"{label} update", text_, "≥ 0.5 ×", share >= 0.5)
         log = (many.directory / f"{DATABASE}-wal").stat().st_size / 2**20
         tail_ms = percentile(many.waits, 0.999) * 1e3
         ok = log <= 64 and tail_ms <= 25
-        yield Result(f"{label} log", f"{log:.1f} MB, write p99.9 {tail_ms:.1f} ms", "≤ 64 MB, ≤ 25 ms", ok)
+        yield BenchmarkResult(f"{label} log", f"{log:.1f} MB, write p99.9 {tail_ms:.1f} ms", "≤ 64 MB, ≤ 25 ms", ok)
         many.close()
         few.close()
 
 
-def _gets(label: str, filled: PopulatedStore) -> Result:
+def _gets(label: str, filled: PopulatedStore) -> BenchmarkResult:
     def raw(name: str) -> object:
         return filled.raw.execute(BY_NAME, (name,)).fetchone()
 
@@ -103,10 +103,10 @@ def _gets(label: str, filled: PopulatedStore) -> Result:
             filled.names(READS), raw, lambda name: resources.find(tx, Ref("template", name, "default"))
         )
     summary = f"{ours / theirs:.1f} × raw SQL ({ours * 1e6:.0f} of {theirs * 1e6:.0f} µs)"
-    return Result(label, summary, "p50 ≤ 3 ×", ours <= 3 * theirs)
+    return BenchmarkResult(label, summary, "p50 ≤ 3 ×", ours <= 3 * theirs)
 
 
-def _pages(label: str, filled: PopulatedStore) -> Result:
+def _pages(label: str, filled: PopulatedStore) -> BenchmarkResult:
     def raw(name: str) -> object:
         return filled.raw.execute(SELECT_PAGE, (name, PAGE)).fetchall()
 
@@ -116,7 +116,7 @@ def _pages(label: str, filled: PopulatedStore) -> Result:
             after, raw, lambda name: list(map(listing.text_of, listing.page(tx, *TEMPLATES, ("default", name), PAGE)))
         )
     summary = f"{ours / theirs:.1f} × raw SQL ({ours * 1e3:.1f} of {theirs * 1e3:.1f} ms)"
-    return Result(label, summary, "p50 ≤ 2 ×", ours <= 2 * theirs)
+    return BenchmarkResult(label, summary, "p50 ≤ 2 ×", ours <= 2 * theirs)
 
 
 def _alternate(names: list[str], *sides: Callable[[str], object]) -> list[float]:

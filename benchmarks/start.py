@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from statistics import median
 
-from benchmarks.results import Result, percentile
-from rmctl.cli.client.transport.address import Address
-from rmctl.cli.client.transport.http import MERGE_PATCH, Client
+from benchmarks.results import BenchmarkResult, percentile
+from rmctl.cli.client.transport.address import ServerAddress
+from rmctl.cli.client.transport.http import MERGE_PATCH, ApiClient
 from rmctl.cli.errors import ApiStatusError
 from rmctl.resources.canonical_json import Document
 from tests.support.builders import a_bundle, a_job_entry
@@ -28,7 +28,7 @@ class Starter:
     """Starts single-job bundles sequentially on one node."""
 
     def __init__(self, fleet: Fleet) -> None:
-        self._client = Client(Address("unix", str(fleet.directory / "rmctl.sock")))
+        self._client = ApiClient(ServerAddress("unix", str(fleet.directory / "rmctl.sock")))
         self._instances = fleet.directory / "agents" / "mybox" / "instances"
         self._seen: set[str] = set()
         self._number = 0
@@ -68,7 +68,7 @@ class Starter:
         return True
 
 
-def measure() -> Iterator[Result]:
+def measure() -> Iterator[BenchmarkResult]:
     with a_fleet() as fleet:
         fleet.server()
         fleet.agent("mybox", "--capacity", "4")
@@ -79,17 +79,17 @@ def measure() -> Iterator[Result]:
             yield _result(f"start: {CHANGES_PER_SECOND} changes/s", starter)
 
 
-def _result(name: str, starter: Starter) -> Result:
+def _result(name: str, starter: Starter) -> BenchmarkResult:
     starts = [starter.start() for _ in range(STARTS)]
     p50, p90 = median(starts), percentile(starts, 0.9)
     text = f"p50 {p50 * 1e3:.0f} ms, p90 {p90 * 1e3:.0f} ms"
-    return Result(name, text, f"≤ {GOAL_SECONDS * 1e3:.0f} ms", p50 <= GOAL_SECONDS)
+    return BenchmarkResult(name, text, f"≤ {GOAL_SECONDS * 1e3:.0f} ms", p50 <= GOAL_SECONDS)
 
 
 @contextmanager
 def _changes(fleet: Fleet) -> Iterator[None]:
     """Change a resource at a constant rate in the background."""
-    client, done = Client(Address("unix", str(fleet.directory / "rmctl.sock"))), threading.Event()
+    client, done = ApiClient(ServerAddress("unix", str(fleet.directory / "rmctl.sock"))), threading.Event()
     template: Document = {
         "apiVersion": "rmctl/v1",
         "kind": "template",

@@ -10,7 +10,7 @@ from pathlib import Path
 from sqlalchemy import bindparam, text, update
 
 from benchmarks.raw import raw_store, raw_writes
-from benchmarks.results import Result, interleaved, percentile
+from benchmarks.results import BenchmarkResult, interleaved, percentile
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.store.db.statements import prepared
@@ -23,7 +23,7 @@ WRITES = 300
 ROUNDS = 7
 
 
-def measure() -> list[Result]:
+def measure() -> list[BenchmarkResult]:
     with tempfile.TemporaryDirectory() as directory:
         store = Store.open(Path(directory), Threads(), WATCHES)
         store.write(lambda tx: tx.write(text("INSERT INTO meta VALUES ('n', 0)")))
@@ -40,14 +40,14 @@ def measure() -> list[Result]:
         raw.close()
         store.close()
     return [
-        Result(
+        BenchmarkResult(
             "write: one caller",
             f"{single / baseline:.2f} × raw sqlite3 ({baseline:.0f}/s)",
             "≥ 0.70 ×",
             single / baseline >= 0.70,
         ),
-        Result("write: 8 callers", f"{eight / baseline:.2f} × raw", "≥ 2.5 ×", eight / baseline >= 2.5),
-        Result(
+        BenchmarkResult("write: 8 callers", f"{eight / baseline:.2f} × raw", "≥ 2.5 ×", eight / baseline >= 2.5),
+        BenchmarkResult(
             "write: 64 callers",
             f"{many / baseline:.2f} × raw, p99 {p99:.1f} ms",
             "≥ 5 ×, p99 ≤ 15 ms",

@@ -22,7 +22,7 @@ from statistics import median
 import grpc
 import psutil
 
-from benchmarks.results import Result, percentile
+from benchmarks.results import BenchmarkResult, percentile
 from benchmarks.schedulers.meter import elapsed, until
 from benchmarks.schedulers.nomad import Nomad
 from benchmarks.schedulers.rmctl_fleet import API, Rmctl
@@ -44,31 +44,31 @@ Remote = Callable[[str, bool], Sequence[str]]
 """Returns the command line that runs a command remotely, with or without a terminal."""
 
 
-def measure(megabytes: int = 500) -> Iterator[Result]:
+def measure(megabytes: int = 500) -> Iterator[BenchmarkResult]:
     systems = ["rmctl", "ssh", *(["nomad"] if "RMCTL_PEER_PROGRAMS" in os.environ else [])]
     runs = {system: run_isolated("transfer", system, megabytes, __name__) for system in systems}
     ours = runs.pop("rmctl")
     ratios = {peer: ours["seconds"] / run["seconds"] for peer, run in runs.items()}
     is_fast = ratios["ssh"] <= 3 or ratios.get("nomad", 1) < 1
     text = f"{ours['seconds']:.2f} s, {megabytes / ours['seconds']:.0f} MB/s"
-    yield Result(f"{megabytes} MB through exec", text, "≤ 3 × ssh, or faster than nomad", is_fast)
+    yield BenchmarkResult(f"{megabytes} MB through exec", text, "≤ 3 × ssh, or faster than nomad", is_fast)
     for peer, ratio in ratios.items():
-        yield Result(f"  {peer}", f"{runs[peer]['seconds']:.2f} s; rmctl takes {ratio:.2f} ×", "", None)
+        yield BenchmarkResult(f"  {peer}", f"{runs[peer]['seconds']:.2f} s; rmctl takes {ratio:.2f} ×", "", None)
     text = ", ".join(f"{name} {ours[f'{name}.cpu']:.2f} s" for name in ("server", "agent"))
-    yield Result("  CPU time", text, "", None)
+    yield BenchmarkResult("  CPU time", text, "", None)
     for name, key, max_ms in (("keystroke", "keystroke", 5), ("exec true, with the CLI", "open", None)):
         text = "; ".join(f"{system} {run[key] * 1000:.2f} ms" for system, run in {"rmctl": ours, **runs}.items())
-        yield Result(name, text, f"≤ {max_ms} ms" if max_ms else "", max_ms and ours[key] * 1000 <= max_ms)
+        yield BenchmarkResult(name, text, f"≤ {max_ms} ms" if max_ms else "", max_ms and ours[key] * 1000 <= max_ms)
 
     loaded = run_isolated("load", "rmctl", 1, __name__)
     for name in ("server", "agent"):
         growth = loaded[f"{name}.stalled"] / MB
-        yield Result(f"stalled reader: {name}", f"{growth:+.1f} MB", "≤ 8 MB", growth <= 8)
-    yield Result("four streams, default limit", f"{loaded['rate'] / MB:.0f} MB/s in total", "", None)
+        yield BenchmarkResult(f"stalled reader: {name}", f"{growth:+.1f} MB", "≤ 8 MB", growth <= 8)
+    yield BenchmarkResult("four streams, default limit", f"{loaded['rate'] / MB:.0f} MB/s in total", "", None)
     for name in ("API write", "heartbeat"):
         idle, busy, tail = (loaded[f"{name}.{key}"] * 1000 for key in ("idle", "busy", "tail"))
         text = f"{idle:.2f} → {busy:.2f} ms, {busy / idle:.2f} ×; p95 {tail:.1f} ms"
-        yield Result(f"  {name}", text, "≤ 2 × idle", busy <= 2 * idle)
+        yield BenchmarkResult(f"  {name}", text, "≤ 2 × idle", busy <= 2 * idle)
 
 
 class RemoteRmctl(Rmctl):

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import psutil
 
-from benchmarks.results import Result
+from benchmarks.results import BenchmarkResult
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.lan import Lan, Machine, a_certificate, a_lan
 from tests.support.traffic_scenarios import HOST, OWN
@@ -35,12 +35,12 @@ listen site
 """
 
 
-class Run(NamedTuple):
+class ThroughputRun(NamedTuple):
     per_second: float
     cpu_microseconds: float
 
 
-def measure(rounds: int = 5) -> Iterator[Result]:
+def measure(rounds: int = 5) -> Iterator[BenchmarkResult]:
     if not shutil.which("wrk"):
         raise SystemExit("bench throughput: requires root, `./dev setup` and `apt install wrk`")
     with a_lan() as lan:
@@ -49,13 +49,13 @@ def measure(rounds: int = 5) -> Iterator[Result]:
         lan.hub.run(f"echo {edge.ip} {HOST} >> /etc/hosts")
         runs = [(_run(lan, 443, routed), _run(lan, 8443, plain)) for _ in range(rounds)]
         assert lan.ok("logs", f"route/{HOST}", "--tail", "1")
-    route, base = (Run(*map(statistics.median, zip(*side, strict=True))) for side in zip(*runs, strict=True))
+    route, base = (ThroughputRun(*map(statistics.median, zip(*side, strict=True))) for side in zip(*runs, strict=True))
     ratio = route.per_second / base.per_second
     text = f"{ratio:.2f} × plain HAProxy ({route.per_second:,.0f} and {base.per_second:,.0f} per second)"
-    yield Result("requests through a route", text, f"≥ {GOAL} ×", ratio >= GOAL)
+    yield BenchmarkResult("requests through a route", text, f"≥ {GOAL} ×", ratio >= GOAL)
     ratio = route.cpu_microseconds / base.cpu_microseconds
     text = f"{ratio:.2f} × plain HAProxy ({route.cpu_microseconds:.0f} and {base.cpu_microseconds:.0f} µs)"
-    yield Result("CPU time per request", text, "", None)
+    yield BenchmarkResult("CPU time per request", text, "", None)
 
 
 def _start_route(lan: Lan) -> list[psutil.Process]:
@@ -81,13 +81,13 @@ def _start_plain(lan: Lan, edge: Machine) -> list[psutil.Process]:
     return [psutil.Process(haproxy.pid)]
 
 
-def _run(lan: Lan, port: int, processes: Sequence[psutil.Process]) -> Run:
+def _run(lan: Lan, port: int, processes: Sequence[psutil.Process]) -> ThroughputRun:
     before = _cpu_seconds(processes)
     output = lan.hub.run(f"wrk -t1 -c32 -d{SECONDS_PER_RUN}s https://{HOST}:{port}/")
     assert "Non-2xx" not in output, output
     requests = int(re.findall(r"(\d+) requests in", output)[0])
     per_second = float(re.findall(r"Requests/sec:\s*(\S+)", output)[0])
-    return Run(per_second, 1e6 * (_cpu_seconds(processes) - before) / requests)
+    return ThroughputRun(per_second, 1e6 * (_cpu_seconds(processes) - before) / requests)
 
 
 def _cpu_seconds(processes: Sequence[psutil.Process]) -> float:

@@ -13,7 +13,7 @@ from http.client import HTTPException
 from itertools import pairwise
 from pathlib import Path
 
-from benchmarks.results import Result
+from benchmarks.results import BenchmarkResult
 from rmctl.controllers.kinds.bundle.failover import HOLD_SECONDS
 from rmctl.resources.kinds.failover import other_role
 from tests.support import traffic_scenarios as scenarios
@@ -25,7 +25,7 @@ from tests.support.waiting import until
 CHANNEL = Path(__file__).parent.parent / "examples/15-live-channel"
 
 
-def measure(rounds: int = 10) -> Iterator[Result]:
+def measure(rounds: int = 10) -> Iterator[BenchmarkResult]:
     if not all(map(shutil.which, ("ffmpeg", "srt-live-transmit"))):
         raise SystemExit("bench traffic: requires root, `./dev setup` and `apt install ffmpeg srt-tools`")
     for scenario in (_failover, _srt, _routes, _stream):
@@ -33,12 +33,12 @@ def measure(rounds: int = 10) -> Iterator[Result]:
             yield from scenario(lan, rounds)
 
 
-def _slowest(name: str, seconds: list[float], limit: float) -> Result:
+def _slowest(name: str, seconds: list[float], limit: float) -> BenchmarkResult:
     text = f"median {statistics.median(seconds):.2f} s, at most {max(seconds):.2f} s in {len(seconds)}"
-    return Result(name, text, f"≤ {limit:g} s", max(seconds) <= limit)
+    return BenchmarkResult(name, text, f"≤ {limit:g} s", max(seconds) <= limit)
 
 
-def _failover(lan: Lan, rounds: int) -> Iterator[Result]:
+def _failover(lan: Lan, rounds: int) -> Iterator[BenchmarkResult]:
     for name in "ab":
         lan.join(name, addresses=(FLOATING,))
     scenarios.start_channel(lan)
@@ -59,7 +59,7 @@ def _failover(lan: Lan, rounds: int) -> Iterator[Result]:
     yield _slowest("cut-off node replaced", cuts, 3)
 
 
-def _srt(lan: Lan, rounds: int) -> Iterator[Result]:
+def _srt(lan: Lan, rounds: int) -> Iterator[BenchmarkResult]:
     for name in "abc":
         lan.join(name, addresses=(FLOATING,))
     entry = {"command": srt_receiver("${address}"), "onDemotion": "restart"}
@@ -91,16 +91,16 @@ def _start_afresh(lan: Lan, **entry: object) -> None:
     scenarios.start_channel(lan, **entry)
 
 
-def _routes(lan: Lan, rounds: int) -> Iterator[Result]:
+def _routes(lan: Lan, rounds: int) -> Iterator[BenchmarkResult]:
     edge = lan.join("a", "edge=yes")
     scenarios.start_site(lan)
     client = scenarios.churn(lan, edge.ip, changes=2 * rounds, requests=500 * rounds)
     failed = len(client.failures)
     text = f"{failed} of {failed + len(client.bodies):,} in {2 * rounds} renewals and changes, and a rollout"
-    yield Result("failed requests", text, "0", not failed)
+    yield BenchmarkResult("failed requests", text, "0", not failed)
 
 
-def _stream(lan: Lan, _rounds: int) -> Iterator[Result]:
+def _stream(lan: Lan, _rounds: int) -> Iterator[BenchmarkResult]:
     """Run the example, with a local address and certificate."""
     edge = lan.join("e", "edge=yes", flags=("--containers-only", "--allow", "edge", "--engine", "unix:/run/none.sock"))
     for name in "abc":
@@ -127,7 +127,7 @@ def _stream(lan: Lan, _rounds: int) -> Iterator[Result]:
             viewer.watch(8)
             fault(active_job(lan, job="live")["node"])
             viewer.watch(8)
-        yield Result(f"off air in {name}", f"{viewer.off_air_seconds():.1f} s", "", None)
+        yield BenchmarkResult(f"off air in {name}", f"{viewer.off_air_seconds():.1f} s", "", None)
 
 
 class Viewer:

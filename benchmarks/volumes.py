@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.results import Result
+from benchmarks.results import BenchmarkResult
 from rmctl.resources.instants import instant
 from tests.support.database_site import DatabaseSite, a_compose_file, a_database_site
 from tests.support.restic import PASSWORD, create_repository
@@ -22,7 +22,7 @@ FILE_BYTES = 100_000
 MAX_RATIO, ALLOWANCE_SECONDS, MAX_GROWTH_MIB = 1.3, 10, 30
 
 
-def measure(megabytes: int = 1000) -> Iterator[Result]:
+def measure(megabytes: int = 1000) -> Iterator[BenchmarkResult]:
     with a_database_site() as site:
         site.environment["RM_SERVER_STREAMMIBPERSECOND"] = "0"
         server = site.server()
@@ -50,16 +50,16 @@ def measure(megabytes: int = 1000) -> Iterator[Result]:
             bare, _ = _timed(partial(subprocess.run, ["sh", "-c", script], env=environment, check=True), [])
             seconds, growth = _timed(partial(site.ok, *command.split()), processes)
             limit = MAX_RATIO * bare + ALLOWANCE_SECONDS
-            yield Result(
+            yield BenchmarkResult(
                 f"{name} of {megabytes} MB",
                 f"{seconds:.1f} s; the tool alone {bare:.1f} s",
                 f"≤ {limit:.1f} s",
                 seconds <= limit,
             )
             text = "server {:+.1f} MiB, agents {:+.1f} and {:+.1f} MiB".format(*growth)
-            yield Result("  memory", text, f"≤ {MAX_GROWTH_MIB} MiB", max(growth) <= MAX_GROWTH_MIB)
+            yield BenchmarkResult("  memory", text, f"≤ {MAX_GROWTH_MIB} MiB", max(growth) <= MAX_GROWTH_MIB)
         move = site.status("volume/shop/pg")["finished"][0]
-        yield Result("  downtime", f"{instant(move['endedAt']) - instant(move['stoppedAt']):.1f} s", "", None)
+        yield BenchmarkResult("  downtime", f"{instant(move['endedAt']) - instant(move['stoppedAt']):.1f} s", "", None)
 
 
 def _fill(site: DatabaseSite, megabytes: int) -> Path:

@@ -10,7 +10,7 @@ from statistics import mean, median
 
 from benchmarks import lost, one_thread
 from benchmarks.floor import Floor, measure_floor
-from benchmarks.results import Result
+from benchmarks.results import BenchmarkResult
 from benchmarks.served import Burst, Restart, run_in_subprocess, served
 from rmctl.controllers.kinds.node.phases import HEALTHY_POLL_SECONDS
 
@@ -20,10 +20,10 @@ SMALL_VCPU, VCPU = 1.0, 6.0
 GROWTH = 10
 
 
-def measure(jobs: int = 1000) -> Iterator[Result]:
+def measure(jobs: int = 1000) -> Iterator[BenchmarkResult]:
     floor = measure_floor()
     text = f"{floor.rate:.0f} jobs/s, {floor.cpu_seconds * 1000:.2f} ms and {floor.statements:.0f} statements per job"
-    yield Result("SQL floor", text, "", None)
+    yield BenchmarkResult("SQL floor", text, "", None)
     yield from one_thread.measure(jobs)
     few, many = max(jobs // 10, 1), 5 * jobs
     yield from _rates(run_in_subprocess(_bursts, many, VCPU, jobs), many, floor)
@@ -34,9 +34,9 @@ def measure(jobs: int = 1000) -> Iterator[Result]:
     placed = mean(burst.placed for burst in around) / grown.placed
     running = mean(burst.running for burst in around) / grown.running
     text = f"placed {placed:.2f} ×, running {running:.2f} × slower; {grown.cpu_seconds * 1000:.2f} ms per job"
-    yield Result(f"{GROWTH} × jobs and node size", text, "≤ 1.1 × slower", max(placed, running) <= 1.1)
+    yield BenchmarkResult(f"{GROWTH} × jobs and node size", text, "≤ 1.1 × slower", max(placed, running) <= 1.1)
     text = f"{usual.first_seconds:.1f} s with {jobs:,} jobs, {grown.first_seconds:.1f} s with {GROWTH * jobs:,}"
-    yield Result("created → first job running", text, "", None)
+    yield BenchmarkResult("created → first job running", text, "", None)
     yield from run_in_subprocess(_idle, jobs, GROWTH * jobs)
     yield from lost.measure()
 
@@ -48,18 +48,18 @@ async def _bursts(nodes: int, vcpu: float, jobs: int, rounds: int = ROUNDS) -> B
     return Burst(*map(median, zip(*bursts, strict=True)))
 
 
-def _rates(burst: Burst, nodes: int, floor: Floor) -> Iterator[Result]:
+def _rates(burst: Burst, nodes: int, floor: Floor) -> Iterator[BenchmarkResult]:
     for name, rate, goal in (("placed", burst.placed, 1000), ("running", burst.running, 500)):
         text = f"{rate:.0f}/s on {nodes:,} nodes, {rate / floor.rate:.2f} × the floor"
-        yield Result(f"created → {name}", text, f"≥ {goal:,}/s", rate >= goal)
+        yield BenchmarkResult(f"created → {name}", text, f"≥ {goal:,}/s", rate >= goal)
     ms_per_job = burst.cpu_seconds * 1000
     text = f"{ms_per_job:.2f} ms per job on {nodes:,} nodes, {burst.cpu_seconds / floor.cpu_seconds:.1f} × the floor"
-    yield Result("CPU time", text, "≤ 1.5 ms", ms_per_job <= 1.5)
+    yield BenchmarkResult("CPU time", text, "≤ 1.5 ms", ms_per_job <= 1.5)
     text = f"{burst.loop_seconds * 1000:.2f} ms in the event loop, {burst.kernel_seconds * 1000:.2f} ms in the kernel"
-    yield Result("  of which", text, "", None)
+    yield BenchmarkResult("  of which", text, "", None)
 
 
-async def _idle(nodes: int, jobs: int) -> list[Result]:
+async def _idle(nodes: int, jobs: int) -> list[BenchmarkResult]:
     """Measure an idle server, for long enough to include every node's periodic reconcile."""
     async with served(nodes, SMALL_VCPU, jobs=jobs) as server:
         idle = await server.idle(HEALTHY_POLL_SECONDS)
@@ -69,7 +69,7 @@ async def _idle(nodes: int, jobs: int) -> list[Result]:
     fleet = f"{jobs:,} jobs on {nodes:,} nodes"
     recovery = f"{restart.adopted:.1f} s; ready after {restart.ready:.1f} s, CPU time {restart.cpu_seconds:.1f} s"
     return [
-        Result("idle", f"{idle:.1%} of a core, {fleet}", "≤ 5 %", idle <= 0.05),
-        Result("memory", f"{memory:.0f} MiB, {fleet}", "", None),
-        Result("killed → all adopted", recovery, "≤ 5 s", restart.adopted <= 5),
+        BenchmarkResult("idle", f"{idle:.1%} of a core, {fleet}", "≤ 5 %", idle <= 0.05),
+        BenchmarkResult("memory", f"{memory:.0f} MiB, {fleet}", "", None),
+        BenchmarkResult("killed → all adopted", recovery, "≤ 5 s", restart.adopted <= 5),
     ]

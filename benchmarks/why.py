@@ -9,7 +9,7 @@ from statistics import median
 from time import thread_time
 
 from benchmarks.placement import POLICY, a_fleet, requests
-from benchmarks.results import Result
+from benchmarks.results import BenchmarkResult
 from rmctl.placement import Amounts, FleetView, Request
 from rmctl.placement.explain.suggestions import would_fit
 from rmctl.placement.explain.trace import trace_of
@@ -18,7 +18,7 @@ from rmctl.placement.planner import plan
 ROUNDS = 3
 
 
-def measure(nodes: int = 10_000) -> Iterator[Result]:
+def measure(nodes: int = 10_000) -> Iterator[BenchmarkResult]:
     random = Random(nodes)
     fleet = a_fleet(nodes, random)
     plain = replace(next(requests(random)), labels={}, ports=())
@@ -27,7 +27,7 @@ def measure(nodes: int = 10_000) -> Iterator[Result]:
         "no such label": replace(plain, labels={"rmctl/cap.sdi": "*"}),
     }.items():
         seconds = median(_explain(request, fleet) for _ in range(ROUNDS))
-        yield Result(f"why: {name}", f"{seconds:.2f} s at {nodes:,} nodes", "", None)
+        yield BenchmarkResult(f"why: {name}", f"{seconds:.2f} s at {nodes:,} nodes", "", None)
 
 
 def _explain(request: Request, fleet: FleetView) -> float:

@@ -16,7 +16,7 @@ from rmctl.cli.client.fetching import fetch_all, served_kinds
 from rmctl.cli.client.kinds import KINDS, KindName
 from rmctl.cli.client.schemas import PREFIX, Schema, SchemaSet, load_schemas
 from rmctl.cli.client.session import Session
-from rmctl.cli.diagnosis import Finding
+from rmctl.cli.diagnosis import DoctorFinding
 from rmctl.cli.errors import BadEnvironment, CliError, UsageError
 from rmctl.controllers.definitions.ipc.channel import mask
 from rmctl.resources.kinds.custom import RESERVED
@@ -30,7 +30,7 @@ SECRET_FIELD_PATTERN = re.compile("token|passw|secret|credential|api_?key|privat
 
 
 def write(
-    session: Session, file: Path, facts: Mapping[str, Any] | None, sections: Mapping[str, Sequence[Finding]]
+    session: Session, file: Path, facts: Mapping[str, Any] | None, sections: Mapping[str, Sequence[DoctorFinding]]
 ) -> None:
     """Write the archive. If fetching a part fails, its file contains the error instead. Raises BadEnvironment."""
     if file.exists():

@@ -40,7 +40,7 @@ MISMATCHES = {
 }
 
 
-class Finding(NamedTuple):
+class DoctorFinding(NamedTuple):
     """The result of a check. The field names appear in the JSON output. `state` is ok, warn or FAIL."""
 
     state: str
@@ -48,41 +48,43 @@ class Finding(NamedTuple):
     told: str
 
 
-def database(facts: dict[str, Any]) -> Iterator[Finding]:
+def database(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     """Check the facts that the server reports about its store."""
     if "postgresql" in facts:
         yield from _postgres(facts)
         return
     limit, size = int(facts.get("logLimitBytes") or 64 * MIB), int(facts.get("logBytes") or 0)
     state = "ok" if size <= limit else "warn"
-    yield Finding(state, "log", f"{format_bytes(size)} (limit {format_bytes(limit)})")
+    yield DoctorFinding(state, "log", f"{format_bytes(size)} (limit {format_bytes(limit)})")
     behind = int(facts.get("logFrames") or 0) - int(facts.get("logFramesDone") or 0)
     pinned = f"a long-running read is pinning {behind} pages in the log" if behind else "no long-running reads"
-    yield Finding("warn" if behind > MAX_PINNED_FRAMES else "ok", "readers", pinned)
+    yield DoctorFinding("warn" if behind > MAX_PINNED_FRAMES else "ok", "readers", pinned)
     yield from _corrupt_rows(facts)
     yield _backup(facts)
     network = facts.get("networkFileSystem")
     message = f"{network}: SQLite requires a local file system" if network else str(facts.get("fileSystem") or "local")
-    yield Finding("FAIL" if network else "ok", "file system", message)
+    yield DoctorFinding("FAIL" if network else "ok", "file system", message)
     warning = facts.get("libraryWarning")
-    yield Finding("warn" if warning else "ok", "library", str(warning or f"SQLite {facts.get('library')}"))
+    yield DoctorFinding("warn" if warning else "ok", "library", str(warning or f"SQLite {facts.get('library')}"))
     yield _disk(int(facts.get("freeBytes") or 0), int(facts.get("databaseBytes") or 0))
     yield from _pending_work(facts)
 
 
-def _postgres(facts: dict[str, Any]) -> Iterator[Finding]:
+def _postgres(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     size = format_bytes(int(facts["databaseBytes"]))
-    yield Finding("ok", "store", f"{facts['store']}, {size}, PostgreSQL {facts['postgresql']}")
+    yield DoctorFinding("ok", "store", f"{facts['store']}, {size}, PostgreSQL {facts['postgresql']}")
     yield _servers(facts["servers"])
     yield from _redundancy(facts)
     if not facts["fsync"]:
-        yield Finding("FAIL", "durability", "fsync is off in PostgreSQL, so a power loss can destroy the database")
+        yield DoctorFinding(
+            "FAIL", "durability", "fsync is off in PostgreSQL, so a power loss can destroy the database"
+        )
     yield from _corrupt_rows(facts)
     yield _backup(facts)
     yield from _pending_work(facts)
 
 
-def _servers(members: list[dict[str, Any]]) -> Finding:
+def _servers(members: list[dict[str, Any]]) -> DoctorFinding:
     lost, stopped = (
         [member["name"] for member in members if member["state"] == state] for state in ("lost", "stopped")
     )
@@ -91,29 +93,35 @@ def _servers(members: list[dict[str, Any]]) -> Finding:
         parts.append(f"stopped: {', '.join(stopped)}")
     if lost:
         parts.append(f"lost: {', '.join(lost)}; see {quoted('why server', lost[0])}")
-    return Finding("warn" if lost else "ok", "servers", "; ".join(parts))
+    return DoctorFinding("warn" if lost else "ok", "servers", "; ".join(parts))
 
 
-def _redundancy(facts: dict[str, Any]) -> Iterator[Finding]:
+def _redundancy(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     """The server reports these facts only if several servers are running."""
     if "dependentAgents" not in facts:
         return
     for link in facts["unreachableServers"]:
         problem = f"{link['from']} cannot reach {link['to']} at {link['address']}: {link['why']}"
-        yield Finding("warn", "peers", f"{problem}; `exec` and `logs` need that, so set peerAddress on {link['to']}")
+        yield DoctorFinding(
+            "warn", "peers", f"{problem}; `exec` and `logs` need that, so set peerAddress on {link['to']}"
+        )
     for setting, groups in facts["differingSettings"].items():
         sides = (", ".join(group["servers"]) + ("" if group["isSet"] else " (not set)") for group in groups)
-        yield Finding("warn", "settings", f"{setting} differs between {' and '.join(sides)}")
+        yield DoctorFinding("warn", "settings", f"{setting} differs between {' and '.join(sides)}")
     remedy = "unless they use a load balancer, pass each server's address in their --server"
     if dependent := facts["dependentAgents"]:
         names = abridged(dependent, MAX_NAMED_AGENTS)
         if starting := _find_starting_server(facts):
-            yield Finding("ok", "failover", f"{starting} has just started; agents that have yet to reach it: {names}")
+            yield DoctorFinding(
+                "ok", "failover", f"{starting} has just started; agents that have yet to reach it: {names}"
+            )
         else:
-            yield Finding("warn", "failover", f"agents that can reach only one server: {names}; {remedy}")
+            yield DoctorFinding("warn", "failover", f"agents that can reach only one server: {names}; {remedy}")
     if old := [node for node, version in facts["agents"].items() if is_older(version, LEARNS_ADDRESSES_SINCE)]:
         names = abridged(old, MAX_NAMED_AGENTS)
-        yield Finding("warn", "failover", f"agents that are too old to learn the servers' addresses: {names}; {remedy}")
+        yield DoctorFinding(
+            "warn", "failover", f"agents that are too old to learn the servers' addresses: {names}; {remedy}"
+        )
 
 
 def _find_starting_server(facts: dict[str, Any]) -> str | None:
@@ -124,47 +132,47 @@ def _find_starting_server(facts: dict[str, Any]) -> str | None:
     return None
 
 
-def _corrupt_rows(facts: dict[str, Any]) -> Iterator[Finding]:
+def _corrupt_rows(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     if corrupt := list(facts.get("rotten") or ()):
         from rmctl.store import diagnosis
 
-        yield Finding("FAIL", "resources", diagnosis.describe_corrupt_rows(corrupt))
+        yield DoctorFinding("FAIL", "resources", diagnosis.describe_corrupt_rows(corrupt))
 
 
-def _backup(facts: dict[str, Any]) -> Finding:
+def _backup(facts: dict[str, Any]) -> DoctorFinding:
     last, scheduled = facts.get("lastBackup"), facts.get("scheduledBackup") or {}
     if scheduled.get("error"):
-        return Finding("warn", "backup", f"the scheduled backup failed: {scheduled['error']}")
+        return DoctorFinding("warn", "backup", f"the scheduled backup failed: {scheduled['error']}")
     if not isinstance(last, dict):
-        return Finding("warn", "backup", "no backup yet; create one with `rmctl backup FILE`")
+        return DoctorFinding("warn", "backup", "no backup yet; create one with `rmctl backup FILE`")
     at, now = parse_timestamp(last.get("at")), parse_timestamp(facts.get("now"))
     age = (now - at) if at is not None and now is not None else 0.0
     message = f"verified {format_duration(age)} ago, revision {last.get('revision')}, {last.get('where')}"
-    return Finding(
+    return DoctorFinding(
         "warn" if age > scheduled.get("maxAgeHours", MAX_BACKUP_AGE_HOURS) * 3600 else "ok", "backup", message
     )
 
 
-def _disk(free: int, size: int) -> Finding:
+def _disk(free: int, size: int) -> DoctorFinding:
     message = f"{format_bytes(free)} free; the database uses {format_bytes(size)}"
-    return Finding(
+    return DoctorFinding(
         "FAIL" if free < MIN_DISK_BYTES else "warn" if free < max(LOW_DISK_BYTES, 2 * size) else "ok", "disk", message
     )
 
 
-def _pending_work(facts: dict[str, Any]) -> Iterator[Finding]:
+def _pending_work(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     delay = float(facts.get("oldestDueSeconds") or 0)
     message = f"{facts.get('queueDepth')} queued, the oldest overdue by {format_duration(delay)}"
-    yield Finding("warn" if delay > MAX_QUEUE_DELAY_SECONDS else "ok", "queue", message)
+    yield DoctorFinding("warn" if delay > MAX_QUEUE_DELAY_SECONDS else "ok", "queue", message)
     indeterminate = int(facts.get("effectsIndeterminate") or 0)
     if indeterminate:
-        yield Finding("warn", "effects", f"{indeterminate} with an unknown outcome; see `rmctl effects`")
+        yield DoctorFinding("warn", "effects", f"{indeterminate} with an unknown outcome; see `rmctl effects`")
     if stuck := list(facts.get("runsStuck") or ()):
-        yield Finding("FAIL", "child runs", f"{len(stuck)} in progress without a worker: {stuck[0]}")
+        yield DoctorFinding("FAIL", "child runs", f"{len(stuck)} in progress without a worker: {stuck[0]}")
     hold = facts.get("held")
     if isinstance(hold, dict):
         reason = f": {hold['reason']}" if hold.get("reason") else ""
-        yield Finding(
+        yield DoctorFinding(
             "warn",
             "paused",
             f"no effects have been started since {hold.get('since')}{reason}; see `rmctl resume server`",
@@ -172,10 +180,10 @@ def _pending_work(facts: dict[str, Any]) -> Iterator[Finding]:
     missing = list(facts.get("secretsMissing") or ())
     if missing:
         remedy = "restore the `secrets` directory and restart the server, or use `rmctl secret set`"
-        yield Finding("FAIL", "secrets", f"missing values: {', '.join(missing[:5])}; {remedy}")
+        yield DoctorFinding("FAIL", "secrets", f"missing values: {', '.join(missing[:5])}; {remedy}")
 
 
-def agents(facts: dict[str, Any]) -> Iterator[Finding]:
+def agents(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     """Report the nodes whose agent is older or newer than the server. Older servers do not report agent versions."""
     versions: dict[str, str] = facts.get("agents") or {}
     if not versions:
@@ -183,108 +191,108 @@ def agents(facts: dict[str, Any]) -> Iterator[Finding]:
     for program, purpose in (("restic", "backed up or restored"), ("rsync", "moved")):
         if lacking := facts.get("programsMissing", {}).get(program):
             names = abridged(lacking, MAX_NAMED_AGENTS)
-            yield Finding("warn", program, f"not installed on {names}, so volumes cannot be {purpose} there")
+            yield DoctorFinding("warn", program, f"not installed on {names}, so volumes cannot be {purpose} there")
     problems: dict[str, str] = facts.get("cgroupProblems", {})
     for problem in sorted(set(problems.values())):
         names = abridged([node for node in problems if problems[node] == problem], MAX_NAMED_AGENTS)
-        yield Finding("warn", "limits", f"{names}: {problem}")
+        yield DoctorFinding("warn", "limits", f"{names}: {problem}")
     for node, problem in facts.get("addressProblems", {}).items():
-        yield Finding("warn", "address", f"{node}: {problem}")
-    yield from (Finding("warn", "traffic", problem) for problem in facts.get("trafficProblems", ()))
+        yield DoctorFinding("warn", "address", f"{node}: {problem}")
+    yield from (DoctorFinding("warn", "traffic", problem) for problem in facts.get("trafficProblems", ()))
     if shared := facts.get("sharedEdgeNodes"):
         risk = f"process jobs on {abridged(shared, MAX_NAMED_AGENTS)} could read the certificates' private keys"
-        yield Finding("warn", "edge", f"{risk}; start those agents with --containers-only --allow edge")
+        yield DoctorFinding("warn", "edge", f"{risk}; start those agents with --containers-only --allow edge")
     server = str(facts["version"])
     outdated = [f"{node} ({version or 'unknown'})" for node, version in versions.items() if is_older(version, server)]
     newer = [f"{node} ({version})" for node, version in versions.items() if is_older(server, version)]
     if newer:
         count, names = f"{len(newer)} of {len(versions)}", abridged(newer, MAX_NAMED_AGENTS)
-        yield Finding("warn", "agents", f"{count} newer than the server ({server}): {names}; upgrade the server")
+        yield DoctorFinding("warn", "agents", f"{count} newer than the server ({server}): {names}; upgrade the server")
     if not outdated:
         if not newer:
-            yield Finding("ok", "agents", f"{len(versions)} of {len(versions)} up to date")
+            yield DoctorFinding("ok", "agents", f"{len(versions)} of {len(versions)} up to date")
         return
     names = abridged(outdated, MAX_NAMED_AGENTS)
     advice = "upgrade and restart them; `rmctl get nodes -o wide` lists all versions"
-    yield Finding(
+    yield DoctorFinding(
         "warn", "agents", f"{len(outdated)} of {len(versions)} older than the server ({server}): {names}; {advice}"
     )
 
 
-def connections(facts: dict[str, Any]) -> Iterator[Finding]:
+def connections(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     """Report disconnected nodes, and listeners that they cannot reach. A database mismatch fails the check."""
     for address, ip in facts.get("loopbackOnly", {}).items():
-        yield Finding("warn", "listeners", LOOPBACK_ONLY.format(address=address, ip=ip))
+        yield DoctorFinding("warn", "listeners", LOOPBACK_ONLY.format(address=address, ip=ip))
     disconnected: dict[str, str | None] = facts.get("disconnected") or {}
     for mismatch, problem in MISMATCHES.items():
         if rejected := [node for node, reason in disconnected.items() if reason == mismatch]:
             names = abridged(rejected, MAX_NAMED_AGENTS)
-            yield Finding("FAIL", "nodes", f"{problem}: {names}; see {quoted('why', f'node/{rejected[0]}')}")
+            yield DoctorFinding("FAIL", "nodes", f"{problem}: {names}; see {quoted('why', f'node/{rejected[0]}')}")
     if others := [node for node, reason in disconnected.items() if reason not in MISMATCHES]:
         count = f"{len(others)} of {len(facts['agents'])}"
         names = abridged(others, MAX_NAMED_AGENTS)
-        yield Finding("warn", "nodes", f"{count} not connected: {names}; check their agent logs")
+        yield DoctorFinding("warn", "nodes", f"{count} not connected: {names}; check their agent logs")
     if refused := facts.get("refusedAgents"):
         names = abridged(refused, MAX_NAMED_AGENTS)
         problem = f"not in the restored backup: {names}; their agents are refused, and their jobs can run twice"
-        yield Finding("warn", "nodes", f"{problem}. Restart each agent with a token from `rmctl node token NAME`")
+        yield DoctorFinding("warn", "nodes", f"{problem}. Restart each agent with a token from `rmctl node token NAME`")
 
 
-def volumes(facts: dict[str, Any]) -> Iterator[Finding]:
+def volumes(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     """Report the data that a dead disk would take with it. Servers before 0.4.0 report nothing."""
-    yield from (Finding("warn", "volumes", problem) for problem in facts.get("backupProblems", ()))
+    yield from (DoctorFinding("warn", "volumes", problem) for problem in facts.get("backupProblems", ()))
     if unprotected := facts.get("volumesWithoutBackup"):
         remedy = "set spec.backup, or run `rmctl volume backup NAME` if it is set"
-        yield Finding("warn", "volumes", f"no backup of {abridged(unprotected, MAX_NAMED_VOLUMES)}; {remedy}")
+        yield DoctorFinding("warn", "volumes", f"no backup of {abridged(unprotected, MAX_NAMED_VOLUMES)}; {remedy}")
 
 
-def stored_specs(facts: dict[str, Any]) -> Iterator[Finding]:
+def stored_specs(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     """Report the server's checks of the stored specs, whatever they are. Servers before 0.4.0 run none."""
     checks: dict[str, list[str]] = facts.get("specProblems", {})
     for name, problems in checks.items():
-        yield from (Finding("warn", name, problem) for problem in problems)
+        yield from (DoctorFinding("warn", name, problem) for problem in problems)
     if checks and not any(checks.values()):
-        yield Finding("ok", "specs", "no known problems")
+        yield DoctorFinding("ok", "specs", "no known problems")
 
 
-def server_clock(facts: dict[str, Any], sent_at: float, received_at: float) -> Finding:
+def server_clock(facts: dict[str, Any], sent_at: float, received_at: float) -> DoctorFinding:
     """The server read its clock at some point between the request and the response."""
     at = parse_timestamp(facts.get("now"))
     if at is None:
-        return Finding("warn", "clock", "the server did not report its time")
+        return DoctorFinding("warn", "clock", "the server did not report its time")
     skew = max(sent_at - at, at - received_at, 0.0)
-    return Finding(
+    return DoctorFinding(
         "warn" if skew > MAX_CLOCK_SKEW_SECONDS else "ok", "clock", f"{format_duration(skew)} skew from this machine"
     )
 
 
-def stopped_server(session: Session, data: Path | None, unreachable: str) -> list[Finding]:
+def stopped_server(session: Session, data: Path | None, unreachable: str) -> list[DoctorFinding]:
     """Check a data directory whose server is unreachable or intentionally stopped."""
     directory = (data or data_directory()).absolute()
-    findings = [Finding("FAIL", "server", unreachable)] if unreachable else []
+    findings = [DoctorFinding("FAIL", "server", unreachable)] if unreachable else []
     if data is None and session.address.scheme != "unix":
         return findings
     if not (directory / "state.db").exists():
-        return [*findings, Finding("warn", "database", f"{directory} contains no database")]
+        return [*findings, DoctorFinding("warn", "database", f"{directory} contains no database")]
     from rmctl.store import diagnosis
 
     state, message = diagnosis.check(directory)
-    return [*findings, Finding(state, "database", message)]
+    return [*findings, DoctorFinding(state, "database", message)]
 
 
-def machine(session: Session, facts: dict[str, Any] | None, data: Path | None) -> list[Finding]:
+def machine(session: Session, facts: dict[str, Any] | None, data: Path | None) -> list[DoctorFinding]:
     directory = (
         Path(str(facts["data"])) if facts is not None and facts.get("data") else (data or data_directory()).absolute()
     )
     return [_python(), *_import_paths(), *_permissions(directory), *_contexts(session)]
 
 
-def _python() -> Finding:
+def _python() -> DoctorFinding:
     version = ".".join(map(str, sys.version_info[:3]))
-    return Finding("ok" if sys.version_info >= MIN_PYTHON else "FAIL", "python", f"{version}, {sys.executable}")
+    return DoctorFinding("ok" if sys.version_info >= MIN_PYTHON else "FAIL", "python", f"{version}, {sys.executable}")
 
 
-def _import_paths() -> Iterator[Finding]:
+def _import_paths() -> Iterator[DoctorFinding]:
     """Warn if another package named rmctl could be imported instead of this one."""
     home = Path(__file__).absolute().parents[2].resolve()
     others = [
@@ -293,16 +301,16 @@ def _import_paths() -> Iterator[Finding]:
         if str(entry) and entry.resolve() != home and (entry / "rmctl" / "__init__.py").exists()
     ]
     if others:
-        yield Finding(
+        yield DoctorFinding(
             "warn",
             "imports",
             f"{', '.join(others[:3])}: another package with the same name; install rmctl in its own environment",
         )
     else:
-        yield Finding("ok", "imports", str(home))
+        yield DoctorFinding("ok", "imports", str(home))
 
 
-def _permissions(directory: Path) -> Iterator[Finding]:
+def _permissions(directory: Path) -> Iterator[DoctorFinding]:
     for name, allowed in (
         ("", 0o700),
         ("rmctl.sock", 0o600),
@@ -319,20 +327,20 @@ def _permissions(directory: Path) -> Iterator[Finding]:
         excess_bits = mode & ~allowed
         label, remedy = name or "folder", f"run chmod {allowed:o} {quote(str(path))}"
         if excess_bits and name:
-            yield Finding("FAIL", label, f"mode {mode:04o}: other users have access; {remedy}")
+            yield DoctorFinding("FAIL", label, f"mode {mode:04o}: other users have access; {remedy}")
         elif excess_bits & 0o022:
-            yield Finding("FAIL", label, f"mode {mode:04o}: other users can write to it; {remedy}")
+            yield DoctorFinding("FAIL", label, f"mode {mode:04o}: other users can write to it; {remedy}")
         else:
-            yield Finding("ok", label, f"mode {mode:04o}, owner {_owner(info.st_uid)}")
+            yield DoctorFinding("ok", label, f"mode {mode:04o}, owner {_owner(info.st_uid)}")
 
 
-def _contexts(session: Session) -> Iterator[Finding]:
+def _contexts(session: Session) -> Iterator[DoctorFinding]:
     path = contexts_file()
     if path.exists():
         excess_bits = stat.S_IMODE(path.stat().st_mode) & 0o077
         message = f"{path}: other users can read it; run chmod 600 {quote(str(path))}" if excess_bits else str(path)
-        yield Finding("warn" if excess_bits else "ok", "contexts", message)
-    yield Finding("ok", "address", str(session.address))
+        yield DoctorFinding("warn" if excess_bits else "ok", "contexts", message)
+    yield DoctorFinding("ok", "address", str(session.address))
 
 
 def _owner(uid: int) -> str:

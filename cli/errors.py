@@ -75,7 +75,7 @@ class NameRequired(UsageError):
         self.kind = kind
 
 
-class Problem(NamedTuple):
+class ManifestProblem(NamedTuple):
     """An error in a manifest. `where` is `FILE:LINE:COLUMN`, `FILE`, or empty."""
 
     where: str
@@ -91,7 +91,7 @@ class BadManifest(CliError):
     exit_code = USAGE
     reason = "Invalid"
 
-    def __init__(self, problems: Sequence[Problem], *, hint: str = "") -> None:
+    def __init__(self, problems: Sequence[ManifestProblem], *, hint: str = "") -> None:
         super().__init__(str(problems[0]), hint=hint)
         self.problems = tuple(problems)
 
@@ -115,7 +115,7 @@ class BadEnvironment(CliError):
     reason = "Environment"
 
 
-class TimedOut(CliError):
+class WaitTimedOut(CliError):
     """The timeout expired before the condition was met."""
 
     exit_code = TIMED_OUT
@@ -136,7 +136,7 @@ class UnschedulableError(CliError):
     reason = "Unschedulable"
 
 
-class Cause(NamedTuple):
+class RejectedField(NamedTuple):
     """A field that the server rejected. `document` is the zero-based index of its document in the batch."""
 
     field: str
@@ -156,7 +156,9 @@ class ApiStatusError(CliError):
     `EXIT_CODES` maps the HTTP status to an exit code, except that a corrupt resource always results in exit code 5.
     """
 
-    def __init__(self, code: int, reason: str, message: str, causes: Sequence[Cause] = (), *, hint: str = "") -> None:
+    def __init__(
+        self, code: int, reason: str, message: str, causes: Sequence[RejectedField] = (), *, hint: str = ""
+    ) -> None:
         super().__init__(message, hint=hint)
         self.code = code
         self.reason = reason

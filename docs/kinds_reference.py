@@ -18,7 +18,7 @@ from typing import get_args
 
 from rmctl.api.http.openapi.schemas import schemas
 from rmctl.cli.client.schemas import SchemaSet, built_in_schemas
-from rmctl.cli.commands.explain import Row, field_rows
+from rmctl.cli.commands.explain import FieldRow, field_rows
 from rmctl.resources.field_uses import Declared
 from rmctl.resources.kind import KindSchema
 from rmctl.resources.kinds.bundle import BundleSpec
@@ -102,7 +102,7 @@ def fields(path: str, like: str | None, tables: Collection[str]) -> str:
     return f"These fields are as described above: {_listed(outermost)}.\n\n{_table(path, own)}"
 
 
-def rows_under(path: str) -> list[Row]:
+def rows_under(path: str) -> list[FieldRow]:
     """Return the fields at any depth below a path such as `bundle.spec.jobs[]`, named relative to it."""
     kind = path.partition(".")[0]
     models = models_of(kind)
@@ -120,7 +120,7 @@ def models_of(kind: str) -> SchemaSet:
     return SchemaSet(schemas(KindSchema(kind, "", {part: model.model_json_schema() for part, model in parts.items()})))
 
 
-def _table(path: str, rows: list[Row]) -> str:
+def _table(path: str, rows: list[FieldRow]) -> str:
     header = ["field", "value", "description"]
     cell_rows = [[f"`{row.name}`", _escaped(_describe_value(row)), _escaped(row.description)] for row in rows]
     if path in WITH_USES:
@@ -132,7 +132,7 @@ def _table(path: str, rows: list[Row]) -> str:
     return "".join(lines)
 
 
-def _describe_value(row: Row) -> str:
+def _describe_value(row: FieldRow) -> str:
     """Combine the type and the default. Bounds are left to `rmctl explain`."""
     notes = re.split("[,;] ", BOUND.split(row.notes)[0])
     kept = [note for note in notes if note and note not in EMPTY_DEFAULTS]

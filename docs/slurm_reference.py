@@ -10,7 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import get_args
 
-from rmctl.cli.slurm.options import Entry, Syntax, Treatment
+from rmctl.cli.slurm.options import OptionWord, Syntax, Treatment
 
 PAGE = Path(__file__).parent / "reference" / "slurm-options.md"
 INTRODUCTION = """\
@@ -49,13 +49,13 @@ def page() -> str:
     return "\n".join(lines)
 
 
-def is_alike(entry: Entry, other: Entry | None) -> bool:
+def is_alike(entry: OptionWord, other: OptionWord | None) -> bool:
     if other is None:
         return False
     return (entry.letter, entry.row.treatment, entry.row.note) == (other.letter, other.row.treatment, other.row.note)
 
 
-def table(heading: str, entries: Iterable[Entry], dashes: str = "") -> Iterator[str]:
+def table(heading: str, entries: Iterable[OptionWord], dashes: str = "") -> Iterator[str]:
     """Yield a Markdown table with one row for each treatment and note."""
     groups: dict[tuple[Treatment, str], list[str]] = {}
     for entry in sorted(

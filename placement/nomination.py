@@ -27,7 +27,7 @@ Finder = Callable[[Request, FleetView, PoolPolicy], Outcome]
 NO_NODE = Unschedulable("no node would fit")
 
 
-class Forecast(NamedTuple):
+class StartForecast(NamedTuple):
     """The claims that the requests would make. `start` is None if they have to wait for a job that has no end."""
 
     start: float | None
@@ -47,7 +47,7 @@ def fits_when_empty(requests: Sequence[Request], fleet: FleetView, policy: PoolP
 
 def forecast(
     requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, current: Sequence[str] = ()
-) -> Forecast | None:
+) -> StartForecast | None:
     """Return the capacity to hold for the requests, or None if reservations and nominations leave none.
 
     `current` names the node that is already held for each request. These nodes are retained, unless the requests no
@@ -93,14 +93,14 @@ def with_its_group(request: Request) -> Request:
     )
 
 
-def _at_earliest_end(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> Forecast | None:
+def _at_earliest_end(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> StartForecast | None:
     nodes = {node.name: node for request in requests for node in _candidates(request, fleet)}
     ends = {(claim.end, name) for name, node in nodes.items() for claim in node.claims.values() if claim.end}
     for end, name in sorted(ends):
         if may_host_with_devices(replace(_starting_at(requests[0], end), pin=None), nodes[name]):
             later = [_starting_at(request, end) for request in requests]
             if claims := _claim_all(later, fleet, policy, _place_now):
-                return Forecast(end, claims)
+                return StartForecast(end, claims)
     return None
 
 
@@ -112,9 +112,9 @@ def _starting_at(request: Request, start: float) -> Request:
     return replace(request, start=start, end=end, at_once=False)
 
 
-def _after_fewest_jobs(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> Forecast | None:
+def _after_fewest_jobs(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> StartForecast | None:
     claims = _claim_all(requests, fleet, policy, _place_after_fewest_jobs)
-    return Forecast(None, claims) if claims else None
+    return StartForecast(None, claims) if claims else None
 
 
 def _place_after_fewest_jobs(request: Request, fleet: FleetView, policy: PoolPolicy) -> Outcome:

@@ -1,4 +1,4 @@
-"""The features that older agents lack. An agent reports each of its features as a driver."""
+"""The features that older agents lack, each of which an agent reports as a driver."""
 
 from __future__ import annotations
 

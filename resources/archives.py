@@ -35,7 +35,7 @@ class InvalidArchive(Exception):
     """The message says what is wrong with the archive."""
 
 
-class Entry(NamedTuple):
+class ArchiveEntry(NamedTuple):
     """An entry of an archive. `path` is normalized and relative, and `target` is the target of a symlink."""
 
     path: str
@@ -44,12 +44,12 @@ class Entry(NamedTuple):
     target: str = ""
 
 
-def list_entries(blob: IO[bytes], digest: str) -> list[Entry]:
+def list_entries(blob: IO[bytes], digest: str) -> list[ArchiveEntry]:
     """Check a whole blob, and return its entries. Raises InvalidArchive and OSError."""
     return [entry for entry, _ in read_entries(blob, digest)]
 
 
-def read_entries(blob: IO[bytes], digest: str) -> Iterator[tuple[Entry, Iterator[bytes]]]:
+def read_entries(blob: IO[bytes], digest: str) -> Iterator[tuple[ArchiveEntry, Iterator[bytes]]]:
     """Yield each entry with its content, and each directory before the entries in it. The root directory is omitted.
 
     Raises InvalidArchive and OSError. The digest can only be checked after the last entry.
@@ -108,7 +108,7 @@ class _Stream:
         return data
 
 
-def check_entry(member: tarfile.TarInfo) -> Entry:
+def check_entry(member: tarfile.TarInfo) -> ArchiveEntry:
     path, entry_type = posixpath.normpath(member.name), TYPES.get(member.type)
     if path.startswith("/") or ".." in member.name.split("/") or "\0" in path + member.linkname:
         raise InvalidArchive(f"has a path outside its directory: {member.name[:200]!r}")
@@ -119,7 +119,7 @@ def check_entry(member: tarfile.TarInfo) -> Entry:
         raise InvalidArchive(f"has an entry that is not a regular file, a directory or a symlink: {path!r}")
     if entry_type == "symlink" and (path == ROOT or not 0 < len(member.linkname) <= MAX_PATH_BYTES):
         raise InvalidArchive(f"has an invalid symlink: {path!r}")
-    return Entry(path, entry_type, entry_type == "file" and bool(member.mode & 0o100), member.linkname)
+    return ArchiveEntry(path, entry_type, entry_type == "file" and bool(member.mode & 0o100), member.linkname)
 
 
 def _content(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Iterator[bytes]:
@@ -128,13 +128,13 @@ def _content(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Iterator[byte
         yield data
 
 
-def add_entry(seen: dict[str, EntryType], entry: Entry) -> list[Entry]:
+def add_entry(seen: dict[str, EntryType], entry: ArchiveEntry) -> list[ArchiveEntry]:
     """Add an entry to `seen`, and return it after any parent directories that the archive has not listed."""
     if entry.path in seen:
         raise InvalidArchive(f"lists {entry.path!r} twice, or after its contents")
     added = [entry]
     while added[-1].path != ROOT and (parent := posixpath.dirname(added[-1].path) or ROOT) not in seen:
-        added.append(Entry(parent, "directory"))
+        added.append(ArchiveEntry(parent, "directory"))
     if added[-1].path != ROOT and seen[parent] != "directory":
         raise InvalidArchive(f"has an entry below a {seen[parent]}: {entry.path!r}")
     seen.update((new.path, new.type) for new in added)

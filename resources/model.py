@@ -107,7 +107,7 @@ def merged_by(key: str) -> dict[str, JsonValue]:
     return {MERGE_KEY: key, "x-kubernetes-patch-strategy": "merge"}
 
 
-class Finding(NamedTuple):
+class SpecFinding(NamedTuple):
     """A value that is invalid in new manifests. `field` is relative to the spec, or to the enclosing list item."""
 
     field: str

@@ -25,7 +25,7 @@ MAX_ARGUMENTS = 256
 MAX_COMMAND_BYTES = 64 * 1024
 
 
-class Channel(IntEnum):
+class StreamChannel(IntEnum):
     """Frame types. All but PING have the numbers of v5.channel.k8s.io."""
 
     INPUT = 0
@@ -37,13 +37,15 @@ class Channel(IntEnum):
     CLOSE = 255
 
 
-FROM_CLIENT = frozenset({Channel.INPUT, Channel.RESIZE, Channel.PING, Channel.CLOSE})
-FROM_AGENT = frozenset({Channel.OUTPUT, Channel.ERROR, Channel.STATUS, Channel.PING, Channel.CLOSE})
-FIXED_SIZES = {Channel.RESIZE: TERMINAL_SIZE.size, Channel.PING: 0, Channel.CLOSE: 0}
+FROM_CLIENT = frozenset({StreamChannel.INPUT, StreamChannel.RESIZE, StreamChannel.PING, StreamChannel.CLOSE})
+FROM_AGENT = frozenset(
+    {StreamChannel.OUTPUT, StreamChannel.ERROR, StreamChannel.STATUS, StreamChannel.PING, StreamChannel.CLOSE}
+)
+FIXED_SIZES = {StreamChannel.RESIZE: TERMINAL_SIZE.size, StreamChannel.PING: 0, StreamChannel.CLOSE: 0}
 
 
 class Frame(NamedTuple):
-    channel: Channel
+    channel: StreamChannel
     data: bytes = b""
 
     def encode(self) -> bytes:
@@ -119,41 +121,41 @@ class StreamError(Exception):
         self.hint = hint
 
 
-class Malformed(StreamError):
+class MalformedStream(StreamError):
     """A request or a frame violates the protocol."""
 
     def __init__(self, message: str) -> None:
         super().__init__(400, "BadRequest", message)
 
 
-def split(channel: Channel, data: bytes) -> Iterator[Frame]:
+def split(channel: StreamChannel, data: bytes) -> Iterator[Frame]:
     return (Frame(channel, data[start : start + MAX_FRAME_BYTES]) for start in range(0, len(data), MAX_FRAME_BYTES))
 
 
-def take_frame(buffer: bytearray, allowed: frozenset[Channel]) -> Frame | None:
-    """Remove the first frame from the buffer, or return None if it is incomplete. Raises Malformed."""
+def take_frame(buffer: bytearray, allowed: frozenset[StreamChannel]) -> Frame | None:
+    """Remove the first frame from the buffer, or return None if it is incomplete. Raises MalformedStream."""
     if len(buffer) < HEADER.size or len(buffer) < (end := HEADER.size + data_size(buffer, allowed)):
         return None
-    frame = Frame(Channel(buffer[0]), bytes(buffer[HEADER.size : end]))
+    frame = Frame(StreamChannel(buffer[0]), bytes(buffer[HEADER.size : end]))
     del buffer[:end]
     return frame
 
 
-def channel_of(message: bytes, allowed: frozenset[Channel]) -> Channel:
-    """Return the type of an encoded frame. Raises Malformed unless the message is exactly one frame."""
+def channel_of(message: bytes, allowed: frozenset[StreamChannel]) -> StreamChannel:
+    """Return the type of an encoded frame. Raises MalformedStream unless the message is exactly one frame."""
     if len(message) < HEADER.size or len(message) != HEADER.size + data_size(message, allowed):
-        raise Malformed(f"a message of {len(message)} bytes is not exactly one frame")
-    return Channel(message[0])
+        raise MalformedStream(f"a message of {len(message)} bytes is not exactly one frame")
+    return StreamChannel(message[0])
 
 
-def data_size(header: bytes | bytearray, allowed: frozenset[Channel]) -> int:
-    """Return the number of bytes that follow a frame's header. Raises Malformed."""
+def data_size(header: bytes | bytearray, allowed: frozenset[StreamChannel]) -> int:
+    """Return the number of bytes that follow a frame's header. Raises MalformedStream."""
     channel, size = HEADER.unpack_from(header)
     if channel not in allowed:
-        raise Malformed(f"frame type {channel}: expected one of {', '.join(map(str, sorted(allowed)))}")
+        raise MalformedStream(f"frame type {channel}: expected one of {', '.join(map(str, sorted(allowed)))}")
     if size > MAX_FRAME_BYTES or size != FIXED_SIZES.get(channel, size):
         expected = FIXED_SIZES.get(channel, f"at most {MAX_FRAME_BYTES}")
-        raise Malformed(f"frame of type {channel} has {size} bytes: expected {expected}")
+        raise MalformedStream(f"frame of type {channel} has {size} bytes: expected {expected}")
     return int(size)
 
 
@@ -163,11 +165,11 @@ def status_frame(status: Exit | StreamError) -> Frame:
     else:
         message = status.message[: MAX_FRAME_BYTES // 16]  # it may quote a long value, and escapes take up to 12 bytes
         document = {"error": {"code": status.code, "reason": status.reason, "message": message, "hint": status.hint}}
-    return Frame(Channel.STATUS, json.dumps(document).encode())
+    return Frame(StreamChannel.STATUS, json.dumps(document).encode())
 
 
 def parse_status(data: bytes) -> Exit | StreamError:
-    """Raises Malformed."""
+    """Raises MalformedStream."""
     try:
         document = json.loads(data)
     except (ValueError, RecursionError):
@@ -179,7 +181,7 @@ def parse_status(data: bytes) -> Exit | StreamError:
             return Exit(code, signal, timed_out)
         case {"error": {"code": int(code), "reason": str(reason), "message": str(message), "hint": str(hint)}}:
             return StreamError(code, reason, message, hint)
-    raise Malformed("status: expected an exit or an error")
+    raise MalformedStream("status: expected an exit or an error")
 
 
 def _is_text(value: object, max_length: int) -> bool:
@@ -233,18 +235,18 @@ def request_document(request: StreamRequest) -> dict[str, Any]:
 
 
 def parse_request(document: object) -> StreamRequest:
-    """Raises Malformed. Values are not quoted, because a command's arguments may contain secrets."""
+    """Raises MalformedStream. Values are not quoted, because a command's arguments may contain secrets."""
     kind, values = next(iter(document.items())) if isinstance(document, dict) and len(document) == 1 else ("", None)
     if kind not in REQUESTS or not isinstance(values, dict):
-        raise Malformed(f"expected an object with exactly one of {', '.join(REQUESTS)}, whose value is an object")
+        raise MalformedStream(f"expected an object with exactly one of {', '.join(REQUESTS)}, whose value is an object")
     request_type = REQUESTS[kind]
     names = {_wire_name(name): name for name in request_type._fields}
     if unknown := values.keys() - names.keys():
-        raise Malformed(f"unknown field {min(unknown)[:64]!a} in {kind}; valid fields: {', '.join(names)}")
+        raise MalformedStream(f"unknown field {min(unknown)[:64]!a} in {kind}; valid fields: {', '.join(names)}")
     for key, name in names.items():
         is_valid, expected = FIELD_CHECKS[name]
         if (key in values or name not in request_type._field_defaults) and not is_valid(values.get(key)):
-            raise Malformed(f"{kind}.{key}: expected {expected}")
+            raise MalformedStream(f"{kind}.{key}: expected {expected}")
     fields: Any = {names[key]: tuple(value) if isinstance(value, list) else value for key, value in values.items()}
     return request_type(**fields)
 

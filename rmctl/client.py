@@ -30,7 +30,7 @@ from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.wire import Document, ready, spec, status, uid_of
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.status.endings import has_completed
-from rmctl.resources.streams import Channel, Exec
+from rmctl.resources.streams import Exec, StreamChannel
 
 __all__ = ["Client", "Error", "Failure", "Job", "Parameter", "Result"]
 Parameter = str | int | float | bool
@@ -138,7 +138,7 @@ class Client:
         ):
             stream.feed((io.BytesIO(stdin) if isinstance(stdin, bytes) else stdin).read)
             while frame := stream.receive():
-                (errors if frame.channel is Channel.ERROR else stdout or output).write(frame.data)
+                (errors if frame.channel is StreamChannel.ERROR else stdout or output).write(frame.data)
         if stream.exit.timed_out:
             raise TimeoutError(f"{command[0]} was killed after {timeout:g} s")
         return CompletedProcess(command, -stream.exit.signal or stream.exit.code, output.getvalue(), errors.getvalue())

@@ -29,7 +29,7 @@ _touched = prepared(
 
 
 @dataclass(frozen=True)
-class Change:
+class ResourceChange:
     """One revision. `document` is the resource as the API shows it after the write."""
 
     revision: int
@@ -88,12 +88,12 @@ def touched_since(tx: Tx, revision: int) -> set[Ref | str] | None:
 
 def since(
     tx: Tx, revision: int, *, kind: str | None = None, project: str | None = None, limit: int = 500
-) -> tuple[Change, ...]:
+) -> tuple[ResourceChange, ...]:
     """Return the first `limit` revisions after `revision`, in order."""
     statement = _since(of_kind=kind is not None, of_project=project is not None)
     rows = tx.execute(statement, {"r": revision, "k": kind, "p": project, "limit": limit}).all()
     return tuple(
-        Change(
+        ResourceChange(
             row.revision,
             row.type,
             Ref(row.kind, row.name, row.project),

@@ -45,8 +45,8 @@ def resources_before(tx: Tx, revision: int, kind: str) -> dict[Ref, Document]:
     return documents
 
 
-def _after(tx: Tx, revision: int, kind: str) -> list[changes.Change]:
-    later: list[changes.Change] = []
+def _after(tx: Tx, revision: int, kind: str) -> list[changes.ResourceChange]:
+    later: list[changes.ResourceChange] = []
     at = revision - 1
     while page := changes.since(tx, at, kind=kind):
         later.extend(page)

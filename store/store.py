@@ -15,7 +15,7 @@ from rmctl.store.db.engine import DATABASE, READ, check_local_file_system, open_
 from rmctl.store.db.lock import DirectoryLock, lock_directory
 from rmctl.store.db.schema import Schema, check_revision, prepare
 from rmctl.store.db.transaction import PinnedConnection, Tx, WatchTable
-from rmctl.store.db.writer import CommitHook, Follower, Listener, Request, Writer
+from rmctl.store.db.writer import CommitHook, Follower, Listener, Writer, WriteRequest
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Newer
 from rmctl.store.maintenance import upgrade_backup
@@ -120,7 +120,7 @@ class Store:
         """Run `fn` in a transaction and return its result once it is durable. See `Writer.write`."""
         return self.writer.write(fn, background=background)
 
-    def write_all(self, functions: Sequence[Callable[[Tx], Any]], *, background: bool = False) -> list[Request]:
+    def write_all(self, functions: Sequence[Callable[[Tx], Any]], *, background: bool = False) -> list[WriteRequest]:
         """Run several independent writes with a single commit. See `Writer.write_all`."""
         return self.writer.write_all(functions, background=background)
 

@@ -12,7 +12,7 @@ from typing import Any
 from sqlalchemy import Table, bindparam, case, delete, func, literal_column, or_, select, update
 from sqlalchemy.dialects.sqlite import insert
 
-from rmctl.resources.records.task_rows import Attempt, Slot, TaskCounts, TaskRow, TaskState
+from rmctl.resources.records.task_rows import Slot, TaskAttempt, TaskCounts, TaskRow, TaskState
 from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import Statement, prepared
 from rmctl.store.db.tables import task_counts, task_slots, tasks
@@ -131,7 +131,7 @@ def drop_array(tx: Tx, uid: str) -> None:
 
 
 def _read_slot(row: Any) -> Slot:
-    attempts = tuple(map(Attempt._make, json.loads(row.attempts)))
+    attempts = tuple(map(TaskAttempt._make, json.loads(row.attempts)))
     return Slot(**{**row._mapping, "fenced": bool(row.fenced), "attempts": attempts})
 
 

@@ -27,7 +27,7 @@ from typing import Any, NamedTuple, Self
 from urllib.parse import quote, urlencode
 
 from rmctl.agent.containers.podman import has_cpusets, translate_settings, with_engine_groups
-from rmctl.agent.http_client import Connection, Deadline
+from rmctl.agent.http_client import Deadline, DeadlineConnection
 
 CALL_TIMEOUT_SECONDS = 300.0
 PULL_TIMEOUT_SECONDS = 6 * 3600.0
@@ -129,7 +129,7 @@ class Engine:
         self._path = path
         self._timeout_seconds = timeout_seconds
         self._deadline = Deadline(now)
-        self._connection = Connection(path, self._deadline)
+        self._connection = DeadlineConnection(path, self._deadline)
         self._prefix: str | None = None
         self._podman_version = ""
         """The Podman version; empty for Docker."""

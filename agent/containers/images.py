@@ -20,7 +20,7 @@ from rmctl.agent.containers.logins import find_login
 from rmctl.agent.containers.pulls import PullProgress, explain, is_permanent, is_unreachable
 from rmctl.agent.containers.removal import PulledImages, is_disk_nearly_full, references_of
 from rmctl.agent.errors import InvalidSettings
-from rmctl.agent.start_request import Applied, Deferred
+from rmctl.agent.start_request import Applied, CommandDeferred
 from rmctl.agent.tasks import supervised
 from rmctl.api.proto.translate import MAX_IMAGES
 from rmctl.resources.records.effect import PULL_REFUSED
@@ -179,16 +179,16 @@ class ImageManager:
         with anyio.move_on_after(INITIAL_LIST_TIMEOUT_SECONDS):
             await self._list()
 
-    def pull(self, request: ImageRequest) -> Applied | Deferred:
+    def pull(self, request: ImageRequest) -> Applied | CommandDeferred:
         """Start pulling an image unless it is present. Does not block; repeated calls report the pull's progress."""
         if request.digest:
             pinned = f"{name_of(request.image)}@{request.digest}"
             pulled = self._pull_reference(replace(request, image=pinned))
-            if not (isinstance(pulled, Deferred) and self._pulls[short_reference(pinned)].permanent):
+            if not (isinstance(pulled, CommandDeferred) and self._pulls[short_reference(pinned)].permanent):
                 return pulled
         return self._pull_reference(request)
 
-    def _pull_reference(self, request: ImageRequest) -> Applied | Deferred:
+    def _pull_reference(self, request: ImageRequest) -> Applied | CommandDeferred:
         reference = short_reference(request.image)
         self._requested.add(reference)
         pull = self._pulls.get(reference)
@@ -206,13 +206,13 @@ class ImageManager:
                 assert self._tasks is not None
                 self._tasks.start_soon(supervised, self._pull, reference, pull)
         if pull.problem:
-            return Deferred(
+            return CommandDeferred(
                 pull.problem, max(pull.retry_at - self._now(), 1.0), PULL_REFUSED if pull.is_refused else PULL_FAILED
             )
         progress = "queued behind other images" if pull.queued and self._is_busy() else str(pull.progress)
         shortest, longest = PROGRESS_POLL_SECONDS
         delay = min(max((self._now() - pull.started_at) / 4, shortest), longest)
-        return Deferred(", ".join(filter(None, (f"pulling {reference}", progress))), delay)
+        return CommandDeferred(", ".join(filter(None, (f"pulling {reference}", progress))), delay)
 
     def remove(self, unneeded: Collection[str]) -> None:
         """Remove images that the server has marked as unneeded, until the disk is no longer nearly full."""

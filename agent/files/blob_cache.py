@@ -17,7 +17,7 @@ from anyio.abc import TaskStatus
 
 from rmctl.agent.errors import DownloadFailed
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY
-from rmctl.agent.start_request import Deferred, JobFile
+from rmctl.agent.start_request import CommandDeferred, JobFile
 from rmctl.agent.tasks import supervised
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.quantities import format_bytes
@@ -77,7 +77,7 @@ class BlobCache:
                 if path.stat().st_mtime < self._now() - RETENTION_SECONDS:
                     path.unlink()
 
-    async def ensure(self, project: str, files: Sequence[JobFile]) -> Deferred | None:
+    async def ensure(self, project: str, files: Sequence[JobFile]) -> CommandDeferred | None:
         """Start downloading the files' missing blobs. Returns None once all are cached, or else what is missing."""
         missing = [(file, self._start(project, file.blob)) for file in files if file.blob and not self._use(file.blob)]
         for file, download in missing:
@@ -85,9 +85,9 @@ class BlobCache:
                 await download.done.wait()
             subject = f'"{file.path}" ({short_digest(file.blob)})'
             if download.problem:
-                return Deferred(f"cannot download {subject}: {download.problem}", RETRY_SECONDS, DOWNLOAD_FAILED)
+                return CommandDeferred(f"cannot download {subject}: {download.problem}", RETRY_SECONDS, DOWNLOAD_FAILED)
             if not download.done.is_set():
-                return Deferred(f"downloading {subject}, {download.progress}", WAIT_SECONDS)
+                return CommandDeferred(f"downloading {subject}, {download.progress}", WAIT_SECONDS)
         return None
 
     def _use(self, digest: str) -> bool:

@@ -25,7 +25,7 @@ from rmctl.agent.shim.accounts import acting_as
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, read_json, replace_json
 from rmctl.agent.shim.processes import boot_id
 from rmctl.agent.start_request import JobFile
-from rmctl.resources.archives import Entry, InvalidArchive, list_entries, read_entries
+from rmctl.resources.archives import ArchiveEntry, InvalidArchive, list_entries, read_entries
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.blobs import ROOT
 
@@ -141,17 +141,17 @@ def _list(file: JobFile, path: Path) -> list[str]:
     with _open_blob(file, path) as blob:
         entries = list_entries(blob, file.blob)
     if not _is_single_file(entries):
-        entries.append(Entry(ROOT, "directory"))
+        entries.append(ArchiveEntry(ROOT, "directory"))
     elif file.path == ROOT:
         raise InvalidSpec(f'{FIELD}: "{ROOT}" is the job directory, but its blob is a single file')
     return [_path_of(file.path, entry) for entry in entries]
 
 
-def _path_of(target: str, entry: Entry) -> str:
+def _path_of(target: str, entry: ArchiveEntry) -> str:
     return _join(target, entry.path) + ("/" if entry.type == "directory" else "")
 
 
-def _is_single_file(entries: Sequence[Entry]) -> bool:
+def _is_single_file(entries: Sequence[ArchiveEntry]) -> bool:
     return bool(entries) and entries[0].path == ROOT
 
 
@@ -198,7 +198,7 @@ def _extract(file: JobFile, blob_path: Path, into: FileLocations, target: str, s
         _make_directory(into, target)
 
 
-def _write(directory: int, path: str, entry: Entry, content: Iterable[bytes]) -> None:
+def _write(directory: int, path: str, entry: ArchiveEntry, content: Iterable[bytes]) -> None:
     mode = EXECUTABLE_MODE if entry.executable else MODE
     replace_entry(directory, path, entry.target if entry.type == "symlink" else content, mode)
 

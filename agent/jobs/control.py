@@ -12,7 +12,7 @@ from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS
 from rmctl.agent.shim.files import replace_json
 from rmctl.agent.shim.monitor import LIMIT_FILE, SIGNAL_FILE
-from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
+from rmctl.agent.start_request import Applied, CommandDeferred, CommandRejected, Outcome
 from rmctl.resources.canonical_json import Document
 
 ACCEPT_SECONDS = 1.0
@@ -23,8 +23,8 @@ NOT_ACCEPTED = "its shim has not accepted it; a job that an older agent started 
 async def set_time_limit(instance: JobInstance | None, seconds: float) -> Outcome:
     """Applied means that the shim has the limit, which it keeps through an agent restart."""
     if instance is None or instance.facts.state not in ("running", "ready"):
-        return Rejected(NOT_RUNNING, "this instance is not running on this node")
-    return await _deliver(instance, LIMIT_FILE, {"seconds": seconds}) or Deferred(NOT_ACCEPTED, RETRY_SECONDS)
+        return CommandRejected(NOT_RUNNING, "this instance is not running on this node")
+    return await _deliver(instance, LIMIT_FILE, {"seconds": seconds}) or CommandDeferred(NOT_ACCEPTED, RETRY_SECONDS)
 
 
 async def signal_task(slot: JobInstance, number: int, task: int | None) -> Outcome:
@@ -32,7 +32,7 @@ async def signal_task(slot: JobInstance, number: int, task: int | None) -> Outco
     outcome = await _deliver(slot, SIGNAL_FILE, {"signal": number, "task": task})
     if outcome is None:  # a later task must not receive it
         await anyio.Path(slot.directory.path / SIGNAL_FILE).unlink(missing_ok=True)
-    return outcome or Rejected(NOT_RUNNING, "the slot is not running a task")
+    return outcome or CommandRejected(NOT_RUNNING, "the slot is not running a task")
 
 
 async def _deliver(instance: JobInstance, name: str, message: Document) -> Outcome | None:
@@ -41,7 +41,7 @@ async def _deliver(instance: JobInstance, name: str, message: Document) -> Outco
     try:
         await to_thread.run_sync(lambda: replace_json(path, message, sync="none"))
     except OSError as error:
-        return Deferred(f"the agent cannot write to its disk: {error.strerror or error}", RETRY_SECONDS)
+        return CommandDeferred(f"the agent cannot write to its disk: {error.strerror or error}", RETRY_SECONDS)
     instance.signal_shim(signal.SIGURG)
     with anyio.move_on_after(ACCEPT_SECONDS):
         while path.exists():  # noqa: ASYNC110 - the shim has no channel to the agent

@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.jobs.fork_client import ROOT
-from rmctl.agent.start_request import MEMBER, RUN_TIME, JobFile, Probe, StartRequest
+from rmctl.agent.start_request import MEMBER, RUN_TIME, JobFile, ProbeRequest, StartRequest
 from rmctl.resources.ports import port_numbers
 from rmctl.resources.records.gpu_variables import (
     CUDA_DEVICES,
@@ -131,7 +131,7 @@ def resolve_files(files: Iterable[JobFile], request: StartRequest, address: str)
     )
 
 
-def resolve_probe(probe: Probe, values: Mapping[str, str], where: str) -> Probe:
+def resolve_probe(probe: ProbeRequest, values: Mapping[str, str], where: str) -> ProbeRequest:
     """Resolve a probe's references. Secrets are percent-encoded in its URL. Raises InvalidSpec."""
     argv = tuple(fill(text, values, f"{where}.exec[{index}]") for index, text in enumerate(probe.exec))
     in_url = {**values, NODE_ADDRESS: url_host(values[NODE_ADDRESS])}

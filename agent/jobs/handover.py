@@ -34,7 +34,7 @@ from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.files.secret_memory import SEARCHABLE_DIRECTORY
 from rmctl.agent.shim.accounts import Account
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE
-from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
+from rmctl.agent.start_request import Applied, CommandDeferred, CommandRejected, Outcome
 from rmctl.api.proto.translate import MAX_HANDOVER_BYTES
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.agent_report import Instance
@@ -194,7 +194,7 @@ def ensure_private_directory(directory: Path) -> None:
         )
 
 
-class Handover:
+class HandoverSocket:
     """Serves one instance's socket and forwards the server's handover commands to the job.
 
     `in_container` is True if a container has mounted the socket's directory. `account` is the job's owner, if any.
@@ -275,9 +275,9 @@ class Handover:
         """Pause the source's output and return its position. If the job does not respond in time, it is resumed."""
         async with self._lock:
             if self._takes_over and not self.progress.took_over:
-                return Rejected(NOT_READY, "this instance has not taken over the output yet")
+                return CommandRejected(NOT_READY, "this instance has not taken over the output yet")
             if move <= self.progress.over or move < self.progress.paused_by:
-                return Rejected(MOVE_OVER, f"move {move} of this job has already ended")
+                return CommandRejected(MOVE_OVER, f"move {move} of this job has already ended")
             if move != self.progress.paused_by:
                 await self._store(replace(self.progress, paused_by=move, payload=payload, position=None))
                 self._fault = ""
@@ -286,11 +286,11 @@ class Handover:
         await self._wait(lambda: self.progress.paused_by != move or self.progress.position is not None or self._fault)
         async with self._lock:
             if self.progress.paused_by != move:
-                return Rejected(MOVE_OVER, f"move {move} of this job has already ended")
+                return CommandRejected(MOVE_OVER, f"move {move} of this job has already ended")
             if self.progress.position is not None:
                 return Applied(position=self.progress.position)
             if self._ended:
-                return Rejected(NOT_RUNNING, "the job exited before it paused its output")
+                return CommandRejected(NOT_RUNNING, "the job exited before it paused its output")
             await self._end_move(move)
         return self._no_response_error()
 
@@ -304,7 +304,7 @@ class Handover:
         """Tell the target to start its output at `position`. Returns Applied once the job has confirmed."""
         async with self._lock:
             if self.progress.ready is None:
-                return Rejected(NOT_READY, "this instance has not reported that it is ready to take over")
+                return CommandRejected(NOT_READY, "this instance has not reported that it is ready to take over")
             if self.progress.start_at is None:
                 await self._store(replace(self.progress, start_at=position))
                 self._send_desired_state()
@@ -312,8 +312,8 @@ class Handover:
         if self.progress.took_over:
             return Applied()
         if self._ended:
-            return Rejected(NOT_RUNNING, "the job exited before it took over")
-        return Deferred("the job has not confirmed the takeover yet", RETRY_SECONDS)
+            return CommandRejected(NOT_RUNNING, "the job exited before it took over")
+        return CommandDeferred("the job has not confirmed the takeover yet", RETRY_SECONDS)
 
     async def _end_move(self, move: int) -> None:
         """Record that a move has ended. Raises OSError if the disk is full, but resumes the job regardless."""
@@ -323,17 +323,17 @@ class Handover:
             self._send_desired_state()
         await self._store(self.progress)
 
-    def _no_response_error(self) -> Rejected:
+    def _no_response_error(self) -> CommandRejected:
         advice = "use migrationStrategy: overlap or stopThenStart for this job"
         if not self._was_connected:
-            return Rejected(
+            return CommandRejected(
                 NOT_CONNECTED, f"the job cannot hand over: it has not connected to its RM_JOB_SOCKET; {advice}"
             )
         if self._fault:
-            return Rejected(
+            return CommandRejected(
                 INVALID_RESPONSE, f"the job sent an invalid response to `pause` and was resumed: {self._fault}"
             )
-        return Rejected(
+        return CommandRejected(
             NO_RESPONSE,
             f"the job did not pause its output within {self._response_timeout_seconds:g} s and was resumed: "
             f"make it respond to `pause` sooner, or {advice}",

@@ -22,7 +22,7 @@ from rmctl.agent.edge import proxies
 from rmctl.agent.files.directories import ExitFile, InstanceDirectory
 from rmctl.agent.jobs import probes, scopes
 from rmctl.agent.jobs.adoption import determine_exit, exited, needs_container_removal, save_readiness
-from rmctl.agent.jobs.handover import Handover
+from rmctl.agent.jobs.handover import HandoverSocket
 from rmctl.agent.jobs.interactive import Attachment, with_command_exit
 from rmctl.agent.jobs.pinning import Pinning
 from rmctl.agent.jobs.probes import (
@@ -47,7 +47,7 @@ from rmctl.agent.shim.processes import (
     signal_each,
     start_time,
 )
-from rmctl.agent.start_request import Probe, StartRequest
+from rmctl.agent.start_request import ProbeRequest, StartRequest
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.resources.ports import port_numbers
 from rmctl.resources.records.agent_report import Instance
@@ -96,7 +96,7 @@ class JobInstance:
         self.target = target
         self.mask = mask
         self.pinning = Pinning()
-        self.handover = Handover(
+        self.handover = HandoverSocket(
             directory,
             socket,
             self._report_handover,
@@ -360,7 +360,7 @@ class JobInstance:
                 return
             await anyio.sleep(self._next_probe_delay(probe, age))
 
-    async def _probe(self, probe: Probe) -> ProbeResult:
+    async def _probe(self, probe: ProbeRequest) -> ProbeResult:
         has_started = self.target.private_address is None or self._age() > 0
         result = await run_probe(probe, self.target)
         if result is None and self.request.proxy:
@@ -391,14 +391,14 @@ class JobInstance:
         container = read_json(self.directory.container)
         return 0.0 if container is None else boottime() - float(container["started"])
 
-    def _next_probe_delay(self, probe: Probe | None, age: float) -> float:
+    def _next_probe_delay(self, probe: ProbeRequest | None, age: float) -> float:
         if probe is None:
             return POLL_SECONDS if self._health.ready else max(0.01, DEFAULT_READY_DELAY_SECONDS - age)
         if self._health.ready:
             return probe.period_seconds
         return max(0.01, min(probe.period_seconds, STARTUP_PROBE_INTERVAL_SECONDS, probe.grace_seconds - age))
 
-    async def _probe_liveness(self, probe: Probe) -> None:
+    async def _probe_liveness(self, probe: ProbeRequest) -> None:
         """Run liveness probes, starting as soon as the instance is ready."""
         await self._ready.wait()
         while self.facts.state != "stopping":

@@ -24,13 +24,13 @@ from anyio import to_thread
 from rmctl.agent.containers.addresses import is_routed
 from rmctl.agent.containers.runner import EXEC_ID
 from rmctl.agent.errors import InvalidSpec
-from rmctl.agent.http_client import Connection, Deadline, TlsConnection
+from rmctl.agent.http_client import Deadline, DeadlineConnection, TlsConnection
 from rmctl.agent.jobs.environment import resolve_probe, url_host
 from rmctl.agent.jobs.pinning import inherited_affinity
 from rmctl.agent.jobs.watchdog import KILL_MARKED
 from rmctl.agent.logs.masking import EMPTY_MASK, Mask
 from rmctl.agent.shim.processes import find_job_processes, never_ready, not_alive, signal_each
-from rmctl.agent.start_request import LOOPBACK, Probe
+from rmctl.agent.start_request import LOOPBACK, ProbeRequest
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.resources.ports import find_overlap
 from rmctl.resources.quoting import inline_output
@@ -111,7 +111,7 @@ class ProbeTarget:
         return f"{', '.join(self.missing)} not set because an older agent started this job: restart the job"
 
 
-async def run_probe(probe: Probe, target: ProbeTarget) -> ProbeResult:
+async def run_probe(probe: ProbeRequest, target: ProbeTarget) -> ProbeResult:
     shown_url = probe.http
     if target.references:
         try:
@@ -155,7 +155,7 @@ async def _tcp(port: int, target: ProbeTarget, timeout_seconds: float) -> ProbeR
     return None
 
 
-def _http(probe: Probe, shown_url: str, target: ProbeTarget) -> ProbeResult:
+def _http(probe: ProbeRequest, shown_url: str, target: ProbeTarget) -> ProbeResult:
     """Request the probe's URL. Messages quote `shown_url`, which contains no secrets."""
     url = probe.http
     if url.startswith("/"):
@@ -186,14 +186,14 @@ def _http(probe: Probe, shown_url: str, target: ProbeTarget) -> ProbeResult:
         return _exhausted(error) or f"request to {shown_url} failed"
 
 
-def _connection(url: SplitResult, probe: Probe, target: ProbeTarget) -> Connection:
+def _connection(url: SplitResult, probe: ProbeRequest, target: ProbeTarget) -> DeadlineConnection:
     """The timeout covers the whole call, but cannot interrupt name resolution."""
     deadline, host = Deadline(), url.hostname or target.address
     deadline.start(probe.timeout_seconds)
     port = url.port or (HTTPS_PORT if url.scheme == "https" else HTTP_PORT)
     address = (_host_for(port, host, target), port)
     if url.scheme != "https":
-        return Connection(address, deadline)
+        return DeadlineConnection(address, deadline)
     names = (urlsplit(f"//{text.strip()}").hostname for name, text in probe.headers.items() if name.lower() == "host")
     return TlsConnection(address, deadline, next(names, None) or host)
 
@@ -321,7 +321,7 @@ class ProbeHealth:
     """True if a liveness probe has ever succeeded."""
 
 
-def after_time(health: ProbeHealth, readiness: Probe | None, age: float) -> ProbeHealth:
+def after_time(health: ProbeHealth, readiness: ProbeRequest | None, age: float) -> ProbeHealth:
     """Return the health at `age` seconds, in the absence of a new probe result."""
     if health.ready or health.failed:
         return health
@@ -332,7 +332,7 @@ def after_time(health: ProbeHealth, readiness: Probe | None, age: float) -> Prob
     return health
 
 
-def after_readiness_probe(health: ProbeHealth, probe: Probe, problem: ProbeResult) -> ProbeHealth:
+def after_readiness_probe(health: ProbeHealth, probe: ProbeRequest, problem: ProbeResult) -> ProbeHealth:
     """Apply a readiness probe result; `problem` is None on success. Failures never stop the instance."""
     if problem is None:
         return replace(health, ready=True, not_ready=False, readiness_failures=0, detail="")
@@ -346,7 +346,7 @@ def after_readiness_probe(health: ProbeHealth, probe: Probe, problem: ProbeResul
     )
 
 
-def after_liveness_probe(health: ProbeHealth, probe: Probe, problem: ProbeResult, age: float) -> ProbeHealth:
+def after_liveness_probe(health: ProbeHealth, probe: ProbeRequest, problem: ProbeResult, age: float) -> ProbeHealth:
     """Apply a liveness probe result. The instance is stopped after `probe.failures` consecutive failures.
 
     Failures count only once the instance is ready. Until the first success, they are also ignored for `graceSeconds`.

@@ -78,10 +78,10 @@ from rmctl.agent.shim.connections import Drain
 from rmctl.agent.shim.processes import STOPPED, boottime
 from rmctl.agent.start_request import (
     Applied,
-    Deferred,
+    CommandDeferred,
+    CommandRejected,
     JobFile,
     Outcome,
-    Rejected,
     StartRequest,
     directory_name,
     job_of,
@@ -288,25 +288,25 @@ class Supervisor:
         if existing is not None:
             return Applied(existing.facts.pid or 0)
         if request.instance in self.orphans:
-            return Deferred("this instance's directory is missing; it must stop first", RETRY_SECONDS)
+            return CommandDeferred("this instance's directory is missing; it must stop first", RETRY_SECONDS)
         if not self._instances.is_dir():
-            return Rejected(DIRECTORY_GONE, "the agent's data directory is missing")
+            return CommandRejected(DIRECTORY_GONE, "the agent's data directory is missing")
         try:
             request = await self._localize(request, secrets)
             if request.required_paths and not request.image:
                 await wait_in_thread(required_paths.check, request)
         except JobRejected as rejection:
-            return Rejected(rejection.code, rejection.detail)
+            return CommandRejected(rejection.code, rejection.detail)
         if (download := await self.blobs.ensure(request.project, files)) is not None:
             return download
         if prepare and (problem := await self.check_program(request, secrets, files)):
-            return Rejected(NO_PROGRAM, problem)
+            return CommandRejected(NO_PROGRAM, problem)
         if image is not None:
             await self._images.refresh()
         if (delay := await self._remove_predecessors(request)) is not None:
             return delay
         if not prepare and self._is_address_taken(request):
-            return Deferred("the previous instance is still using the job's address", PREDECESSOR_RETRY_SECONDS)
+            return CommandDeferred("the previous instance is still using the job's address", PREDECESSOR_RETRY_SECONDS)
         try:
             request = self._authorize(environment.resolve_references(request, self._address))
             resolved = environment.resolve_files(files, request, self._address)
@@ -314,10 +314,10 @@ class Supervisor:
                 request = replace(request, files_version=version_of(request, resolved, self._key))
             prepared = Prepared(self._admit(request, secrets), secrets, resolved, batch)
         except JobRejected as rejection:
-            return Rejected(rejection.code, rejection.detail)
+            return CommandRejected(rejection.code, rejection.detail)
         pulled = Applied() if image is None else self._images.pull(image)
-        if isinstance(pulled, Deferred):
-            return Rejected(NO_IMAGE, pulled.detail) if pulled.code == PULL_REFUSED else pulled
+        if isinstance(pulled, CommandDeferred):
+            return CommandRejected(NO_IMAGE, pulled.detail) if pulled.code == PULL_REFUSED else pulled
         instance = self._add_instance(request, prepared)
         if prepare:
             await self._files.prepared.save(request, prepared)
@@ -377,7 +377,7 @@ class Supervisor:
         if instance is not None and prepared is None:
             return Applied(instance.facts.pid or 0)
         if instance is None or prepared is None:
-            return Rejected(NOT_PREPARED, "this instance is not prepared on this node")
+            return CommandRejected(NOT_PREPARED, "this instance is not prepared on this node")
         return await self._start_admitted(instance, prepared)
 
     async def _start_admitted(self, instance: JobInstance, prepared: Prepared) -> Outcome:
@@ -391,7 +391,7 @@ class Supervisor:
                     await self.supersede(request.instance)
                 await self._prune_exited(request)
             elif instance.superseded:  # whatever ended the start, it must not be retried
-                outcome = Rejected(STOPPED_FIRST, SUPERSEDED)
+                outcome = CommandRejected(STOPPED_FIRST, SUPERSEDED)
                 await self._discard(instance, "stopped", SUPERSEDED)
             else:
                 await self._discard(instance, "exited", outcome.detail)
@@ -459,7 +459,7 @@ class Supervisor:
                 await instance.stop("stopped", reason, grace, drain)
             except OSError as error:
                 if self._instances.is_dir():
-                    return Deferred(f"{error.strerror or error}", RETRY_SECONDS)
+                    return CommandDeferred(f"{error.strerror or error}", RETRY_SECONDS)
                 await self._stop_without_directory(instance)
         return Applied()
 
@@ -469,7 +469,7 @@ class Supervisor:
         if instance is None or not instance.facts.alive:
             return Applied()
         if instance.request.slot:
-            return Rejected(UNSUPPORTED, "a slot's files cannot be rewritten")
+            return CommandRejected(UNSUPPORTED, "a slot's files cannot be rewritten")
         return await _to_outcome(self._files.reload(instance, files, signal, revision))
 
     async def _stop_without_directory(self, instance: JobInstance) -> None:
@@ -501,7 +501,7 @@ class Supervisor:
             names.update(self.job_data.list_names())
         return [(*job_of(name), uid) for name in sorted(names) for uid in sorted(self._table.owners(name)) or [""]]
 
-    async def forget(self, project: str, job: str, uid: str) -> Applied | Deferred:
+    async def forget(self, project: str, job: str, uid: str) -> Applied | CommandDeferred:
         """Remove a deleted job's data once its instances have exited, unless a newer job is already using it.
 
         The instances are removed last, because they identify the data as belonging to the deleted job. Without one
@@ -522,7 +522,7 @@ class Supervisor:
                 has_volumes = any(each.owner and each.request.container.keep_image_volumes for each in deleted)
                 problem = await self.job_data.remove(name, has_volumes=has_volumes)
                 if problem:
-                    return Deferred(f"cannot remove the data of the deleted job {job}: {problem}", RETRY_SECONDS)
+                    return CommandDeferred(f"cannot remove the data of the deleted job {job}: {problem}", RETRY_SECONDS)
                 await to_thread.run_sync(logs.mark_deleted, self.logs / name)
                 self._files.forget(name)
             for instance in deleted:
@@ -531,7 +531,7 @@ class Supervisor:
             await self.networks.remove_unused()
         return Applied()
 
-    async def _remove_predecessors(self, request: StartRequest) -> Deferred | None:
+    async def _remove_predecessors(self, request: StartRequest) -> CommandDeferred | None:
         """Remove the leftovers of deleted jobs with the same name, so that a new job does not inherit their data."""
         for uid in sorted(self._table.predecessors(request)):
             running = [
@@ -543,9 +543,9 @@ class Supervisor:
                 if instance.facts.state != "stopping":
                     await self.supersede(instance.request.instance)
             if running:
-                return Deferred("a deleted job with the same name is still stopping", PREDECESSOR_RETRY_SECONDS)
+                return CommandDeferred("a deleted job with the same name is still stopping", PREDECESSOR_RETRY_SECONDS)
             outcome = await self.forget(request.project, request.job, uid)
-            if isinstance(outcome, Deferred):
+            if isinstance(outcome, CommandDeferred):
                 return outcome
         return None
 
@@ -603,13 +603,13 @@ class Supervisor:
             access = self._device_access(request.devices, holders)
             if request.account and access.gpus_without_paths:
                 problem = f"{access.gpus_without_paths[0]} has no known device node; add its paths to the devices file"
-                return Rejected(NO_PROGRAM, problem)
+                return CommandRejected(NO_PROGRAM, problem)
             cpus = await self._choose_cpus(instance, access)
             env = env | instance.pinning.env | access.env
             instance.target = replace(instance.target, env={**instance.target.env, **access.env})
             has_socket = not request.slot and await instance.handover.open()
             if request.takes_over and not has_socket:
-                return Deferred("cannot open this instance's socket: see the agent's log", RETRY_SECONDS)
+                return CommandDeferred("cannot open this instance's socket: see the agent's log", RETRY_SECONDS)
             if not has_socket:
                 env = {name: value for name, value in env.items() if name != "RM_JOB_SOCKET"}
             fence = self.fence if request.on_disconnect == "stop" else None
@@ -630,7 +630,7 @@ class Supervisor:
                 )
             command = as_launched(environment.with_secrets(request, prepared.secrets, self._address)).command
             if instance.superseded:
-                return Rejected(STOPPED_FIRST, SUPERSEDED)
+                return CommandRejected(STOPPED_FIRST, SUPERSEDED)
             result = await in_thread(
                 lambda: launch(
                     self.shims,
@@ -661,7 +661,7 @@ class Supervisor:
                 instance.attach(pid)
                 return Applied(pid)
             case NotLaunched(reason, code):
-                return Rejected(code, reason) if code else Deferred(reason, RETRY_SECONDS)
+                return CommandRejected(code, reason) if code else CommandDeferred(reason, RETRY_SECONDS)
 
     def _create_directories(self, instance: JobInstance, prepared: Prepared) -> int:
         """Check an instance's ports, create its directories, and open its working directory.
@@ -877,10 +877,10 @@ async def _to_outcome(work: Awaitable[Outcome | None]) -> Outcome:
     try:
         return await work or Applied()
     except JobRejected as rejection:
-        return Rejected(rejection.code, rejection.detail)
+        return CommandRejected(rejection.code, rejection.detail)
     except CopyBusy as error:
-        return Deferred(str(error), PREDECESSOR_RETRY_SECONDS, COPY_UNAVAILABLE)
+        return CommandDeferred(str(error), PREDECESSOR_RETRY_SECONDS, COPY_UNAVAILABLE)
     except EngineError as error:
-        return Deferred(str(error), RETRY_SECONDS)
+        return CommandDeferred(str(error), RETRY_SECONDS)
     except OSError as error:
-        return Deferred.after(error, f"{error.strerror or error}", RETRY_SECONDS)
+        return CommandDeferred.after(error, f"{error.strerror or error}", RETRY_SECONDS)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rmctl.agent.logs.masking import needles
-from rmctl.agent.logs.time_marks import Mark, read_marks, stamp_lines
+from rmctl.agent.logs.time_marks import TimeMark, read_marks, stamp_lines
 from rmctl.agent.shim.files import PRIVATE_FILE
 from rmctl.agent.shim.output import DELETED, TIME_MARK_INTERVAL_SECONDS, list_file_numbers
 from rmctl.agent.start_request import StartRequest
@@ -205,7 +205,7 @@ def _stamp_lines(files: list[LogFile], file: LogFile, offset: int, data: bytes) 
     if not data:
         return data
     begins = _begins_line(files, file, offset)
-    return stamp_lines(data, Mark(offset, file.began), file.times, begins_line=begins, is_precise=file.is_precise)
+    return stamp_lines(data, TimeMark(offset, file.began), file.times, begins_line=begins, is_precise=file.is_precise)
 
 
 def _begins_line(files: list[LogFile], file: LogFile, offset: int) -> bool:

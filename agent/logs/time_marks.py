@@ -15,14 +15,14 @@ from rmctl.resources.instants import rfc3339, rfc3339_milliseconds
 MAX_MARK_BYTES = 64
 
 
-class Mark(NamedTuple):
+class TimeMark(NamedTuple):
     """The time at which the output reached a byte offset of its log file."""
 
     offset: int
     at: float
 
 
-def read_marks(path: Path, is_reached: Callable[[Mark], bool]) -> Iterator[Mark]:
+def read_marks(path: Path, is_reached: Callable[[TimeMark], bool]) -> Iterator[TimeMark]:
     """Yield the marks, starting shortly before the first for which `is_reached` is true. It must stay true after it."""
     with suppress(FileNotFoundError), path.open("rb") as file:
         header_end = len(file.readline()) - 1
@@ -35,16 +35,16 @@ def read_marks(path: Path, is_reached: Callable[[Mark], bool]) -> Iterator[Mark]
         yield from _marks_after(file, header_end + max(0, bisect_left(positions, True, key=is_past) - MAX_MARK_BYTES))
 
 
-def _marks_after(file: BinaryIO, position: int) -> Iterator[Mark]:
+def _marks_after(file: BinaryIO, position: int) -> Iterator[TimeMark]:
     file.seek(position)
     file.readline()
     while (line := file.readline()).endswith(b"\n"):  # otherwise, it is still being written
         with suppress(ValueError):  # a full disk has cut it short
             offset, at = line.split()
-            yield Mark(int(offset), float(at))
+            yield TimeMark(int(offset), float(at))
 
 
-def stamp_lines(data: bytes, start: Mark, path: Path, *, begins_line: bool, is_precise: bool) -> bytes:
+def stamp_lines(data: bytes, start: TimeMark, path: Path, *, begins_line: bool, is_precise: bool) -> bytes:
     """Prefix each line that starts in `data` with the time of the last mark at or before it.
 
     `start` is the offset of `data`, with the time to use if there is no such mark. Unless the marks are precise, the

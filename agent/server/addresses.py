@@ -21,7 +21,7 @@ SOCKET_PATH_BYTES = 107
 log = structlog.get_logger()
 
 
-class Target(NamedTuple):
+class ServerTarget(NamedTuple):
     """A server address. `name` is the gRPC target; `host` and `port` are set if the connection uses TLS."""
 
     name: str
@@ -35,7 +35,7 @@ class Target(NamedTuple):
         return "unix" if self.name.startswith("unix:") else "loopback"
 
 
-def target(address: str) -> Target:
+def target(address: str) -> ServerTarget:
     """Parse `unix:/path`, `HOST:PORT` or `tls://HOST:PORT`. Remote hosts always use TLS. Raises InvalidSettings."""
     if address.startswith("unix:"):
         path = address.removeprefix("unix:").removeprefix("//")
@@ -43,24 +43,24 @@ def target(address: str) -> Target:
             raise InvalidSettings(
                 f"--server: socket path is {len(path.encode())} bytes; the limit is {SOCKET_PATH_BYTES}"
             )
-        return Target(f"unix:{quote(path)}")  # gRPC parses this as a URI, where # starts a fragment
+        return ServerTarget(f"unix:{quote(path)}")  # gRPC parses this as a URI, where # starts a fragment
     rest = address.removeprefix("tls://")
     host, _, port = rest.rpartition(":")
     if not host or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
         raise InvalidSettings(f'--server: expected unix:/path or HOST:PORT, got "{address}"')
     bare = host.strip("[]")
     if rest == address and is_loopback(bare):
-        return Target(rest)
-    return Target(rest, bare, int(port))
+        return ServerTarget(rest)
+    return ServerTarget(rest, bare, int(port))
 
 
-def targets(addresses: str) -> list[Target]:
+def targets(addresses: str) -> list[ServerTarget]:
     """Parse comma-separated addresses. A socket path may itself contain commas. Raises InvalidSettings."""
     separator = r",\s*(?=unix:|tls://|[^/,]+:\d+(?:,|$))" if addresses.startswith("unix:") else r"\s*,\s*"
     return [target(address) for address in re.split(separator, addresses)]
 
 
-Identify = Callable[[Target], Awaitable[str | None]]
+Identify = Callable[[ServerTarget], Awaitable[str | None]]
 """Returns the ID of the server that responds at an address."""
 
 
@@ -77,14 +77,14 @@ class ServerAddresses:
         self.configured = targets(configured)
         random.shuffle(self.configured)
         self._learned = self._stored = self._load()
-        self._failing: set[Target] = set()
+        self._failing: set[ServerTarget] = set()
         """The learned addresses that failed their latest probe. The first round after a connection skips them."""
         self._skips_failing = False
         self.current = self.configured[0]
-        self._tried: set[Target] = set()
+        self._tried: set[ServerTarget] = set()
 
     @property
-    def all(self) -> list[Target]:
+    def all(self) -> list[ServerTarget]:
         return list(dict.fromkeys((*self.configured, *self._learned.values())))
 
     def settle(self) -> None:
@@ -125,7 +125,7 @@ class ServerAddresses:
         self._save()
         return len(running & reached)
 
-    def _usable(self, addresses: Iterable[str]) -> dict[str, Target]:
+    def _usable(self, addresses: Iterable[str]) -> dict[str, ServerTarget]:
         """Any local user could listen at a plaintext address, so accept only the kinds that `--server` already has."""
         parsed = {}
         for address in addresses:
@@ -134,7 +134,7 @@ class ServerAddresses:
         trusted = {"tls", *(configured.transport for configured in self.configured)}
         return {address: candidate for address, candidate in parsed.items() if candidate.transport in trusted}
 
-    def _load(self) -> dict[str, Target]:
+    def _load(self) -> dict[str, ServerTarget]:
         match read_json(self._path):
             case {"server": self._setting, "learned": list(learned)}:
                 return self._usable(map(str, learned))

@@ -26,14 +26,14 @@ from rmctl.agent.ranks import Ranks
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
-from rmctl.agent.server.slot_commands import BATCH, SlotCommands, Step, image_request, stop_instance
+from rmctl.agent.server.slot_commands import BATCH, CommandStep, SlotCommands, image_request, stop_instance
 from rmctl.agent.server.streams import StreamDispatcher
 from rmctl.agent.start_request import (
     SAFE_ID,
     Applied,
-    Deferred,
+    CommandDeferred,
+    CommandRejected,
     Outcome,
-    Rejected,
     directory_name,
     files_from_wire,
     from_wire,
@@ -123,7 +123,7 @@ class CommandExecutor:
                 case _:
                     run = partial(self._dispatch, command)
                     outcome = await execute_step(
-                        Step(command.effect_id, command.fingerprint, kind, _subject(command), run)
+                        CommandStep(command.effect_id, command.fingerprint, kind, _subject(command), run)
                     )
         finally:
             self._in_flight -= 1
@@ -138,7 +138,8 @@ class CommandExecutor:
                 await self._supervisor.readopt(instance, problem)
         unrepeatable = command.WhichOneof("action") in ("exec", "read_output")
         return _result(
-            command.effect_id, Rejected(AGENT_FAULT, problem) if unrepeatable else Deferred(problem, RETRY_SECONDS)
+            command.effect_id,
+            CommandRejected(AGENT_FAULT, problem) if unrepeatable else CommandDeferred(problem, RETRY_SECONDS),
         )
 
     async def complete_slot_starts(self) -> None:
@@ -152,19 +153,19 @@ class CommandExecutor:
     def _lock(self, instance: str) -> anyio.Lock:
         return self._locks.setdefault(instance, anyio.Lock(fast_acquire=True))
 
-    async def _execute_step(self, step: Step, is_connected: Callable[[], bool]) -> Outcome:
+    async def _execute_step(self, step: CommandStep, is_connected: Callable[[], bool]) -> Outcome:
         async with self._lock(step.instance):
             return await (step.run() if step.kind == BATCH else self._execute_once(step, is_connected))
 
-    async def _execute_once(self, step: Step, is_connected: Callable[[], bool]) -> Outcome:
+    async def _execute_once(self, step: CommandStep, is_connected: Callable[[], bool]) -> Outcome:
         entry = self._journal.find(step.effect)
         if entry is not None and entry.fingerprint != step.fingerprint:
-            return Rejected(FINGERPRINT_MISMATCH, "this effect was already requested with different content")
+            return CommandRejected(FINGERPRINT_MISMATCH, "this effect was already requested with different content")
         if entry is not None and entry.result is not None:
             return entry.result
         never_started = entry is None or self._supervisor.find(step.instance) is None
         if step.kind in STARTS and never_started and self._journal.was_stopped(step.instance):
-            return Rejected(STOPPED_FIRST, "this instance was already stopped")
+            return CommandRejected(STOPPED_FIRST, "this instance was already stopped")
         try:
             if entry is None:
                 await self._journal.record_command(step.effect, step.kind, step.fingerprint, step.instance)
@@ -173,9 +174,9 @@ class CommandExecutor:
                 await step.run()
             return _journal_write_failed(self._journal, error)
         if step.kind in STARTS and not is_connected():
-            return Deferred("the connection closed before the instance started", RETRY_SECONDS)
+            return CommandDeferred("the connection closed before the instance started", RETRY_SECONDS)
         outcome = await step.run()
-        if not isinstance(outcome, Deferred):
+        if not isinstance(outcome, CommandDeferred):
             try:
                 await self._journal.record_result(step.effect, outcome)
             except OSError as error:
@@ -208,7 +209,7 @@ class CommandExecutor:
             case "forget":
                 folder = command.forget.folder
                 if folder.volume:  # only a server that predates the volume kind sends this
-                    return Rejected(UNSUPPORTED, "this agent removes a volume only for a newer server")
+                    return CommandRejected(UNSUPPORTED, "this agent removes a volume only for a newer server")
                 return await self._supervisor.forget(folder.project, folder.job, folder.job_uid)
             case other:
                 return _unsupported(other or "(unknown type)")
@@ -216,7 +217,7 @@ class CommandExecutor:
     async def _pull(self, command: wire.Command) -> Outcome:
         pull = command.pull
         if not all(BLOB_DIGEST.fullmatch(file.blob) for file in pull.files):
-            return Rejected(INVALID_SPEC, "files: expected a digest such as sha256:… in each file")
+            return CommandRejected(INVALID_SPEC, "files: expected a digest such as sha256:… in each file")
         if (download := await self._supervisor.blobs.ensure(pull.project, files_from_wire(pull.files))) is not None:
             return download
         return self._images.pull(_image_request(command)) if pull.image or not pull.files else Applied()
@@ -225,14 +226,14 @@ class CommandExecutor:
         try:
             request = from_wire(start)
         except JobRejected as rejection:
-            return Rejected(rejection.code, rejection.detail)
+            return CommandRejected(rejection.code, rejection.detail)
         problem = await self._supervisor.check_program(request, start.secret_env, files_from_wire(start.files))
-        return Deferred(problem, RECHECK_SECONDS, NO_PROGRAM) if problem else Applied()
+        return CommandDeferred(problem, RECHECK_SECONDS, NO_PROGRAM) if problem else Applied()
 
     async def _exec(self, command: wire.Command) -> wire.Result:
         instance = self._supervisor.find(command.exec.instance_id)
         if instance is None or not instance.facts.alive or not command.exec.argv:
-            return _result(command.effect_id, Rejected(UNSUPPORTED, "this instance is not running on this node"))
+            return _result(command.effect_id, CommandRejected(UNSUPPORTED, "this instance is not running on this node"))
         result = _result(command.effect_id, Applied())
         result.executed.CopyFrom(await execute(instance, command.exec))
         return result
@@ -242,7 +243,7 @@ class CommandExecutor:
         query = command.read_output
         directory = directory_name(query.folder.project or "default", query.folder.job)
         if not SAFE_ID.fullmatch(directory):
-            return _result(command.effect_id, Rejected(UNSUPPORTED, "folder: invalid job name"))
+            return _result(command.effect_id, CommandRejected(UNSUPPORTED, "folder: invalid job name"))
         files = [
             file for file in logs.list_files(self._supervisor.logs / directory) if file.uid == query.folder.job_uid
         ]
@@ -262,7 +263,9 @@ class CommandExecutor:
                 start = {"position": query.position, "since": query.since, **tail_options}
                 chunk = logs.read(instance_files, timestamps=query.timestamps, **start)
         except ValueError:
-            return _result(command.effect_id, Rejected(UNSUPPORTED, f"position: invalid value {query.position!r}"))
+            return _result(
+                command.effect_id, CommandRejected(UNSUPPORTED, f"position: invalid value {query.position!r}")
+            )
         result.output.MergeFrom(
             wire.Output(data=chunk.data, position=chunk.position, at_end=chunk.at_end, removed=chunk.removed)
         )
@@ -282,7 +285,7 @@ class CommandExecutor:
             return _unsupported(f"handover {message.message}".strip())
         if instance is None or not instance.facts.alive or instance.facts.state == "prepared":
             is_resume = message.message == "resume"
-            return Applied() if is_resume else Rejected(NOT_RUNNING, "this instance is not running on this node")
+            return Applied() if is_resume else CommandRejected(NOT_RUNNING, "this instance is not running on this node")
         try:
             match message.message:
                 case "pause":
@@ -293,13 +296,13 @@ class CommandExecutor:
                     return await instance.handover.resume(message.move)
         except OSError as error:
             log.warning("cannot store a handover", instance=message.instance_id, error=str(error))
-            return Deferred(f"the agent cannot write to its disk: {error.strerror or error}", RETRY_SECONDS)
+            return CommandDeferred(f"the agent cannot write to its disk: {error.strerror or error}", RETRY_SECONDS)
 
     async def _start(self, start: wire.Start) -> Outcome:
         try:
             request = from_wire(start)
         except JobRejected as rejection:
-            return Rejected(rejection.code, rejection.detail)
+            return CommandRejected(rejection.code, rejection.detail)
         image = image_request(request, start.container, request.instance)
         files = files_from_wire(start.files)
         return await self._supervisor.start(request, start.secret_env, image, files=files, prepare=start.defer_start)
@@ -307,7 +310,7 @@ class CommandExecutor:
     async def _signal(self, message: wire.Signal) -> Outcome:
         instance = self._supervisor.find(message.instance_id)
         if instance is None or not instance.facts.alive or not 1 <= message.signal <= 64:
-            return Rejected(UNSUPPORTED, "the instance is not running on this node, or the signal is invalid")
+            return CommandRejected(UNSUPPORTED, "the instance is not running on this node, or the signal is invalid")
         if instance.request.slot:
             return await control.signal_task(
                 instance, message.signal, message.task if message.HasField("task") else None
@@ -315,21 +318,21 @@ class CommandExecutor:
         try:
             await instance.signal(message.signal)
         except EngineError as error:
-            return Deferred(str(error), RETRY_SECONDS)
+            return CommandDeferred(str(error), RETRY_SECONDS)
         return Applied()
 
 
-def _journal_write_failed(journal: Journal, error: OSError) -> Deferred:
+def _journal_write_failed(journal: Journal, error: OSError) -> CommandDeferred:
     log.warning("cannot write the journal", error=str(error))
-    return Deferred.after(error, f"the agent cannot write to its journal {journal.path}", RETRY_SECONDS)
+    return CommandDeferred.after(error, f"the agent cannot write to its journal {journal.path}", RETRY_SECONDS)
 
 
 def _image_request(command: wire.Command) -> ImageRequest:
     return ImageRequest(command.pull.image, command.pull.login, command.pull.always, command.effect_id)
 
 
-def _unsupported(command: str) -> Rejected:
-    return Rejected(UNSUPPORTED, f"this agent does not support the command {command}: upgrade it")
+def _unsupported(command: str) -> CommandRejected:
+    return CommandRejected(UNSUPPORTED, f"this agent does not support the command {command}: upgrade it")
 
 
 def _subject(command: wire.Command) -> str:
@@ -353,9 +356,9 @@ def _result(effect: str, outcome: Outcome) -> wire.Result:
     match outcome:
         case Applied(pid, detail, position):
             return wire.Result(effect_id=effect, outcome=wire.Result.APPLIED, pid=pid, detail=detail, position=position)
-        case Rejected(code, detail):
+        case CommandRejected(code, detail):
             return wire.Result(effect_id=effect, outcome=wire.Result.REJECTED, code=code, detail=detail)
-        case Deferred(detail, retry_after, code):
+        case CommandDeferred(detail, retry_after, code):
             return wire.Result(
                 effect_id=effect,
                 outcome=wire.Result.DEFERRED,

@@ -15,7 +15,7 @@ from anyio.abc import TaskGroup
 from grpc import aio
 
 from rmctl.agent.errors import DownloadFailed, InvalidSettings, JoinRejected, NewEpoch, StreamLost
-from rmctl.agent.server.addresses import ServerAddresses, Target
+from rmctl.agent.server.addresses import ServerAddresses, ServerTarget
 from rmctl.agent.server.identity import SERVER_NAME, TrustStore, fetch_certificate_chain
 from rmctl.agent.server.session import AgentComponents, Session
 from rmctl.agent.tasks import supervised
@@ -86,10 +86,10 @@ class ServerConnection:
         self._delays = reconnect_delays(random.uniform)
         self._announced: Mapping[str, str] = {}
         self._announcement = asyncio.Event()
-        self._stream_channels: WeakKeyDictionary[aio.Channel, Target] = WeakKeyDictionary()
+        self._stream_channels: WeakKeyDictionary[aio.Channel, ServerTarget] = WeakKeyDictionary()
 
     @property
-    def _target(self) -> Target:
+    def _target(self) -> ServerTarget:
         return self._addresses.current
 
     async def run(self) -> None:
@@ -143,7 +143,7 @@ class ServerConnection:
                     self._stream_channels.pop(channel, None)
                     await channel.close(None)
 
-    async def _identify(self, server: Target, options: Sequence[tuple[str, int]] = OPTIONS) -> str | None:
+    async def _identify(self, server: ServerTarget, options: Sequence[tuple[str, int]] = OPTIONS) -> str | None:
         try:
             return await identify(await self._channel(options, server))
         except (OSError, JoinRejected, InvalidSettings):
@@ -202,7 +202,7 @@ class ServerConnection:
         self._stream_channels[channel] = server
         return channel
 
-    async def _channel(self, options: Sequence[tuple[str, int]], server: Target | None = None) -> aio.Channel:
+    async def _channel(self, options: Sequence[tuple[str, int]], server: ServerTarget | None = None) -> aio.Channel:
         """Open a channel. Raises OSError if the server is unreachable, and JoinRejected if its CA does not match."""
         name, host, port = server or self._target
         if not host:

@@ -15,14 +15,14 @@ MAX_RESULT_BYTES = 512 * 1024
 """A few hundred slots with full batches would exceed the message size limit, and the agent could never reconnect."""
 
 
-class Listing(NamedTuple):
+class HelloListing(NamedTuple):
     """After the Welcome, the agent must report the `postponed_exits` again."""
 
     instances: list[wire.Instance]
     postponed_exits: list[Instance]
 
 
-def list_instances(supervisor: Supervisor, send: Send) -> Listing:
+def list_instances(supervisor: Supervisor, send: Send) -> HelloListing:
     """A slot whose results are postponed is listed as stopping if it has exited, because an exit settles its tasks."""
     instances, exits, result_bytes = [], [], 0
     for facts in supervisor.list_reportable():
@@ -40,4 +40,4 @@ def list_instances(supervisor: Supervisor, send: Send) -> Listing:
             if is_postponed:
                 del message.progress.results[:]
         instances.append(message)
-    return Listing(instances, exits)
+    return HelloListing(instances, exits)

@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class Entry:
+class JournalEntry:
     """A journaled command, its target instance, and its result once it has completed."""
 
     kind: str
@@ -43,7 +43,7 @@ class Entry:
 
 
 @dataclass
-class Batch:
+class SyncBatch:
     """The records that share one sync, and the error if it failed."""
 
     records: list[Document] = field(default_factory=list)
@@ -62,11 +62,11 @@ class Journal:
         self.path = path
         self._max_commands = max_commands
         self._compact_bytes = self._compact_at = compact_bytes
-        self._next_batch = Batch()
+        self._next_batch = SyncBatch()
         self._write_lock = anyio.Lock()
         self._thread = anyio.CapacityLimiter(1)
         """Keeps writes from waiting behind job starts in the shared thread pool."""
-        self._commands: dict[str, Entry] = {}
+        self._commands: dict[str, JournalEntry] = {}
         self._effects: dict[tuple[str, str], str] = {}
         """The latest effect for each command kind and instance."""
         self._reports: dict[int, Document] = {}
@@ -78,7 +78,7 @@ class Journal:
         self._file = JournalFile(path)
         self._rewrite(self._snapshot())
 
-    def find(self, effect: str) -> Entry | None:
+    def find(self, effect: str) -> JournalEntry | None:
         return self._commands.get(effect)
 
     def was_stopped(self, instance: str) -> bool:
@@ -130,12 +130,12 @@ class Journal:
         with anyio.CancelScope(shield=True):  # the batch has other callers' records
             async with self._write_lock:
                 if batch is self._next_batch:
-                    self._next_batch = Batch()
+                    self._next_batch = SyncBatch()
                     await self._write(batch)
         if batch.error is not None:
             raise batch.error
 
-    async def _write(self, batch: Batch) -> None:
+    async def _write(self, batch: SyncBatch) -> None:
         """Sync a batch to disk, then apply it. Compaction runs last, because it snapshots the in-memory state."""
         batch.error = OSError(errno.EIO, "the journal write was interrupted")  # in case of any other exception
         try:
@@ -175,7 +175,7 @@ class Journal:
             case {"t": "journal", "last": int(last)}:
                 self.last_report = max(last, self.last_report)
             case {"t": "command", "effect": effect, "kind": kind, "fingerprint": fingerprint, "instance": instance}:
-                self._commands[effect] = Entry(kind, fingerprint, instance)
+                self._commands[effect] = JournalEntry(kind, fingerprint, instance)
                 self._effects[kind, instance] = effect
             case {"t": "result", "effect": effect, "result": result} if effect in self._commands:
                 self._commands[effect] = replace(self._commands[effect], result=outcome_from_document(result))
@@ -244,7 +244,9 @@ class JournalFile:
         os.close(self._handle)
 
 
-def _records(last_report: int, commands: Mapping[str, Entry], reports: Mapping[int, Document]) -> Iterator[Document]:
+def _records(
+    last_report: int, commands: Mapping[str, JournalEntry], reports: Mapping[int, Document]
+) -> Iterator[Document]:
     yield {"t": "journal", "last": last_report}
     for effect, entry in commands.items():
         fields = {"kind": entry.kind, "fingerprint": entry.fingerprint, "instance": entry.instance}

@@ -18,10 +18,10 @@ from rmctl.agent.server.outbox import Outbox
 from rmctl.agent.shim.processes import STOPPED
 from rmctl.agent.start_request import (
     Applied,
-    Deferred,
+    CommandDeferred,
+    CommandRejected,
     JobFile,
     Outcome,
-    Rejected,
     StartRequest,
     files_from_wire,
     from_wire,
@@ -37,7 +37,7 @@ MAX_CONCURRENT_STARTS = 16
 """More would only make other commands wait for a worker thread."""
 
 
-class Step(NamedTuple):
+class CommandStep(NamedTuple):
     """A command, or the part of one that concerns a single instance."""
 
     effect: str
@@ -47,7 +47,7 @@ class Step(NamedTuple):
     run: Callable[[], Awaitable[Outcome]]
 
 
-Execute = Callable[[Step], Awaitable[Outcome]]
+Execute = Callable[[CommandStep], Awaitable[Outcome]]
 
 
 class SlotCommands:
@@ -63,8 +63,8 @@ class SlotCommands:
         async def start(slot: wire.Slot) -> Outcome:
             run = partial(self._start, command, slot, files, is_connected)
             effect = f"{command.effect_id}/{slot.instance_id}"
-            outcome = await execute(Step(effect, command.fingerprint, "start", slot.instance_id, run))
-            if isinstance(outcome, Rejected) and self._supervisor.find(slot.instance_id) is None:
+            outcome = await execute(CommandStep(effect, command.fingerprint, "start", slot.instance_id, run))
+            if isinstance(outcome, CommandRejected) and self._supervisor.find(slot.instance_id) is None:
                 await self._report_rejection(template, slot, outcome)
             return outcome
 
@@ -77,14 +77,14 @@ class SlotCommands:
         try:
             request, first = _parse(template, slot)
         except JobRejected as rejection:
-            return Rejected(rejection.code, rejection.detail)
+            return CommandRejected(rejection.code, rejection.detail)
         async with self._starts:
             if not is_connected():
-                return Deferred("the connection closed before the slot started", RETRY_SECONDS)
+                return CommandDeferred("the connection closed before the slot started", RETRY_SECONDS)
             image = image_request(request, template.container, command.effect_id)
             return await self._supervisor.start(request, template.secret_env, image, files=files, batch=first)
 
-    async def _report_rejection(self, template: wire.Start, slot: wire.Slot, rejection: Rejected) -> None:
+    async def _report_rejection(self, template: wire.Start, slot: wire.Slot, rejection: CommandRejected) -> None:
         request = StartRequest(template.job, template.job_uid, slot.instance_id, slot.instance_key, slot.attempt, ())
         facts = replace(initial_facts(request, ""), state="exited", cause="exited", reason=rejection.detail)
         progress = wire.SlotProgress(job_uid=facts.uid, instance_id=facts.id, rejection=rejection.code)
@@ -94,11 +94,13 @@ class SlotCommands:
         """Pass batches to slots, and stop others."""
         return await _run_all(partial(execute, self._step(command, slot)) for slot in command.run_tasks.slots)
 
-    def _step(self, command: wire.Command, slot: wire.SlotCommand) -> Step:
+    def _step(self, command: wire.Command, slot: wire.SlotCommand) -> CommandStep:
         if not slot.stop:
-            return Step("", "", BATCH, slot.instance_id, partial(self._run_batch, slot))
+            return CommandStep("", "", BATCH, slot.instance_id, partial(self._run_batch, slot))
         stop = partial(stop_instance, self._supervisor, slot)
-        return Step(f"{command.effect_id}/{slot.instance_id}", command.fingerprint, "stop", slot.instance_id, stop)
+        return CommandStep(
+            f"{command.effect_id}/{slot.instance_id}", command.fingerprint, "stop", slot.instance_id, stop
+        )
 
     async def _run_batch(self, command: wire.SlotCommand) -> Outcome:
         slot = self._supervisor.find(command.instance_id)
@@ -108,7 +110,7 @@ class SlotCommands:
         except ValueError as error:  # stopping the slot returns its tasks to the server
             return await self._supervisor.stop(command.instance_id, f"received an invalid batch: {error}", None)
         except OSError as error:
-            return Deferred.after(
+            return CommandDeferred.after(
                 error, f"the agent cannot write to its disk: {error.strerror or error}", RETRY_SECONDS
             )
         return Applied()
@@ -146,10 +148,10 @@ def _parse(template: wire.Start, slot: wire.Slot) -> tuple[StartRequest, TaskBat
 
 async def _run_all(steps: Iterable[Callable[[], Awaitable[Outcome]]]) -> Outcome:
     """Run the steps concurrently. The command is deferred if any step is, and applied otherwise."""
-    deferred: list[Deferred] = []
+    deferred: list[CommandDeferred] = []
 
     async def run(step: Callable[[], Awaitable[Outcome]]) -> None:
-        if isinstance(outcome := await step(), Deferred):
+        if isinstance(outcome := await step(), CommandDeferred):
             deferred.append(outcome)
 
     async with anyio.create_task_group() as tasks:

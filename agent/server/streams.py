@@ -15,7 +15,7 @@ from grpc import aio
 
 from rmctl.agent.errors import JoinRejected, root_cause
 from rmctl.agent.jobs.supervisor import Supervisor
-from rmctl.agent.start_request import Applied, Outcome, Rejected
+from rmctl.agent.start_request import Applied, CommandRejected, Outcome
 from rmctl.agent.streams import copying, tunnel
 from rmctl.agent.streams.exec import run_command
 from rmctl.agent.streams.stream import Stream
@@ -27,7 +27,7 @@ from rmctl.resources import streams
 from rmctl.resources.records import copy_requests
 from rmctl.resources.records.copy_requests import VolumeStream
 from rmctl.resources.records.effect import UNSUPPORTED
-from rmctl.resources.streams import Exit, Frame, Malformed, StreamError, StreamRequest
+from rmctl.resources.streams import Exit, Frame, MalformedStream, StreamError, StreamRequest
 
 Handler = Callable[[Stream, Any], Awaitable[Exit | None]]
 HANDLERS: Mapping[type[StreamRequest], Handler] = {
@@ -60,8 +60,8 @@ class StreamDispatcher:
     def open(self, opened: wire.OpenStream) -> Outcome:
         try:
             request = _parse(opened)
-        except (Malformed, ValueError) as error:  # the server has accepted it, so it is newer than this agent
-            return Rejected(UNSUPPORTED, error.message if isinstance(error, Malformed) else str(error))
+        except (MalformedStream, ValueError) as error:  # the server has accepted it, so it is newer than this agent
+            return CommandRejected(UNSUPPORTED, error.message if isinstance(error, MalformedStream) else str(error))
         self._scopes[opened.ticket] = anyio.CancelScope()
         self._tasks.start_soon(partial(supervised, self._attach, opened, request, recover=_abandon))
         return Applied()
@@ -81,7 +81,7 @@ class StreamDispatcher:
             with self._scopes[opened.ticket]:
                 async with self.connect(opened.ticket) as call:
                     await self._serve(call, opened, request)
-        except* (Disconnected, Malformed, OSError, JoinRejected) as errors:
+        except* (Disconnected, MalformedStream, OSError, JoinRejected) as errors:
             if reason := str(root_cause(errors)):
                 log.info("a stream broke", instance=opened.instance_id, reason=reason)
         finally:

@@ -38,7 +38,7 @@ from rmctl.agent.shim.monitor import JobMonitor, StopConditions
 from rmctl.agent.shim.native import signal
 from rmctl.agent.shim.output import Writer
 from rmctl.agent.shim.processes import boot_id, boottime, start_time
-from rmctl.agent.shim.slot import Slot
+from rmctl.agent.shim.slot import SlotRunner
 from rmctl.process_tree import become_subreaper
 
 
@@ -90,7 +90,7 @@ def _run_job(directory: str, request: dict[str, Any], wakeup_fd: int) -> dict[st
 
 
 def _run_slot(directory: str, request: dict[str, Any], wakeup_fd: int) -> dict[str, Any]:
-    slot = Slot(directory, request, wakeup_fd)
+    slot = SlotRunner(directory, request, wakeup_fd)
     slot.start()
     _respond({"pid": os.getpid()})
     return slot.run()

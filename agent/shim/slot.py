@@ -39,7 +39,7 @@ MAX_REASON_LENGTH = 300
 IDLE_CHECK_SECONDS = 1.0
 
 
-class Slot:
+class SlotRunner:
     """`request["slot"]` is the time after which the tasks of a batch that have not started are returned."""
 
     def __init__(self, directory: str, request: dict[str, Any], wakeup_fd: int) -> None:

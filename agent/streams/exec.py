@@ -26,7 +26,7 @@ from rmctl.agent.shim import cgroups
 from rmctl.agent.streams.stream import Stream
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.resources.streams import MAX_FRAME_BYTES, Channel, Exec, Exit, StreamError
+from rmctl.resources.streams import MAX_FRAME_BYTES, Exec, Exit, StreamChannel, StreamError
 
 MAX_OUTPUT_BYTES = 512 * 1024
 """The size limit for each of stdout and stderr when they are buffered. Further output is discarded."""
@@ -40,7 +40,7 @@ class Ends(Protocol):
 
     async def receive(self) -> bytes: ...
 
-    async def send(self, data: bytes, channel: Channel) -> None: ...
+    async def send(self, data: bytes, channel: StreamChannel) -> None: ...
 
 
 class _Buffers:
@@ -48,14 +48,14 @@ class _Buffers:
 
     def __init__(self, stdin: bytes) -> None:
         self._stdin = stdin
-        self.outputs = {Channel.OUTPUT: bytearray(), Channel.ERROR: bytearray()}
+        self.outputs = {StreamChannel.OUTPUT: bytearray(), StreamChannel.ERROR: bytearray()}
         self.truncated = False
 
     async def receive(self) -> bytes:
         data, self._stdin = self._stdin, b""
         return data
 
-    async def send(self, data: bytes, channel: Channel) -> None:
+    async def send(self, data: bytes, channel: StreamChannel) -> None:
         remaining = MAX_OUTPUT_BYTES - len(self.outputs[channel])
         self.outputs[channel] += data[:remaining]
         self.truncated = self.truncated or len(data) > remaining
@@ -106,13 +106,13 @@ async def _run_main(instance: JobInstance, request: Exec, stream: Stream) -> Exi
 async def run(instance: JobInstance, request: Exec, stream: Ends) -> Exit:
     """Run a command until it exits or times out, then kill all processes in its session."""
     if instance.target.missing:
-        await stream.send(f"rmctl: warning: {instance.target.missing_warning}\n".encode(), Channel.ERROR)
+        await stream.send(f"rmctl: warning: {instance.target.missing_warning}\n".encode(), StreamChannel.ERROR)
     with ExitStack() as cleanup:
         try:
             watched, stdin, outputs = await to_thread.run_sync(_spawn, instance, request, cleanup)
         except (OSError, ValueError) as error:
             message = f"{request.command[0]}: {getattr(error, 'strerror', None) or error}\n"
-            await stream.send(os.fsencode(message), Channel.ERROR)
+            await stream.send(os.fsencode(message), StreamChannel.ERROR)
             return Exit(EXIT_CANNOT_EXECUTE)
         if request.tty and isinstance(stream, Stream):
             stream.on_resize = lambda rows, columns: termios.tcsetwinsize(stdin, (rows, columns))
@@ -165,7 +165,7 @@ def _spawn(instance: JobInstance, request: Exec, cleanup: ExitStack) -> tuple[Wa
         os.set_blocking(handle, False)
         with suppress(OSError):  # a terminal, or over the user's limit
             fcntl(handle, F_SETPIPE_SZ, MAX_FRAME_BYTES)
-    return watched, stdin, list(map(_Output, outputs, (Channel.OUTPUT, Channel.ERROR)))
+    return watched, stdin, list(map(_Output, outputs, (StreamChannel.OUTPUT, StreamChannel.ERROR)))
 
 
 class _IdleTimer:
@@ -192,13 +192,13 @@ class _IdleTimer:
 class _Output:
     """One of a command's outputs. It may never reach end of file, because a daemon can inherit it."""
 
-    def __init__(self, handle: int, channel: Channel) -> None:
+    def __init__(self, handle: int, channel: StreamChannel) -> None:
         self._handle = handle
         self._channel = channel
         self._remaining = math.inf
         self._waiting: anyio.CancelScope | None = None
 
-    async def copy(self, send: Callable[[bytes, Channel], Awaitable[None]], idle: _IdleTimer) -> None:
+    async def copy(self, send: Callable[[bytes, StreamChannel], Awaitable[None]], idle: _IdleTimer) -> None:
         while self._remaining > 0:
             try:
                 data = os.read(self._handle, MAX_FRAME_BYTES)

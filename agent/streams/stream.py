@@ -10,7 +10,7 @@ import anyio
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.resources.streams import TERMINAL_SIZE, Channel, Frame, StreamError, split
+from rmctl.resources.streams import TERMINAL_SIZE, Frame, StreamChannel, StreamError, split
 
 
 class Stream:
@@ -47,7 +47,7 @@ class Stream:
         while data := await self.receive():
             await write(data)
 
-    async def send(self, data: bytes, channel: Channel = Channel.OUTPUT) -> None:
+    async def send(self, data: bytes, channel: StreamChannel = StreamChannel.OUTPUT) -> None:
         """Send output of any size. Blocks while the client is not reading."""
         for frame in split(channel, data):
             if self._is_closed:
@@ -55,16 +55,16 @@ class Stream:
             await self._write(frame)
 
     async def warn(self, text: str) -> None:
-        await self.send(f"rmctl: warning: {text}\n".encode(errors="surrogateescape"), Channel.ERROR)
+        await self.send(f"rmctl: warning: {text}\n".encode(errors="surrogateescape"), StreamChannel.ERROR)
 
     async def close_output(self) -> None:
-        await self._write(Frame(Channel.CLOSE))
+        await self._write(Frame(StreamChannel.CLOSE))
 
     async def deliver(self, frame: Frame) -> None:
         """Pass a client's frame to the handler. Blocks while the handler is not reading."""
-        if frame.channel is Channel.RESIZE and not self._is_closed:
+        if frame.channel is StreamChannel.RESIZE and not self._is_closed:
             self.on_resize(*TERMINAL_SIZE.unpack(frame.data))
-        elif (frame.data or frame.channel is Channel.CLOSE) and not self._is_input_closed:
+        elif (frame.data or frame.channel is StreamChannel.CLOSE) and not self._is_input_closed:
             with suppress(anyio.BrokenResourceError, anyio.ClosedResourceError):
                 await self._deliveries.send(frame.data)
 

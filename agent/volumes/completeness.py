@@ -15,7 +15,7 @@ from rmctl.agent.jobs import image_volumes
 from rmctl.agent.jobs.containers import mount_points
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.volume_copies import Copies
-from rmctl.agent.volumes.helper import Failed, Helper, Helpers
+from rmctl.agent.volumes.helper import Helper, Helpers, OperationFailed
 from rmctl.resources.records.image_volumes import MOUNT_PREFIX, is_below, mount_name, stored_name
 from rmctl.resources.records.messages import abridged
 
@@ -48,16 +48,18 @@ class Directory(NamedTuple):
 
     @classmethod
     def of(cls, instance: JobInstance, copy: str, path: str) -> Directory:
-        """An empty `path` stands for the mount point. Raises Failed."""
+        """An empty `path` stands for the mount point. Raises OperationFailed."""
         points = mount_points(instance.request, copy)
         for point in points:
             if path in ("", point) or is_below(path, point):
                 if path and (other := _find_cover(instance, point, path, points)):
                     mounted = f"{instance.request.job} mounts something else at {other}"
-                    raise Failed(f'dump.path "{path}" is not in the volume: {mounted}; back up that volume instead')
+                    raise OperationFailed(
+                        f'dump.path "{path}" is not in the volume: {mounted}; back up that volume instead'
+                    )
                 return cls(point, posixpath.relpath(path or point, point))
         mounted = f"at {' and '.join(points)}" if points else "nowhere"
-        raise Failed(f'dump.path "{path}" is not in the volume, which {instance.request.job} mounts {mounted}')
+        raise OperationFailed(f'dump.path "{path}" is not in the volume, which {instance.request.job} mounts {mounted}')
 
     def __str__(self) -> str:
         return posixpath.normpath(f"{self.mount_point}/{self.relative}")

@@ -8,11 +8,11 @@ from anyio import to_thread
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.shim.output import read_tail
 from rmctl.agent.streams import exec as commands
-from rmctl.agent.volumes.helper import Failed, Helper
+from rmctl.agent.volumes.helper import Helper, OperationFailed
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.copies import MAX_CHECK_OUTPUT_BYTES, CheckResult
 from rmctl.resources.records.copy_requests import CheckCopy
-from rmctl.resources.streams import Channel, Exec
+from rmctl.resources.streams import Exec, StreamChannel
 
 FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 1.0, 5.0
 EXIT_WAIT_SECONDS = 2.0
@@ -32,9 +32,9 @@ async def empty_directories(helper: Helper, paths: tuple[str, ...]) -> None:
 
 
 async def check(instance: JobInstance | None, request: CheckCopy) -> CheckResult:
-    """Repeat the command until it succeeds, the job exits or the timeout has passed. Raises Failed."""
+    """Repeat the command until it succeeds, the job exits or the timeout has passed. Raises OperationFailed."""
     if instance is None:
-        raise Failed("the drill's job is no longer on its node")
+        raise OperationFailed("the drill's job is no longer on its node")
     program, pause = request.command[0], FIRST_PAUSE_SECONDS
     timeout = format_duration(request.timeout_seconds)
     problem, output = f"{program} did not finish within {timeout}", _Output(instance)
@@ -70,12 +70,12 @@ class _Output:
     def __init__(self, instance: JobInstance) -> None:
         self._mask = instance.mask
         self._limit = MAX_CHECK_OUTPUT_BYTES + 2 * self._mask.longest
-        self._tails = {Channel.OUTPUT: b"", Channel.ERROR: b""}
+        self._tails = {StreamChannel.OUTPUT: b"", StreamChannel.ERROR: b""}
 
     async def receive(self) -> bytes:
         return b""
 
-    async def send(self, data: bytes, channel: Channel) -> None:
+    async def send(self, data: bytes, channel: StreamChannel) -> None:
         self._tails[channel] = (self._tails[channel] + data)[-self._limit :]
         await anyio.lowlevel.checkpoint()
 

@@ -53,7 +53,7 @@ Write = Callable[[bytes], Awaitable[None]]
 Feed = Callable[[Write], Awaitable[None]]
 
 
-class Failed(JobRejected):
+class OperationFailed(JobRejected):
     """An operation has failed. `status` is the exit status of the program that failed it, if any."""
 
     def __init__(self, detail: str, status: int | None = None) -> None:
@@ -109,7 +109,7 @@ class Helpers:
         """Yield a helper that has `copy` at /data/volume. Raises JobRejected, EngineError and OSError."""
         name, tools = f"rmctl-helper-{secrets.token_hex(8)}", find_tools()
         if tool and tool not in tools:
-            raise Failed(f"{tool} is not installed on this node; install the package {tool}")
+            raise OperationFailed(f"{tool} is not installed on this node; install the package {tool}")
         mounts = [
             *_system_mounts(),
             *([f"{tools[tool]}:/tools/{tool}:ro"] if tool else []),
@@ -181,7 +181,7 @@ class Helper:
     ) -> bytes:
         """Run a bash script, and return what it prints. It can read `feed` from /io/in, and write to /io/out.
 
-        Raises Failed with a message that begins with "cannot ACTION", or else the error of `feed` or `output`.
+        Raises OperationFailed with a message that begins with "cannot ACTION", or else the error of `feed` or `output`.
         """
         printed, errors = bytearray(), bytearray()
 
@@ -212,9 +212,9 @@ class Helper:
             raise root_cause(group) from None
         if self._stall.cancelled_caught:
             reason = "; ".join(filter(None, (f"no progress for {format_duration(stall_seconds)}", summarize(errors))))
-            raise Failed(f"cannot {action}: {reason}")
+            raise OperationFailed(f"cannot {action}: {reason}")
         if code:
-            raise Failed(f"cannot {action}: {summarize(errors) or f'exit code {code}'}", code)
+            raise OperationFailed(f"cannot {action}: {summarize(errors) or f'exit code {code}'}", code)
         return bytes(printed)
 
     def note_progress(self) -> None:
@@ -227,11 +227,13 @@ class Helper:
         return int(printed.strip() or 0)
 
     async def require_space(self, size_bytes: int) -> None:
-        """Raise Failed unless the volume's file system can hold `size_bytes` plus 10%, counting what it holds."""
+        """Fail unless the volume's file system can hold `size_bytes` plus 10%, counting what it holds."""
         script = "mkdir -p /data/volume; df -B1 --output=avail /data/volume | tail -1; du -sxB1 /data/volume | cut -f1"
         free = sum(map(int, (await self.run("check the free space", script)).split()))
         if free < (needed := size_bytes * 11 // 10):
-            raise Failed(f"not enough disk space: {format_bytes(needed)} is needed, but {format_bytes(free)} is free")
+            raise OperationFailed(
+                f"not enough disk space: {format_bytes(needed)} is needed, but {format_bytes(free)} is free"
+            )
 
     async def _watch(self) -> None:
         last = 0

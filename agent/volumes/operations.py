@@ -19,12 +19,12 @@ from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import CopyBusy, JobRejected, JoinRejected
 from rmctl.agent.jobs.containers import mount_points
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
-from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
+from rmctl.agent.start_request import Applied, CommandDeferred, CommandRejected, Outcome
 from rmctl.agent.streams.stream import Stream
 from rmctl.agent.tasks import supervised
 from rmctl.agent.volumes import archives, drill, restic, rsync
 from rmctl.agent.volumes.completeness import Omissions
-from rmctl.agent.volumes.helper import Failed, Helper, Helpers
+from rmctl.agent.volumes.helper import Helper, Helpers, OperationFailed
 from rmctl.api.stream_calls import PULL_TICKET, AgentCall, Disconnected
 from rmctl.resources.records import copy_requests
 from rmctl.resources.records.copies import OPERATION_FAILED, RSYNC, CheckResult, Snapshot
@@ -119,7 +119,7 @@ class CopyOperations:
         try:
             request = copy_requests.parse(json.loads(document))
         except ValueError as error:
-            return Rejected(UNSUPPORTED, f"{error}; upgrade this agent")
+            return CommandRejected(UNSUPPORTED, f"{error}; upgrade this agent")
         name = request.copy.name
         async with self._queues.setdefault(name, anyio.Lock(fast_acquire=True)):
             if not isinstance(request, FillCopy | BackUp | CheckCopy):
@@ -133,9 +133,9 @@ class CopyOperations:
                 self._tasks.start_soon(partial(supervised, work, recover=partial(_fail, operation)))
         with anyio.move_on_after(RESULT_WAIT_SECONDS):
             await operation.ended.wait()
-        if isinstance(operation.outcome, Deferred) and self._operations.get(name) is operation:
+        if isinstance(operation.outcome, CommandDeferred) and self._operations.get(name) is operation:
             del self._operations[name]
-        return operation.outcome or Deferred("copying the data", POLL_SECONDS)
+        return operation.outcome or CommandDeferred("copying the data", POLL_SECONDS)
 
     async def _change(self, request: CopyRequest) -> None:
         name = request.copy.name
@@ -242,11 +242,11 @@ class CopyOperations:
                 await self._import(stream, name)
             case "send" | "sendSealed":
                 if request.action == "sendSealed" and (state := self._copies.get(name).state) != "sealed":
-                    raise Failed(f'the copy "{name}" is {state}, not sealed')
+                    raise OperationFailed(f'the copy "{name}" is {state}, not sealed')
                 async with self.helpers.open(name, tool=RSYNC) as helper:
                     await rsync.send(helper, stream)
             case other:
-                raise Failed(f'this agent does not support the request "{other}": upgrade it')
+                raise OperationFailed(f'this agent does not support the request "{other}": upgrade it')
 
     async def _import(self, stream: Stream, name: str) -> None:
         """The problem is stored first, so that a restarted agent reports the import as failed."""
@@ -262,7 +262,7 @@ class CopyOperations:
                 await helper.run("import the archive", f"{archives.UNPACK}\nunpack </io/in", feed=stream.copy_input)
                 size = await helper.measure()
             await self._copies.update(name, state="filled", problem="", size_bytes=size)
-        except Failed as failure:
+        except OperationFailed as failure:
             await self._copies.update(name, problem=failure.detail)
             raise StreamError(400, "BadRequest", failure.detail) from None
         finally:
@@ -283,7 +283,7 @@ class CopyOperations:
 
     @asynccontextmanager
     async def _using(self, name: str) -> AsyncIterator[None]:
-        """Raises Failed if a command for the copy interrupts the block."""
+        """Raises OperationFailed if a command for the copy interrupts the block."""
         scope, released = anyio.CancelScope(), anyio.Event()
         self._work[scope] = name, released
         try:
@@ -294,7 +294,7 @@ class CopyOperations:
             del self._work[scope]
             released.set()
         if scope.cancelled_caught:
-            raise Failed(f'interrupted by another operation on the copy "{name}"')
+            raise OperationFailed(f'interrupted by another operation on the copy "{name}"')
 
     async def _interrupt(self, name: str) -> None:
         while work := [(scope, released) for scope, (copy, released) in self._work.items() if copy == name]:
@@ -306,11 +306,11 @@ async def _outcome(work: Awaitable[Result]) -> Outcome:
     try:
         result = await work
     except JobRejected as rejection:
-        return Rejected(rejection.code, rejection.detail)
+        return CommandRejected(rejection.code, rejection.detail)
     except Disconnected as error:
-        return Deferred(f"lost the connection to the source node: {str(error) or 'it was closed'}", 1.0)
+        return CommandDeferred(f"lost the connection to the source node: {str(error) or 'it was closed'}", 1.0)
     except (CopyBusy, EngineError, JoinRejected, OSError) as error:
-        return Deferred(str(error), 1.0 if isinstance(error, CopyBusy) else RETRY_SECONDS)
+        return CommandDeferred(str(error), 1.0 if isinstance(error, CopyBusy) else RETRY_SECONDS)
     return Applied(position=None if result is None else result.encode())
 
 
@@ -319,11 +319,13 @@ async def _without_retries(work: Awaitable[Result]) -> Result:
     try:
         return await work
     except EngineError as error:
-        raise error if isinstance(error, EngineUnreachable) else Failed(str(error)) from None
+        raise error if isinstance(error, EngineUnreachable) else OperationFailed(str(error)) from None
     except OSError as error:
-        raise Failed(str(error)) if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS) else error from None
+        raise (
+            OperationFailed(str(error)) if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS) else error
+        ) from None
 
 
 async def _fail(operation: Operation, problem: str) -> None:
-    operation.outcome = Rejected(OPERATION_FAILED, problem)
+    operation.outcome = CommandRejected(OPERATION_FAILED, problem)
     operation.ended.set()

@@ -20,7 +20,7 @@ from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.streams import exec as commands
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.agent.volumes import archives, completeness, lost_config
-from rmctl.agent.volumes.helper import MAX_ERROR_BYTES, Failed, Helper, Helpers, Write, summarize
+from rmctl.agent.volumes.helper import MAX_ERROR_BYTES, Helper, Helpers, OperationFailed, Write, summarize
 from rmctl.resources.records import locks, retention
 from rmctl.resources.records.copies import (
     GOOD_TAG,
@@ -35,7 +35,7 @@ from rmctl.resources.records.copies import (
     helper_host_prefix,
 )
 from rmctl.resources.records.copy_requests import BackUp, Repository
-from rmctl.resources.streams import Channel, Exec
+from rmctl.resources.streams import Exec, StreamChannel
 
 VARIABLES = {
     "": {"password": "RESTIC_PASSWORD"},
@@ -99,11 +99,11 @@ async def open_repository(
     try:
         url = check_repository(repository.url)
     except ValueError as error:
-        raise Failed(str(error)) from None
+        raise OperationFailed(str(error)) from None
     scheme = "" if url.startswith("/") else url.partition(":")[0]
     variables = VARIABLES[""] | VARIABLES[scheme]
     if missing := [key for key in variables if not repository.values.get(key)]:
-        raise Failed(f"the backup secret has no {' or '.join(missing)}, which {url} requires")
+        raise OperationFailed(f"the backup secret has no {' or '.join(missing)}, which {url} requires")
     binds = [] if scheme else [f"{share(url)}:/repository:{'rw' if copy and not filling else 'ro'}"]
     async with helpers.open(copy, writable=filling, tool=RESTIC, binds=binds, online=bool(scheme)) as helper:
         helper.env = {variable: repository.values[key] for key, variable in variables.items()}
@@ -114,14 +114,14 @@ async def open_repository(
             if (old := repository.values.get("oldPassword")) not in (None, "", repository.values["password"]):
                 await _fall_back_to(helper, old)
             yield helper
-        except Failed as failure:
+        except OperationFailed as failure:
             detail = re.sub(r"(?<![\w/])/repository", lambda _: url, failure.detail)
             if "wrong password" in detail:
                 detail += "; to change the password, set the secret's key oldPassword to the previous one"
             if "already locked" in detail:
                 unlock = f"`restic -r {shlex.quote(url)} unlock --remove-all`"
                 detail += f"; once no restic is using the repository, run {unlock}, or wait 30 minutes"
-            raise Failed(detail) from None
+            raise OperationFailed(detail) from None
 
 
 async def _fall_back_to(helper: Helper, old: str) -> None:
@@ -135,7 +135,7 @@ async def _change_password(helper: Helper) -> None:
     if (new := helper.env.get("NEW_PASSWORD")) is None:
         return
     if new != new.strip() or new.startswith("\ufeff"):  # restic trims it here, but not in RESTIC_PASSWORD
-        raise Failed("cannot change the repository's password: the new one begins or ends with whitespace")
+        raise OperationFailed("cannot change the repository's password: the new one begins or ends with whitespace")
     await helper.run("change the repository's password", REPLACE_KEY, stall_seconds=OPEN_SECONDS)
     helper.env["RESTIC_PASSWORD"] = helper.env.pop("NEW_PASSWORD")
 
@@ -143,7 +143,7 @@ async def _change_password(helper: Helper) -> None:
 async def _remove_abandoned_locks(helper: Helper, nodes: tuple[str, ...]) -> None:
     """If this fails, the backup runs into the lock, and reports it."""
     prefixes = tuple(map(helper_host_prefix, nodes))
-    with suppress(Failed):
+    with suppress(OperationFailed):
         listed = await helper.run("list the locks", LIST_LOCKS, stall_seconds=OPEN_SECONDS)
         held = [json.loads(line) for line in listed.splitlines()]
         if locks.are_abandoned(held, lambda host: host.startswith(prefixes), datetime.now(UTC)):
@@ -166,7 +166,7 @@ async def back_up(
         snapshot = await _save(helper, request, instance, note, find_omission)
     snapshot = replace(snapshot, is_first=created)
     if snapshot.incomplete and not request.trigger:  # an older server would take it for a good one
-        raise Failed(f"backup {snapshot.id[:8]} is incomplete: {snapshot.warning}")
+        raise OperationFailed(f"backup {snapshot.id[:8]} is incomplete: {snapshot.warning}")
     if snapshot.incomplete:
         return snapshot
     if request.survey:
@@ -179,12 +179,12 @@ async def _open_or_create(helper: Helper, *, must_exist: bool) -> bool:
     if not await helper.run("open the repository", OPEN, stall_seconds=OPEN_SECONDS):
         return False
     if await _has_lost_config(helper):
-        raise Failed(f"cannot open the repository: {describe_missing_config('/repository')}")
+        raise OperationFailed(f"cannot open the repository: {describe_missing_config('/repository')}")
     if must_exist:
         problem = summarize(await helper.run("open the repository", "cat /tmp/problem"))
         is_local = helper.env["RESTIC_REPOSITORY"].startswith("/")
         remedy = "check that its file system is mounted" if is_local else "check its server and the secret"
-        raise Failed(
+        raise OperationFailed(
             f"cannot open the repository, which used to exist: {problem}; {remedy}; "
             "while it is missing, `rmctl volume backup` starts a new one, without the earlier backups"
         )
@@ -213,7 +213,7 @@ async def tidy(helper: Helper, request: BackUp, snapshot: Snapshot, now: datetim
             snapshot = replace(snapshot, discarded=await _remove_incomplete(helper, now))
             await helper.run("prune the repository", "restic prune -q")
             await helper.run("check the repository", "restic check --quiet --read-data-subset=10%")
-    except Failed as failure:
+    except OperationFailed as failure:
         snapshot = replace(snapshot, warning=failure.detail)
     return snapshot if request.trigger else replace(snapshot, expired=(), discarded=0)
 
@@ -223,9 +223,9 @@ async def _remove_expired(helper: Helper, request: BackUp, now: datetime) -> tup
     try:
         keep = retention.parse_flags(request.keep)
     except ValueError as error:
-        raise Failed(f"cannot remove old backups: {error}; upgrade this agent") from None
+        raise OperationFailed(f"cannot remove old backups: {error}; upgrade this agent") from None
     backups = [
-        retention.Candidate(
+        retention.RetentionCandidate(
             _time_of(document), document["id"], MANUAL_TAG in document["tags"] or not _is_good(document)
         )
         for document in await _list_documents(helper)
@@ -292,7 +292,7 @@ async def _save(
     for document in await _list_documents(helper):
         if document.get("original", "").startswith(saved):  # tagging changes the ID
             return replace(_snapshot(document), warning=problem)
-    raise Failed(f"cannot tag the backup: snapshot {saved} is not in the repository")
+    raise OperationFailed(f"cannot tag the backup: snapshot {saved} is not in the repository")
 
 
 class _Dump:
@@ -305,7 +305,9 @@ class _Dump:
 
     def get_instance(self) -> JobInstance:
         if self._instance is None or not self._instance.facts.alive:
-            raise Failed(f"cannot run the dump command {self._request.dump_command[0]}: its job is no longer running")
+            raise OperationFailed(
+                f"cannot run the dump command {self._request.dump_command[0]}: its job is no longer running"
+            )
         return self._instance
 
     async def run(self, write: Write) -> None:
@@ -313,17 +315,19 @@ class _Dump:
         ended = await commands.run(instance, Exec(self._request.dump_command), self)
         if code := ended.code or ended.signal:
             errors = summarize(instance.mask.apply(self._errors))
-            raise Failed(f"the dump command {program} exited with {code}" + (errors and f": {errors}"))
+            raise OperationFailed(f"the dump command {program} exited with {code}" + (errors and f": {errors}"))
         if not self.size_bytes:
-            raise Failed(f"the dump command {program} wrote nothing to its standard output")
+            raise OperationFailed(f"the dump command {program} wrote nothing to its standard output")
         if self._request.tar and (b"ustar" not in self._head or any(self._tail)):
-            raise Failed(f"dump.tar is set, but the output of {program} is not a complete, uncompressed tar archive")
+            raise OperationFailed(
+                f"dump.tar is set, but the output of {program} is not a complete, uncompressed tar archive"
+            )
 
     async def receive(self) -> bytes:
         return b""
 
-    async def send(self, data: bytes, channel: Channel) -> None:
-        if channel is Channel.ERROR:
+    async def send(self, data: bytes, channel: StreamChannel) -> None:
+        if channel is StreamChannel.ERROR:
             self._errors = (self._errors + data)[-MAX_ERROR_BYTES:]
             return
         self._head += data[: TAR_BLOCK_BYTES - len(self._head)]
@@ -382,7 +386,9 @@ async def get_snapshot(helper: Helper, wanted: str, own: Collection[str]) -> Sna
         return latest
     matches = [each for each in snapshots if each.id.startswith(wanted)]
     if len(matches) != 1:
-        raise Failed(f'{len(matches) or "no"} good backups match "{wanted}"; list them with `rmctl volume history`')
+        raise OperationFailed(
+            f'{len(matches) or "no"} good backups match "{wanted}"; list them with `rmctl volume history`'
+        )
     return matches[0]
 
 

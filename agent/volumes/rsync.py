@@ -8,10 +8,10 @@ import anyio
 
 from rmctl.agent.errors import CopyBusy, root_cause
 from rmctl.agent.streams.stream import Stream
-from rmctl.agent.volumes.helper import Failed, Helper, Write
+from rmctl.agent.volumes.helper import Helper, OperationFailed, Write
 from rmctl.api.stream_calls import AgentCall
 from rmctl.resources import streams
-from rmctl.resources.streams import Channel, Frame, StreamError
+from rmctl.resources.streams import Frame, StreamChannel, StreamError
 
 SEND = r"""
 printf '%s\n' 'log file = /dev/null' 'reverse lookup = no' '[volume]' 'path = /data/volume' 'uid = 0' 'gid = 0' \
@@ -31,12 +31,12 @@ async def send(helper: Helper, stream: Stream) -> None:
     """The target decides whether the move has stalled, because either end may be idle while the other computes."""
 
     async def report_progress(_counters: Mapping[str, int]) -> None:
-        await stream.send(b".", Channel.ERROR)
+        await stream.send(b".", StreamChannel.ERROR)
 
     helper.may_idle, helper.on_progress = True, report_progress
     try:
         await helper.run("read the source", SEND, feed=stream.copy_input, output=stream.send)
-    except Failed as failure:
+    except OperationFailed as failure:
         if failure.status not in FILES_CHANGED:  # the target's rsync exits with these too
             raise
 
@@ -51,17 +51,19 @@ async def pull(helper: Helper, call: AgentCall, *, final: bool) -> None:
         while True:
             message = await call.read()
             channel, data = streams.channel_of(message, streams.FROM_AGENT), message[streams.HEADER.size :]
-            if channel is Channel.OUTPUT:
+            if channel is StreamChannel.OUTPUT:
                 await write(data)
-            elif channel is Channel.ERROR:
+            elif channel is StreamChannel.ERROR:
                 helper.note_progress()
-            elif channel is Channel.STATUS:
+            elif channel is StreamChannel.STATUS:
                 if isinstance(status := streams.parse_status(data), StreamError):
-                    raise (CopyBusy if status.code == UNAVAILABLE else Failed)(f"on the source node: {status.message}")
+                    raise (CopyBusy if status.code == UNAVAILABLE else OperationFailed)(
+                        f"on the source node: {status.message}"
+                    )
                 return
 
     async def forward(data: bytes) -> None:
-        await call.write(Frame(Channel.INPUT, data).encode())
+        await call.write(Frame(StreamChannel.INPUT, data).encode())
 
     try:
         async with anyio.create_task_group() as tasks:
@@ -71,6 +73,6 @@ async def pull(helper: Helper, call: AgentCall, *, final: bool) -> None:
             tasks.cancel_scope.cancel()
     except ExceptionGroup as group:
         error = root_cause(group)
-        if final or not isinstance(error, Failed) or error.status not in FILES_CHANGED:
+        if final or not isinstance(error, OperationFailed) or error.status not in FILES_CHANGED:
             raise error from None
     await helper.run("flush the volume", "sync -f /data/volume")

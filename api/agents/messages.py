@@ -75,7 +75,7 @@ NOTICES: Mapping[str, Document] = {
 }
 
 
-class Malformed(Exception):
+class MalformedAgentMessage(Exception):
     """A message violates the agent protocol. The error names the invalid field."""
 
 
@@ -123,35 +123,37 @@ class Hello:
 
 
 def parse_message(data: bytes) -> wire.Up:
-    """Parse an upstream message. Raises Malformed if it is undecodable or has no content."""
+    """Parse an upstream message. Raises MalformedAgentMessage if it is undecodable or has no content."""
     try:
         message = wire.Up.FromString(data)
     except DecodeError as error:
-        raise Malformed("not a valid rmctl.agent.v1 message") from error
+        raise MalformedAgentMessage("not a valid rmctl.agent.v1 message") from error
     if message.WhichOneof("message") is None:
-        raise Malformed("message: unknown message type")
+        raise MalformedAgentMessage("message: unknown message type")
     return message
 
 
 def hello_of(message: wire.Hello, now: float) -> Hello:
     problem = label_problem(message.node)
     if problem:
-        raise Malformed(f"hello.node: {problem}")
+        raise MalformedAgentMessage(f"hello.node: {problem}")
     if len(message.instances) > MAX_INSTANCES:
-        raise Malformed(f"hello.instances: at most {MAX_INSTANCES}, got {len(message.instances)}")
+        raise MalformedAgentMessage(f"hello.instances: at most {MAX_INSTANCES}, got {len(message.instances)}")
     if len(message.inventory.labels) > MAX_LABELS or len(message.inventory.capabilities) > MAX_LABELS:
-        raise Malformed(f"hello.inventory: at most {MAX_LABELS} labels and {MAX_LABELS} capabilities")
+        raise MalformedAgentMessage(f"hello.inventory: at most {MAX_LABELS} labels and {MAX_LABELS} capabilities")
     pairs = message.inventory.labels.items()
     problem = next((f"{key!r}: {invalid}" for key, value in pairs if (invalid := pair_problem(key, value))), None)
     if problem is not None:
-        raise Malformed(f"hello.inventory.labels: {problem}")
+        raise MalformedAgentMessage(f"hello.inventory.labels: {problem}")
     capability = next((name for name in message.inventory.capabilities if capability_problem(name)), None)
     if capability is not None:
-        raise Malformed(f"hello.inventory.capabilities: {capability_problem(capability)}")
+        raise MalformedAgentMessage(f"hello.inventory.capabilities: {capability_problem(capability)}")
     names = [*(d.id for d in message.inventory.drivers), *(k for d in message.inventory.drivers for k in d.kinds)]
     problem = next((label_problem(name) for name in names if label_problem(name)), None)
     if problem is not None or len(names) > MAX_DRIVER_NAMES:
-        raise Malformed(f"hello.inventory.drivers: {problem or f'at most {MAX_DRIVER_NAMES}, including their kinds'}")
+        raise MalformedAgentMessage(
+            f"hello.inventory.drivers: {problem or f'at most {MAX_DRIVER_NAMES}, including their kinds'}"
+        )
     try:
         return Hello(
             node=message.node,
@@ -175,7 +177,7 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
             },
         )
     except ValueError as error:
-        raise Malformed(f"hello.{error}") from error
+        raise MalformedAgentMessage(f"hello.{error}") from error
 
 
 def directories_from_wire(directories: Sequence[wire.JobFolder]) -> tuple[JobDirectory, ...]:
@@ -193,25 +195,25 @@ def directories_to_wire(directories: Iterable[JobDirectory]) -> list[wire.JobFol
 
 def parse_report(message: wire.Report, node: str, now: float) -> tuple[int, Instance]:
     if not 0 < message.seq < 2**63:
-        raise Malformed("report.seq: expected 1 or more")
+        raise MalformedAgentMessage("report.seq: expected 1 or more")
     try:
         return message.seq, instance_from_wire(message.instance, node, now=now)
     except ValueError as error:
-        raise Malformed(f"report.{error}") from error
+        raise MalformedAgentMessage(f"report.{error}") from error
 
 
 def parse_progress(message: wire.SlotProgress, now: float) -> SlotProgress:
     try:
         return progress_from_wire(message, now=now)
     except ValueError as error:
-        raise Malformed(str(error)) from error
+        raise MalformedAgentMessage(str(error)) from error
 
 
 def parse_copies(message: wire.Copies) -> tuple[CopyReport, ...]:
     try:
         return copies_from_wire(message)
     except ValueError as error:
-        raise Malformed(f"heartbeat.{error}") from error
+        raise MalformedAgentMessage(f"heartbeat.{error}") from error
 
 
 def parse_hosts(message: wire.Hosts) -> tuple[str, ...]:
@@ -226,14 +228,14 @@ def parse_outputs(message: wire.TaskOutputs) -> tuple[TaskOutput, ...]:
     try:
         return outputs_from_wire(message)
     except ValueError as error:
-        raise Malformed(str(error)) from error
+        raise MalformedAgentMessage(str(error)) from error
 
 
 def parse_log_tail(message: wire.LogTail, now: float) -> LogTail:
     if not message.job_uid or not message.instance_id:
-        raise Malformed("log_tail: job_uid and instance_id are required")
+        raise MalformedAgentMessage("log_tail: job_uid and instance_id are required")
     if len(message.bytes) > MAX_TAIL_BYTES:
-        raise Malformed(f"log_tail.bytes: at most {MAX_TAIL_BYTES}")
+        raise MalformedAgentMessage(f"log_tail.bytes: at most {MAX_TAIL_BYTES}")
     at = min(message.at, now) if math.isfinite(message.at) else now
     return LogTail(message.job_uid, message.instance_id, message.attempt, message.bytes, message.truncated, at)
 
@@ -247,7 +249,7 @@ def parse_notice(message: wire.Notice) -> Document | None:
         try:
             document |= {name: rfc3339(instant(at))} if at else {}
         except ValueError as error:
-            raise Malformed(f"notice.{key}: {error}") from error
+            raise MalformedAgentMessage(f"notice.{key}: {error}") from error
     return document
 
 
@@ -260,11 +262,11 @@ def parse_result(message: wire.Result, ref: str) -> ApplyResult:
             return Applied(ref, _output(message.output))
         case wire.Result.APPLIED if message.HasField("position"):
             if len(message.position.encode()) > MAX_HANDOVER_BYTES:
-                raise Malformed(f"result.position: at most {MAX_HANDOVER_BYTES} bytes")
+                raise MalformedAgentMessage(f"result.position: at most {MAX_HANDOVER_BYTES} bytes")
             return Applied(message.position)
         case wire.Result.APPLIED if message.image_digests:
             if not all(map(DIGEST.fullmatch, message.image_digests)):
-                raise Malformed("result.image_digests: expected digests such as sha256:…")
+                raise MalformedAgentMessage("result.image_digests: expected digests such as sha256:…")
             return Applied(ref, {"digests": list(message.image_digests)})
         case wire.Result.APPLIED:
             return Applied(ref, {"pid": message.pid} if message.pid else {})
@@ -277,7 +279,7 @@ def parse_result(message: wire.Result, ref: str) -> ApplyResult:
         case wire.Result.DEFERRED:
             after = message.retry_after_seconds
             return Deferred(message.detail, after if math.isfinite(after) and after > 0 else 1.0, message.code)
-    raise Malformed(f"result.outcome: unknown value {message.outcome}")
+    raise MalformedAgentMessage(f"result.outcome: unknown value {message.outcome}")
 
 
 def _executed(message: wire.Executed) -> Document:

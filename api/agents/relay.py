@@ -28,7 +28,7 @@ from rmctl.resources.canonical_json import without
 from rmctl.resources.records.effect import Applied, ApplyResult, Unknown
 from rmctl.resources.streams import WINDOW_OPTIONS
 from rmctl.store.cluster import roster, servers, streams
-from rmctl.store.cluster.roster import Member
+from rmctl.store.cluster.roster import ClusterMember
 from rmctl.store.errors import Failed, StoreError
 from rmctl.store.store import Store
 
@@ -116,7 +116,7 @@ class Relay:
         channel: aio.Channel = self._dial(address, aio, (*OPTIONS, *WINDOW_OPTIONS))
         return channel
 
-    async def find_problem(self, peer: Member) -> str | None:
+    async def find_problem(self, peer: ClusterMember) -> str | None:
         """Return why the peer cannot be reached at its address, or None."""
         responder = await identify(self._dial(peer.address, aio))
         if responder is None:
@@ -138,7 +138,7 @@ class Relay:
                 if owner not in (None, peer_id) and await self.find_problem(peer):
                     return f"{node} has left server {peer.name}, which is not responding"
 
-    def _look_up(self, peer_id: str, node: str | None) -> tuple[Member | None, str | None]:
+    def _look_up(self, peer_id: str, node: str | None) -> tuple[ClusterMember | None, str | None]:
         with self._store.read() as tx:
             peer = next((member for member in roster.list_running(tx) if member.id == peer_id), None)
             return peer, None if node is None else streams.find_server(tx, node)

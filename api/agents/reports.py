@@ -54,7 +54,7 @@ ReportResult = StopJob | Exception | None
 """A stop command if the instance must not run, or the error that prevented the report from being stored."""
 
 
-class Report(NamedTuple):
+class SequencedReport(NamedTuple):
     """A change to an instance, with its sequence number on the node's stream."""
 
     node: str
@@ -161,7 +161,7 @@ class AgentFacts:
         """Queue a node's usage samples, without blocking. They are stored with the next heartbeats."""
         self._samples.append((node, samples))
 
-    def report_all(self, reports: Sequence[Report | SlotUpdate]) -> list[ReportResult]:
+    def report_all(self, reports: Sequence[SequencedReport | SlotUpdate]) -> list[ReportResult]:
         """Store instance changes in one write, ignoring sequence numbers that are already stored.
 
         Each node's reports are stored atomically, because a node never resends a report that precedes the last stored
@@ -183,9 +183,9 @@ class AgentFacts:
                 results[index] = request.error or request.result[number]
         return results
 
-    def _store_reports(self, tx: Tx, reports: Sequence[Report | SlotUpdate]) -> list[StopJob | None]:
+    def _store_reports(self, tx: Tx, reports: Sequence[SequencedReport | SlotUpdate]) -> list[StopJob | None]:
         results = _store_reports(tx, reports)
-        for uid in {report.instance.uid for report in reports if isinstance(report, Report)}:
+        for uid in {report.instance.uid for report in reports if isinstance(report, SequencedReport)}:
             if resources.by_uid(tx, uid) is not None:  # an entry for a deleted job would leak
                 self._job_directories.add(reports[0].node, uid)
         return results
@@ -288,25 +288,27 @@ def _retry_effects(tx: Tx, node: str) -> None:
     effects.make_due(tx, node)
 
 
-def _store_reports(tx: Tx, reports: Sequence[Report | SlotUpdate]) -> list[StopJob | None]:
+def _store_reports(tx: Tx, reports: Sequence[SequencedReport | SlotUpdate]) -> list[StopJob | None]:
     """Store one node's reports, ignoring sequence numbers that are already stored."""
     streams.check_local(tx, reports[0].node)
     facts = nodes.facts(tx, reports[0].node)
     if facts is None:
         return [None] * len(reports)
-    resources.preload(tx, (report.instance.uid for report in reports if isinstance(report, Report)))
+    resources.preload(tx, (report.instance.uid for report in reports if isinstance(report, SequencedReport)))
     results, newest = [], facts.report_seq
     for report in reports:
         if isinstance(report, SlotUpdate):
             slot_reports.store_update(tx, report.node, report.progress, report.outputs)
-        results.append(_store_report(tx, report) if isinstance(report, Report) and report.seq > newest else None)
+        results.append(
+            _store_report(tx, report) if isinstance(report, SequencedReport) and report.seq > newest else None
+        )
         newest = max(newest, report.seq)
     if newest > facts.report_seq:
         nodes.set_report_seq(tx, facts.node, newest)
     return results
 
 
-def _store_report(tx: Tx, report: Report) -> StopJob | None:
+def _store_report(tx: Tx, report: SequencedReport) -> StopJob | None:
     instance = report.instance
     ownership = ownership_of(tx, instance)
     if ownership.ours:

@@ -27,7 +27,7 @@ from rmctl.api.agents.join import PermissionDenied, Unauthenticated
 from rmctl.api.agents.messages import (
     Hello,
     JobDirectory,
-    Malformed,
+    MalformedAgentMessage,
     directories_from_wire,
     directories_to_wire,
     hello_of,
@@ -43,7 +43,7 @@ from rmctl.api.agents.messages import (
     parse_result,
 )
 from rmctl.api.agents.old_agents import Translator, translator_for
-from rmctl.api.agents.reports import AgentFacts, Report, ReportResult, SlotUpdate
+from rmctl.api.agents.reports import AgentFacts, ReportResult, SequencedReport, SlotUpdate
 from rmctl.api.agents.streams import stream_command_to_wire
 from rmctl.api.listeners import InvalidListenAddress, listener
 from rmctl.api.proto import agent_pb2 as wire
@@ -195,7 +195,7 @@ class AgentService:
         self._effect_retries = SharedWrites[str, None](
             partial(self._write, self._facts.retry_effects), HEARTBEAT_BATCH_SIZE
         )
-        self._reports = Batcher[tuple[Report | SlotUpdate, _Stream]](
+        self._reports = Batcher[tuple[SequencedReport | SlotUpdate, _Stream]](
             partial(store_reports, partial(self._write, self._facts.report_all))
         )
         self._late_results = Batcher(self._retry_after_late_results)
@@ -297,7 +297,7 @@ class AgentService:
                 raise StreamEnded(grpc.StatusCode.INVALID_ARGUMENT, "the first message must be a hello")
             try:
                 return hello_of(message.hello, self._now())
-            except Malformed as error:
+            except MalformedAgentMessage as error:
                 raise StreamEnded(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from error
         raise StreamEnded(grpc.StatusCode.DEADLINE_EXCEEDED, f"no hello within {HELLO_TIMEOUT_SECONDS:g} s")
 
@@ -335,7 +335,7 @@ class AgentService:
                 return
             try:
                 await self._handle_message(message, node, stream)
-            except Malformed as error:
+            except MalformedAgentMessage as error:
                 raise StreamEnded(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from error
 
     async def _close_silent_streams(self) -> None:
@@ -356,7 +356,7 @@ class AgentService:
                 seq, instance = parse_report(up.report, node, self._now())
                 reported = up.report.instance
                 progress = parse_progress(reported.progress, self._now()) if reported.HasField("progress") else None
-                await self._add_report(Report(node, seq, instance, progress), stream)
+                await self._add_report(SequencedReport(node, seq, instance, progress), stream)
             case "progress":
                 await self._add_report(SlotUpdate(node, parse_progress(up.progress, self._now())), stream)
             case "task_outputs":
@@ -369,7 +369,7 @@ class AgentService:
                 result = parse_result(up.result, up.result.effect_id)
                 stream.after_reports(partial(self._settle, node, up.result.effect_id, result))
             case "hello":
-                raise Malformed("hello: sent twice on one stream")
+                raise MalformedAgentMessage("hello: sent twice on one stream")
             case _:
                 log.info("notice", node=node, kind=up.notice.kind)
                 notice = parse_notice(up.notice)
@@ -406,7 +406,7 @@ class AgentService:
         ack.pace_seconds = self._facts.watched.pace_of(node)
         await stream.write(wire.Down(ack=ack))
 
-    async def _add_report(self, report: Report | SlotUpdate, stream: _Stream) -> None:
+    async def _add_report(self, report: SequencedReport | SlotUpdate, stream: _Stream) -> None:
         await stream.admit_report()
         self._reports.add((report, stream))
 
@@ -477,8 +477,8 @@ async def _send(stream: _Stream) -> None:
 
 
 async def store_reports(
-    write: Callable[[list[Report | SlotUpdate]], Awaitable[Sequence[ReportResult]]],
-    reports: list[tuple[Report | SlotUpdate, _Stream]],
+    write: Callable[[list[SequencedReport | SlotUpdate]], Awaitable[Sequence[ReportResult]]],
+    reports: list[tuple[SequencedReport | SlotUpdate, _Stream]],
 ) -> None:
     """Store reports in one write, then acknowledge each stream once.
 
@@ -613,6 +613,6 @@ async def _next(requests: Requests) -> wire.Up | None:
     async for data in requests:
         try:
             return parse_message(data)
-        except Malformed as error:
+        except MalformedAgentMessage as error:
             raise StreamEnded(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from error
     return None

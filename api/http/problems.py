@@ -19,7 +19,7 @@ MAX_TEXT_CHARACTERS = 2000
 
 
 @dataclass(frozen=True)
-class Cause:
+class RequestCause:
     """A single error in a request. `document` is the zero-based index of the document in a batch."""
 
     message: str
@@ -53,13 +53,13 @@ class Problem(Exception):
         message: str,
         *,
         ref: Ref | None = None,
-        causes: Sequence[Cause] = (),
+        causes: Sequence[RequestCause] = (),
         hint: str = "",
         retry_after: int | None = None,
     ) -> None:
         self.causes = tuple(causes[:MAX_ERRORS])
         if len(causes) > MAX_ERRORS:
-            self.causes += (Cause(TOO_MANY_ERRORS.message),)
+            self.causes += (RequestCause(TOO_MANY_ERRORS.message),)
         self.message = elided(message, MAX_TEXT_CHARACTERS * max(1, len(self.causes)))
         super().__init__(self.message)
         self.code = code
@@ -98,7 +98,7 @@ class Denied(Problem):
         super().__init__(403, "Forbidden", message, hint=hint)
 
 
-class TimedOut(Problem):
+class RequestTimedOut(Problem):
     """The request exceeded its overall deadline."""
 
     def __init__(self, seconds: float) -> None:
@@ -125,7 +125,7 @@ def already_exists(ref: Ref) -> Problem:
     return Problem(409, "AlreadyExists", f"{display_name(ref)} already exists", ref=ref)
 
 
-def conflict(ref: Ref, message: str, *, causes: Sequence[Cause] = (), hint: str = "") -> Problem:
+def conflict(ref: Ref, message: str, *, causes: Sequence[RequestCause] = (), hint: str = "") -> Problem:
     return Problem(409, "Conflict", f"{display_name(ref)}: {message}", ref=ref, causes=causes, hint=hint)
 
 
@@ -159,7 +159,7 @@ def expired(reason: str = "is too old") -> Problem:
 def invalid(errors: Iterable[FieldError], ref: Ref | None = None) -> Problem:
     """Combine the field errors of a document into one problem."""
     errors = first_errors(errors)
-    causes = [Cause(error.message, error.path, error.reason, error.hint, code=error.code) for error in errors]
+    causes = [RequestCause(error.message, error.path, error.reason, error.hint, code=error.code) for error in errors]
     text = "; ".join(_bounded(str(error)) for error in errors)
     is_conflict = {error.code for error in errors[:MAX_ERRORS]} == {CLAIMED}
     return Problem(
@@ -203,10 +203,10 @@ def has_enough(problems: Sequence[tuple[int, Problem]]) -> bool:
 
 def combine(problems: Sequence[tuple[int, Problem]]) -> Problem:
     """Combine a batch's problems into one. `problems` is a non-empty list of (document index, problem) pairs."""
-    causes: list[Cause] = []
+    causes: list[RequestCause] = []
     for index, problem in problems:
         indexed = [replace(cause, document=index) for cause in problem.causes]
-        causes += indexed or [Cause(problem.message, "", problem.reason, problem.hint, index)]
+        causes += indexed or [RequestCause(problem.message, "", problem.reason, problem.hint, index)]
     first = problems[0][1]
     others = len(problems) - 1
     at_least = "at least " if has_enough(problems) else ""

@@ -16,7 +16,7 @@ CREDENTIALS = struct.Struct("3i")
 READ_AHEAD_BYTES = 256 * 1024
 
 
-class Peer(NamedTuple):
+class SocketPeer(NamedTuple):
     """The process at the other end of a Unix socket, as reported by the kernel."""
 
     uid: int
@@ -70,13 +70,13 @@ def set_tcp_nodelay(transport: asyncio.BaseTransport) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
-def peer_of(transport: asyncio.BaseTransport) -> Peer | None:
+def peer_of(transport: asyncio.BaseTransport) -> SocketPeer | None:
     """Return the peer's credentials, or None if the connection is not a Unix socket."""
     connection = transport.get_extra_info("socket")
     if connection is None or connection.family != socket.AF_UNIX:
         return None
     pid, uid, _gid = CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
-    return Peer(uid, pid, user_name(uid))
+    return SocketPeer(uid, pid, user_name(uid))
 
 
 def user_name(uid: int) -> str:

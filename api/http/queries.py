@@ -44,7 +44,7 @@ class WriteOptions:
 
 
 @dataclass(frozen=True)
-class Listing:
+class ListQuery:
     """The selectors and pagination options of a list request.
 
     `after` is the (project, name) of the last item on the previous page. A `limit` of 0 means no limit.
@@ -81,7 +81,7 @@ def checked_manager(name: object) -> str:
     return name
 
 
-def listing(query: Query, scope: str, kind: str = "") -> Listing:
+def listing(query: Query, scope: str, kind: str = "") -> ListQuery:
     """Parse the options of a list request. Continue tokens are bound to `scope`. Raises a 400 problem."""
     selectable = (*FIELDS, NODE_FIELD) if kind == "job" else FIELDS
     try:
@@ -94,10 +94,10 @@ def listing(query: Query, scope: str, kind: str = "") -> Listing:
         raise bad_request(f"limit: must be at most {MAX_LIMIT}")
     query_id = json.dumps([scope, query.get("labelSelector", ""), query.get("fieldSelector", "")])
     after, revision = _read_token(query.get("continue", ""), query_id)
-    return Listing(labels, fields, limit, after, revision, query_id)
+    return ListQuery(labels, fields, limit, after, revision, query_id)
 
 
-def continue_token(listing: Listing, project: str, name: str, revision: int) -> str:
+def continue_token(listing: ListQuery, project: str, name: str, revision: int) -> str:
     """Return the continue token for the page that starts after (project, name)."""
     raw = json.dumps({"after": [project, name], "rv": revision, "of": listing.query_id})
     return base64.urlsafe_b64encode(raw.encode()).decode().rstrip("=")

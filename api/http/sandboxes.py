@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from rmctl.api.http.problems import TimedOut
+from rmctl.api.http.problems import RequestTimedOut
 from rmctl.api.http.services import Services
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning import drain_preview
@@ -97,6 +97,6 @@ def _is_abandoned(tx: Tx) -> bool:
 def _has_time(draft: Draft) -> bool:
     try:
         draft.checkpoint()
-    except TimedOut:
+    except RequestTimedOut:
         return False
     return True

@@ -26,7 +26,7 @@ from rmctl.resources.records.blobs import DEFAULT_MAX_MIB, DEFAULT_TOTAL_MIB, MI
 from rmctl.resources.records.effect import ApplyResult
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store.auth.secrets import SecretFiles
-from rmctl.store.capacity.capacity_audit import Finding
+from rmctl.store.capacity.capacity_audit import CapacityFinding
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 
@@ -146,9 +146,9 @@ class Services:
     """Called when effects are resumed, so that the server requests every node's instance list."""
     strays: Callable[[], Sequence[Instance]] = tuple
     """Returns the unwanted instances that are still running only because effects are paused."""
-    compare_machines: Callable[[], Sequence[Finding]] = tuple
+    compare_machines: Callable[[], Sequence[CapacityFinding]] = tuple
     """Queries the machine providers and returns their discrepancies with the store."""
-    settle_machines: Callable[[], Sequence[Finding]] = tuple
+    settle_machines: Callable[[], Sequence[CapacityFinding]] = tuple
     """Like `compare_machines`, but also adopts machines that have no node."""
     preview_catalogs: Callable[[Pool], Mapping[str, TierCatalog]] | None = None
     """Fetches the catalogs that a pool would get, by tier. None if the server has no cloud provider."""

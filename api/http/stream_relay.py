@@ -10,7 +10,7 @@ import anyio
 
 from rmctl.api.stream_calls import AgentCall, Disconnected, RateLimit
 from rmctl.resources import streams
-from rmctl.resources.streams import FROM_AGENT, FROM_CLIENT, HEADER, Channel, Malformed, StreamError
+from rmctl.resources.streams import FROM_AGENT, FROM_CLIENT, HEADER, MalformedStream, StreamChannel, StreamError
 
 CLIENT_GONE = StreamError(499, "ClientDisconnected", "the client disconnected")
 
@@ -71,11 +71,11 @@ class StreamRelay:
             message = await agent.read()
             try:
                 channel = streams.channel_of(message, FROM_AGENT)
-            except Malformed as error:
+            except MalformedStream as error:
                 raise StreamError(502, "BadGateway", f"the agent sent an invalid frame: {error}") from None
             await self._throttle(len(message))
             self._writer.write(message)
-            if channel is Channel.STATUS:
+            if channel is StreamChannel.STATUS:
                 return
             self.output_bytes += len(message) - HEADER.size
             await self._writer.drain()

@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TypeVar, cast
 
-from rmctl.api.http.problems import Problem, TimedOut
+from rmctl.api.http.problems import Problem, RequestTimedOut
 from rmctl.api.http.requester import current_user, while_connected
 from rmctl.api.http.write_groups import Write, WriteGroups
 from rmctl.controllers.runtime.outcomes import Stopped
@@ -98,7 +98,7 @@ class _Pacer:
             raise Stopped
         used = time.thread_time()
         if used > self._cpu_deadline:
-            raise TimedOut(DRAFT_CPU_SECONDS)
+            raise RequestTimedOut(DRAFT_CPU_SECONDS)
         if used >= self._slice_ends:
             _yield_to_writer(self._store)
             self._slice_ends = used + SLICE_SECONDS
@@ -144,7 +144,7 @@ class _DraftPool:
             async with asyncio.timeout(DRAFT_TIMEOUT_SECONDS):
                 await share.acquire()
         except TimeoutError:
-            raise TimedOut(DRAFT_TIMEOUT_SECONDS) from None
+            raise RequestTimedOut(DRAFT_TIMEOUT_SECONDS) from None
         waited_seconds = time.monotonic() - queued_at
         result = asyncio.ensure_future(run_queued(self._threads, call, DRAFT_TIMEOUT_SECONDS, waited_seconds))
         try:
@@ -277,13 +277,13 @@ class Threads:
 async def run_queued(
     threads: ThreadPoolExecutor, call: Callable[[], T], timeout_seconds: float, waited_seconds: float = 0.0
 ) -> T:
-    """Run a call in a thread. Raises TimedOut, and never makes the call, if no thread takes it up in time."""
+    """Run a call in a thread. Raises RequestTimedOut, and never makes the call, if no thread takes it up in time."""
     queued = threads.submit(call)
     result = asyncio.wrap_future(queued)
     try:
         await asyncio.wait({result}, timeout=timeout_seconds - waited_seconds)
         if not result.done() and queued.cancel():
-            raise TimedOut(timeout_seconds)
+            raise RequestTimedOut(timeout_seconds)
         return await result
     finally:
         result.cancel()

@@ -15,7 +15,7 @@ from rmctl.resources.quoting import describe_type
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import generations, undo_guards
-from rmctl.store.specs.undo_guards import Guard, Member
+from rmctl.store.specs.undo_guards import Guard, GuardedResource
 
 MAX_TIMEOUT_SECONDS = 366 * 86_400
 
@@ -78,14 +78,14 @@ def _rollout_guard_id(resource: AnyResource) -> str:
     return f"{resource.uid}.{resource.generation}"
 
 
-def _member(resource: AnyResource, *, changed: bool) -> Member:
-    return Member(ref=resource.ref, uid=resource.uid, generation=resource.generation, changed=changed)
+def _member(resource: AnyResource, *, changed: bool) -> GuardedResource:
+    return GuardedResource(ref=resource.ref, uid=resource.uid, generation=resource.generation, changed=changed)
 
 
 def _guard(
     guard_id: str,
     caller: Caller,
-    members: Sequence[Member],
+    members: Sequence[GuardedResource],
     timeout_seconds: float | None = None,
     deadline: float | None = None,
 ) -> Guard:

@@ -9,13 +9,13 @@ from functools import partial
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.results import Result
+from benchmarks.results import BenchmarkResult
 from benchmarks.schedulers.sandbox import run_isolated
 
 ROUNDS = 3
 
 
-class Row(NamedTuple):
+class ComparisonRow(NamedTuple):
     """A measurement for which less is better. `goal` is the lowest acceptable value of peer ÷ rmctl."""
 
     key: str
@@ -25,7 +25,7 @@ class Row(NamedTuple):
     peer: str = "nomad"
 
 
-def compare_scenario(scenario: str, rows: Sequence[Row], rounds: int) -> list[Result]:
+def compare_scenario(scenario: str, rows: Sequence[ComparisonRow], rounds: int) -> list[BenchmarkResult]:
     systems = ["rmctl", *filter(_is_available, dict.fromkeys(row.peer for row in rows))]
     medians = run_alternately(partial(run_isolated, scenario), systems, rounds)
     return [compare(row, medians) for row in rows]
@@ -47,15 +47,15 @@ def run_alternately(
     return {key: median(values) for key, values in samples.items()}
 
 
-def compare(row: Row, medians: dict[tuple[str, str], float]) -> Result:
+def compare(row: ComparisonRow, medians: dict[tuple[str, str], float]) -> BenchmarkResult:
     ours, theirs = medians["rmctl", row.key], medians.get((row.peer, row.key))
     text = f"{number(ours)} {row.unit}"
     if theirs is None:
-        return Result(row.name, f"{text}; {row.peer} was not measured", "", None)
+        return BenchmarkResult(row.name, f"{text}; {row.peer} was not measured", "", None)
     text += f"; {row.peer} {number(theirs)} {row.unit}, {theirs / ours:.2f} ×"
     if row.goal is None:
-        return Result(row.name, text, "", None)
-    return Result(row.name, text, f"{row.peer} ÷ rmctl ≥ {row.goal:g}", theirs / ours >= row.goal)
+        return BenchmarkResult(row.name, text, "", None)
+    return BenchmarkResult(row.name, text, f"{row.peer} ÷ rmctl ≥ {row.goal:g}", theirs / ours >= row.goal)
 
 
 def number(value: float) -> str:

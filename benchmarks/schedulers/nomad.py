@@ -12,7 +12,7 @@ from http.client import HTTPConnection
 from typing import Any
 
 from benchmarks.schedulers.meter import until
-from benchmarks.schedulers.scheduler import JOB_VCPU, NODE_VCPU, SLEEP, JobState, Request, Scheduler
+from benchmarks.schedulers.scheduler import JOB_VCPU, NODE_VCPU, SLEEP, HttpRequest, JobState, Scheduler
 
 HOST = "127.0.0.1"
 HTTP_PORT = 4646
@@ -61,7 +61,7 @@ class Nomad(Scheduler):
     def stop_commanding_nodes(self) -> None:
         """Nomad's nodes fetch their allocations, and the simulated ones never do."""
 
-    def create_request(self, name: str, command: Sequence[str], count: int = 1) -> Request:
+    def create_request(self, name: str, command: Sequence[str], count: int = 1) -> HttpRequest:
         task = {
             "Name": "main",
             "Driver": "raw_exec",
@@ -73,7 +73,7 @@ class Nomad(Scheduler):
         if command == SLEEP:
             group |= {"Update": {"MaxParallel": 0}, "Migrate": {"HealthCheck": "task_states", "MinHealthyTime": 10**9}}
         job = {"ID": name, "Type": "service" if command == SLEEP else "batch", "TaskGroups": [group]}
-        return Request("POST", "/v1/jobs", {"Job": job})
+        return HttpRequest("POST", "/v1/jobs", {"Job": job})
 
     def submit(self, names: Sequence[str], command: Sequence[str]) -> None:
         self.send_concurrently([self.create_request(name, command) for name in names])
@@ -86,7 +86,7 @@ class Nomad(Scheduler):
         self.run("nomad", "job", "stop", "-purge", "-detach", "-yes", *names)
 
     def delete_many(self, names: Sequence[str]) -> None:
-        self.send_concurrently([Request("DELETE", f"/v1/job/{name}?purge=true") for name in names])
+        self.send_concurrently([HttpRequest("DELETE", f"/v1/job/{name}?purge=true") for name in names])
 
     def wait_until_deleted(self, prefix: str, count: int) -> None:
         """Poll, because purged allocations do not appear in the event stream."""

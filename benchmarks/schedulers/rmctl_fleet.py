@@ -14,7 +14,7 @@ from http.client import HTTPConnection
 from typing import Any
 
 from benchmarks.schedulers.meter import until
-from benchmarks.schedulers.scheduler import JOB_VCPU, NODE_VCPU, SLEEP, JobState, Request, Scheduler
+from benchmarks.schedulers.scheduler import JOB_VCPU, NODE_VCPU, SLEEP, HttpRequest, JobState, Scheduler
 from rmctl.cli.client.transport.http import UnixConnection
 
 API = "/apis/rmctl/v1"
@@ -52,15 +52,15 @@ class Rmctl(Scheduler):
     def stop_commanding_nodes(self) -> None:
         self.run("rmctl", "pause", "server", "--reason", "benchmark")
 
-    def create_request(self, name: str, command: Sequence[str]) -> Request:
-        return Request("POST", f"{PROJECT}/bundles", _bundle(name, command))
+    def create_request(self, name: str, command: Sequence[str]) -> HttpRequest:
+        return HttpRequest("POST", f"{PROJECT}/bundles", _bundle(name, command))
 
     def submit(self, names: Sequence[str], command: Sequence[str]) -> None:
         documents = [_bundle(name, command) for name in names]
-        self.send(Request("POST", f"{API}/batch", {"documents": documents, "fieldManager": "bench"}))
+        self.send(HttpRequest("POST", f"{API}/batch", {"documents": documents, "fieldManager": "bench"}))
 
     def submit_array(self, name: str, command: Sequence[str], tasks: int, slots: int) -> None:
-        self.send(Request("POST", f"{PROJECT}/bundles", _bundle(name, command, tasks=tasks, count=slots)))
+        self.send(HttpRequest("POST", f"{PROJECT}/bundles", _bundle(name, command, tasks=tasks, count=slots)))
 
     def place_array(self, name: str, count: int) -> None:
         """Poll the task list, because the job's status is updated only once per second."""

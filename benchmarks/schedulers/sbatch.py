@@ -8,24 +8,26 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from benchmarks.results import Result
-from benchmarks.schedulers.comparison import ROUNDS, Row, compare, number, run_alternately
+from benchmarks.results import BenchmarkResult
+from benchmarks.schedulers.comparison import ROUNDS, ComparisonRow, compare, number, run_alternately
 
 TASKS = 200
 MAX_CLIENT_RATIO = 1.2
 ROWS = (
-    Row("first", "sbatch → first instruction", "ms", 2, "slurm"),
-    Row("array", f"array of {TASKS} → completed", "s", 3, "slurm"),
+    ComparisonRow("first", "sbatch → first instruction", "ms", 2, "slurm"),
+    ComparisonRow("array", f"array of {TASKS} → completed", "s", 3, "slurm"),
 )
 
 
-def measure(rounds: int = ROUNDS) -> Iterator[Result]:
+def measure(rounds: int = ROUNDS) -> Iterator[BenchmarkResult]:
     medians = run_alternately(_run, ["rmctl", "slurm"], rounds)
     yield from (compare(row, medians) for row in ROWS)
     for command in ("sbatch", "squeue"):
         ours, theirs, listing = medians["rmctl", command], medians["slurm", command], medians["rmctl", "get"]
         text = f"{number(ours)} ms, {ours / listing:.2f} × get jobs; slurm {number(theirs)} ms"
-        yield Result(command, text, f"≤ {MAX_CLIENT_RATIO} × rmctl get jobs", ours / listing <= MAX_CLIENT_RATIO)
+        yield BenchmarkResult(
+            command, text, f"≤ {MAX_CLIENT_RATIO} × rmctl get jobs", ours / listing <= MAX_CLIENT_RATIO
+        )
 
 
 def _run(system: str) -> dict[str, float]:

@@ -22,7 +22,7 @@ SLEEP = ("/bin/sleep", "86400")
 TRUE = ("/bin/true",)
 
 
-class Request(NamedTuple):
+class HttpRequest(NamedTuple):
     method: str
     path: str
     body: object = None
@@ -63,7 +63,7 @@ class Scheduler(ABC):
         """Make the server only place and record jobs, without telling its simulated nodes."""
 
     @abstractmethod
-    def create_request(self, name: str, command: Sequence[str]) -> Request:
+    def create_request(self, name: str, command: Sequence[str]) -> HttpRequest:
         """Return the request for one job. Any command other than SLEEP runs to completion."""
 
     @abstractmethod
@@ -131,7 +131,7 @@ class Scheduler(ABC):
                     for position, key, job in self.parse_change(json.loads(line)):
                         self._position, self._jobs[key] = position, job
 
-    def send(self, *requests: Request) -> bytes:
+    def send(self, *requests: HttpRequest) -> bytes:
         """Send requests sequentially over one connection, and return the last response body."""
         data = b""
         with closing(self.connect()) as connection:
@@ -144,20 +144,20 @@ class Scheduler(ABC):
                     raise HTTPException(f"{method} {path}: {response.status} {data[:500]!r}")
         return data
 
-    def send_concurrently(self, requests: Sequence[Request]) -> None:
+    def send_concurrently(self, requests: Sequence[HttpRequest]) -> None:
         with ThreadPoolExecutor(CONNECTIONS) as pool:
             for sent in [pool.submit(self.send, *requests[start::CONNECTIONS]) for start in range(CONNECTIONS)]:
                 sent.result()
 
     def get(self, path: str) -> Any:
-        return json.loads(self.send(Request("GET", path)))
+        return json.loads(self.send(HttpRequest("GET", path)))
 
     def serves(self, path: str) -> bool:
         for name, daemon in self.daemons.items():
             if daemon.poll() is not None:
                 raise RuntimeError(f"{name} exited with code {daemon.returncode}")
         try:
-            self.send(Request("GET", path))
+            self.send(HttpRequest("GET", path))
         except (OSError, HTTPException):
             return False
         return True

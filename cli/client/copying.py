@@ -14,14 +14,14 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.tasks import task_pages
-from rmctl.cli.client.transport.stream import Stream, open_stream, print_warning
+from rmctl.cli.client.transport.stream import ClientStream, open_stream, print_warning
 from rmctl.cli.errors import FAILED, REFUSED, BadEnvironment, CliError
 from rmctl.cli.output.progress import Progress, open_progress, transfer_bar
 from rmctl.cli.output.terminal import warn
 from rmctl.resources.archives import InvalidArchive
 from rmctl.resources.records.blobs import ROOT
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.streams import INDEX, Channel, Read, Write
+from rmctl.resources.streams import INDEX, Read, StreamChannel, Write
 
 MAX_NAMED_TASKS = 10
 LOCAL_DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES)
@@ -122,11 +122,11 @@ def upload(
         raise
 
 
-def read_output(stream: Stream) -> Iterator[bytes]:
+def read_output(stream: ClientStream) -> Iterator[bytes]:
     while frame := stream.receive():
-        if frame.channel == Channel.OUTPUT:
+        if frame.channel == StreamChannel.OUTPUT:
             yield frame.data
-        elif frame.channel == Channel.ERROR:
+        elif frame.channel == StreamChannel.ERROR:
             print_warning(frame.data)
 
 

@@ -12,7 +12,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import BUNDLE, JOB, RESERVATION, KindName, discover_kinds, find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs, parse_bundle_name
-from rmctl.cli.client.transport.http import Client
+from rmctl.cli.client.transport.http import ApiClient
 from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.terminal import print_info
 from rmctl.cli.views.summary import Summary, read_table
@@ -33,7 +33,7 @@ class ResourceList(NamedTuple):
     revision: str
 
 
-class TableClient(Client):
+class TableClient(ApiClient):
     """A client that requests Table responses, as kubectl does, instead of full objects."""
 
     def _connect(self) -> HTTPConnection:

@@ -11,7 +11,7 @@ from rmctl.resources.names import KindName as KindName  # noqa: PLC0414 - re-exp
 from rmctl.resources.version import is_older
 
 if TYPE_CHECKING:
-    from rmctl.cli.client.transport.http import Client
+    from rmctl.cli.client.transport.http import ApiClient
 
 TYPO_SIMILARITY = 0.7
 """Minimum similarity for an argument to be treated as a misspelled kind rather than a bundle name."""
@@ -34,7 +34,7 @@ def is_newer_kind(word: str) -> bool:
     return kind is not None and is_older("0.2.0", kind.since)
 
 
-def resolve_kind(word: str, client: Client) -> KindName:
+def resolve_kind(word: str, client: ApiClient) -> KindName:
     """Like `find_kind`, but also search the server's custom kinds. Raises UnknownKind.
 
     A custom kind shadows a built-in kind of the same name, unless that name is reserved.
@@ -62,7 +62,7 @@ def resolve_kind(word: str, client: Client) -> KindName:
     raise UnknownKind(word, closest(lower, names, TYPO_SIMILARITY) or "")
 
 
-def discover_kinds(client: Client) -> list[KindName]:
+def discover_kinds(client: ApiClient) -> list[KindName]:
     """Return the server's kinds under their stored names.
 
     A custom kind that shadows a built-in kind gets the built-in kind's names as its short names. On a server that
@@ -80,7 +80,7 @@ def discover_kinds(client: Client) -> list[KindName]:
     return list(served.values())
 
 
-def _fetch_api_resources(client: Client) -> list[KindName]:
+def _fetch_api_resources(client: ApiClient) -> list[KindName]:
     entries = client.get("/apis/rmctl/v1").get("resources", [])
     return [
         KindName(

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Self
 from rmctl.cli import messages
 from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import JOB, KindName, resolve_kind
-from rmctl.cli.client.transport.address import Address, default_address, parse_addresses
+from rmctl.cli.client.transport.address import ServerAddress, default_address, parse_addresses
 from rmctl.cli.client.transport.contexts import CREDENTIAL_ENV_VARS, Context, find_context
-from rmctl.cli.errors import ApiStatusError, Stalled, TimedOut, UsageError
+from rmctl.cli.errors import ApiStatusError, Stalled, UsageError, WaitTimedOut
 from rmctl.cli.flags import Flags
 from rmctl.cli.output.terminal import use_utf8
 from rmctl.resources.names import label_problem
 
 if TYPE_CHECKING:
     from rmctl.cli.client.targets import Target
-    from rmctl.cli.client.transport.http import Client
+    from rmctl.cli.client.transport.http import ApiClient
 
 DEFAULT_PROJECT = "default"
 
@@ -33,7 +33,7 @@ class Session:
         self.kind_words: set[str] = set()
         """The words that have been resolved as kinds."""
         self.restart_wait_seconds = 0.0
-        """See `Client.restart_wait_seconds`. It must be set before the client is first used."""
+        """See `ApiClient.restart_wait_seconds`. It must be set before the client is first used."""
 
     def __enter__(self) -> Self:
         return self
@@ -42,7 +42,7 @@ class Session:
         """Close the connection, and make the commands that an error suggests refer to this server and project."""
         if "client" in vars(self):
             self.client.close()
-        if isinstance(error, ApiStatusError | Stalled | TimedOut):
+        if isinstance(error, ApiStatusError | Stalled | WaitTimedOut):
             error.message, error.hint = self.scope_message(error.message), self.scope_commands(error.hint)
 
     @cached_property
@@ -50,12 +50,12 @@ class Session:
         return find_context(self.flags.context)
 
     @property
-    def address(self) -> Address:
+    def address(self) -> ServerAddress:
         """The address of the server in use."""
         return self.addresses[0]
 
     @cached_property
-    def addresses(self) -> list[Address]:
+    def addresses(self) -> list[ServerAddress]:
         """The servers' addresses. The session's clients share the list, and move the one in use to its front.
 
         In order of precedence: --server, RMCTL_SERVER, the context, and the default socket. RMCTL_SERVER is ignored if
@@ -120,12 +120,12 @@ class Session:
         return () if project == (self.context.project or DEFAULT_PROJECT) else ("-n", project)
 
     @cached_property
-    def client(self) -> Client:
-        from rmctl.cli.client.transport.http import Client, ClientCredentials
+    def client(self) -> ApiClient:
+        from rmctl.cli.client.transport.http import ApiClient, ClientCredentials
 
         context = self.context if self._may_use_context_credentials() else Context()
         credentials = {key: os.environ.get(name) or getattr(context, key) for key, name in CREDENTIAL_ENV_VARS.items()}
-        client = Client(self.addresses, ClientCredentials(**credentials))
+        client = ApiClient(self.addresses, ClientCredentials(**credentials))
         client.restart_wait_seconds = self.restart_wait_seconds
         return client
 

@@ -20,7 +20,7 @@ from rmctl.cli.client.transport.stream import open_stream
 from rmctl.cli.errors import ApiStatusError, BadEnvironment, CliError, UsageError
 from rmctl.cli.output.terminal import print_info, warn
 from rmctl.resources.network_identity import network_identity
-from rmctl.resources.streams import Channel, Connect
+from rmctl.resources.streams import Connect, StreamChannel
 
 LOOPBACK = "127.0.0.1"
 FORWARD = re.compile(r"(?:([0-9]{0,5}):)?([0-9]{1,5})")
@@ -74,7 +74,7 @@ class Tunnels(ExitStack):
         with self._open(Connect(port)) as stream:
             stream.feed(read)
             while frame := stream.receive():
-                _ = finish() if frame.channel == Channel.CLOSE else write(frame.data)
+                _ = finish() if frame.channel == StreamChannel.CLOSE else write(frame.data)
 
     def _stop_accepting(self, listener: socket.socket) -> None:
         self._closed.set()

@@ -13,7 +13,7 @@ from rmctl.resources.records.blobs import ANY_DIGEST, LIMIT_HEADER, MAX_UNPACKED
 from rmctl.resources.records.messages import abridged
 
 if TYPE_CHECKING:
-    from rmctl.cli.client.transport.http import Client
+    from rmctl.cli.client.transport.http import ApiClient
     from rmctl.cli.manifests.archives import Archive
     from rmctl.cli.manifests.file_inlining import LocalBlob
 
@@ -37,7 +37,7 @@ class Sent(NamedTuple):
 
 
 def upload_missing(
-    client: Client, blobs: Sequence[tuple[str, LocalBlob]], dry_run: Callable[[], object]
+    client: ApiClient, blobs: Sequence[tuple[str, LocalBlob]], dry_run: Callable[[], object]
 ) -> Iterator[Sent]:
     """Upload each (project, blob) pair, and yield one result per archive and project. Raises CliError.
 
@@ -62,13 +62,13 @@ def upload_missing(
         entry["blob"] = digests[project, archive]
 
 
-def declare_pending(client: Client, blobs: Iterable[LocalBlob]) -> None:
+def declare_pending(client: ApiClient, blobs: Iterable[LocalBlob]) -> None:
     """Let the client's dry runs refer to these blobs, which the server may not have yet."""
     if digests := sorted({short_digest(blob.entry["blob"]) for blob in blobs}):
         client.extra_headers[PENDING_HEADER] = ",".join(digests) if len(digests) <= MAX_PENDING_DIGESTS else ANY_DIGEST
 
 
-def _upload(client: Client, project: str, archive: Archive, limit_bytes: int) -> int:
+def _upload(client: ApiClient, project: str, archive: Archive, limit_bytes: int) -> int:
     import tempfile
 
     try:

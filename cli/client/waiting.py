@@ -12,7 +12,7 @@ from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.watching import Topic, Update, WatchChange, follow
-from rmctl.cli.errors import ApiStatusError, CliError, Stalled, TimedOut, UsageError
+from rmctl.cli.errors import ApiStatusError, CliError, Stalled, UsageError, WaitTimedOut
 from rmctl.cli.output.progress import LineProgress, Progress, open_progress
 from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.summary import ScopeMessage
@@ -31,7 +31,7 @@ from rmctl.cli.views.wire import (
 from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import ask_administrator
-from rmctl.resources.status.health import Health
+from rmctl.resources.status.health import ResourceHealth
 
 DEFAULT_TIMEOUT = "10m"
 TROUBLED_STARTS = ("Starting", "StartDelayed", "StartFailed")
@@ -65,7 +65,7 @@ def await_ready(
 def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds: float | None) -> list[Document]:
     """Return each target's document as of when it reached the goal, omitting deleted resources.
 
-    If `seconds` is None, there is no timeout. Raises TimedOut, Stalled or ApiStatusError.
+    If `seconds` is None, there is no timeout. Raises WaitTimedOut, Stalled or ApiStatusError.
     """
     progress = open_progress(live=not session.flags.output)
     tracker = WaitTracker(targets, goal, session.project, progress, session.scope_message)
@@ -217,7 +217,7 @@ class WaitTracker:
                 break
         message, project = f"{target} {self.goal.missed} after {format_duration(seconds)}{cause}", key[1]
         hint = command("why", str(target), project=project) if key in self.latest else ""
-        return TimedOut(self._scope(message, project), hint=hint)
+        return WaitTimedOut(self._scope(message, project), hint=hint)
 
 
 def _is_retired(volume: Document) -> bool:
@@ -255,7 +255,7 @@ def _is_blocking(job: Document) -> bool:
     return is_held_up(state) or cause == "Deleting" or (state.reason == "Starting" and cause in TROUBLED_STARTS)
 
 
-def is_held_up(job: Health) -> bool:
+def is_held_up(job: ResourceHealth) -> bool:
     """Return True if the job's message explains a long wait, and its bundle's message does not repeat it."""
     meaning = job.meaning
     is_quoted_by_bundle = job.stalled or meaning.holds_back or meaning.for_owner == "RollingOut"

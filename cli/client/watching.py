@@ -17,7 +17,7 @@ from rmctl.cli.client.kinds import KindName
 from rmctl.cli.client.outages import RETRY_SECONDS, Deadline, Outage
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.transport.http import Client
+from rmctl.cli.client.transport.http import ApiClient
 from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.views.summary import Summary, read_table
 from rmctl.cli.views.wire import Document, project_and_name, uid_of
@@ -172,7 +172,7 @@ def _watch(session: Session, position: int, topic: Topic, deadline: Deadline) ->
 
 
 def _stream(
-    client: Client, path: str, topic: Topic, revision: str, deadline: Deadline
+    client: ApiClient, path: str, topic: Topic, revision: str, deadline: Deadline
 ) -> Generator[tuple[str, Document], None, None]:
     query = {**topic.query, "watch": "1", "resourceVersion": revision, "allowWatchBookmarks": "true"}
     while True:

@@ -46,8 +46,8 @@ from rmctl.cli.errors import (
     BadManifest,
     CliError,
     Stalled,
-    TimedOut,
     UsageError,
+    WaitTimedOut,
 )
 from rmctl.cli.manifests.compose_options import (
     NO_OPTIONS,
@@ -236,14 +236,14 @@ def _await_apply(session: Session, response: Document, timeout_seconds: float, *
     The server undoes a failed change whether or not this command is still running.
     """
     items, guards, deadline = response.get("items", []), response.get("undoGuards", []), session.now() + timeout_seconds
-    failure: Stalled | TimedOut | None = None
+    failure: Stalled | WaitTimedOut | None = None
     try:
         await_ready(session, [_target(session, item) for item in items], timeout_seconds)
-    except (Stalled, TimedOut) as error:
+    except (Stalled, WaitTimedOut) as error:
         failure = error
     try:
         await_guards(session, guards, failure, whole_apply=undo_on_failure)
-    except (Stalled, TimedOut) as error:
+    except (Stalled, WaitTimedOut) as error:
         if not undo_on_failure:
             raise
         for line in created_lines(session, items):

@@ -12,7 +12,7 @@ from rmctl.cli.client.kinds import NODE, POOL
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import named_targets
 from rmctl.cli.diagnosis import (
-    Finding,
+    DoctorFinding,
     agents,
     connections,
     database,
@@ -120,13 +120,13 @@ def doctor(
             raise
         facts, unavailable = None, error.message
     if unavailable:
-        store_findings = [Finding("FAIL", "store", unavailable)]
+        store_findings = [DoctorFinding("FAIL", "store", unavailable)]
     elif facts is None:
         store_findings = stopped_server(session, data, unreachable)
     else:
         store_findings = [*database(facts), *agents(facts), *connections(facts), *volumes(facts), *stored_specs(facts)]
         store_findings.append(server_clock(facts, sent_at, session.now()))
-    sections: dict[str, list[Finding]] = {"database": store_findings, "machine": machine(session, facts, data)}
+    sections: dict[str, list[DoctorFinding]] = {"database": store_findings, "machine": machine(session, facts, data)}
     if bundle is not None:
         from rmctl.cli.debug_bundle import write
 
@@ -139,7 +139,7 @@ def doctor(
     return code
 
 
-def _report(fields: dict[str, Any], sections: dict[str, list[Finding]], output_format: str | None) -> int:
+def _report(fields: dict[str, Any], sections: dict[str, list[DoctorFinding]], output_format: str | None) -> int:
     """Print the findings, and return the exit code."""
     if output_format:
         emit(

@@ -10,7 +10,7 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.transport.address import Address, parse_addresses
+from rmctl.cli.client.transport.address import ServerAddress, parse_addresses
 from rmctl.cli.client.transport.contexts import contexts_file, read_token, write_private
 from rmctl.cli.errors import ApiStatusError, BadEnvironment, UsageError
 from rmctl.cli.output.durations import parse_duration
@@ -310,7 +310,7 @@ def preferred_listener(listeners: list[str]) -> str | None:
     return next((each for scheme in ("https://", "http://") for each in listeners if each.startswith(scheme)), None)
 
 
-def reachable_address(listener: str, server: Address) -> str:
+def reachable_address(listener: str, server: ServerAddress) -> str:
     """Return the listener's address, replacing a wildcard host with the name that this client used for the server."""
     import socket
 

@@ -22,13 +22,13 @@ from rmctl.cli.client.fetching import find_job
 from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.transport.stream import Stream, StreamsUnsupported, open_stream, print_warning
-from rmctl.cli.errors import CliError, TimedOut, UsageError
+from rmctl.cli.client.transport.stream import ClientStream, StreamsUnsupported, open_stream, print_warning
+from rmctl.cli.errors import CliError, UsageError, WaitTimedOut
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import print_info, safe_lines, warn
 from rmctl.resources.records.exits import signal_name
-from rmctl.resources.streams import Channel, Exec, Exit
+from rmctl.resources.streams import Exec, Exit, StreamChannel
 
 DEFAULT_TIMEOUT_SECONDS = 60.0
 MAX_BUFFERED_SECONDS = 600.0
@@ -102,12 +102,12 @@ def run_in_job(session: Session, target: Target, request: Exec, *, stdin: bool, 
         write_output = stack.enter_context(_writing(sys.stdout, is_raw=request.tty))
         write_error = print_warning if request.tty else stack.enter_context(_writing(sys.stderr))
         while frame := stream.receive():
-            (write_error if frame.channel is Channel.ERROR else write_output)(frame.data)
+            (write_error if frame.channel is StreamChannel.ERROR else write_output)(frame.data)
     return _exit_code(request, stream.exit, timeout)
 
 
 @contextmanager
-def _attached_terminal(stream: Stream, request: Exec, *, is_raw: bool) -> Iterator[None]:
+def _attached_terminal(stream: ClientStream, request: Exec, *, is_raw: bool) -> Iterator[None]:
     """Pass on resizes and, if `is_raw`, every key. The terminal's settings are restored even on SIGTERM."""
 
     def terminate(number: int, _frame: object) -> NoReturn:
@@ -162,10 +162,10 @@ def _writing(file: TextIO, *, is_raw: bool = False) -> Iterator[Callable[[bytes]
 def _exit_code(request: Exec, ended: Exit, timeout: str) -> int:
     program = request.command[0]
     if ended.timed_out and timeout:
-        raise TimedOut(f"{program} timed out after {timeout} and was killed")
+        raise WaitTimedOut(f"{program} timed out after {timeout} and was killed")
     if ended.timed_out:
         message = f"{program} was killed because no data moved for {request.idle_seconds:g}s"
-        raise TimedOut(message, hint="--timeout 0 waits indefinitely")
+        raise WaitTimedOut(message, hint="--timeout 0 waits indefinitely")
     if ended.signal:
         print_info(f"rmctl: {program} was killed by {signal_name(ended.signal)}")
         return 128 + ended.signal

@@ -40,7 +40,7 @@ KINDS_HEADER = ("NAME", "SHORT", "KIND", "IN A PROJECT", "VERBS")
 APPLIED_METADATA = ("name", "labels", "annotations")
 
 
-class Row(NamedTuple):
+class FieldRow(NamedTuple):
     """One field of a schema. `notes` lists its default and bounds."""
 
     name: str
@@ -140,13 +140,15 @@ def _inner_object(schemas: SchemaSet, schema: Schema, path: str = "") -> tuple[S
     return inner, inner_path
 
 
-def field_rows(schemas: SchemaSet, schema: Schema, prefix: str, *, recursive: bool, depth: int = 0) -> Iterator[Row]:
+def field_rows(
+    schemas: SchemaSet, schema: Schema, prefix: str, *, recursive: bool, depth: int = 0
+) -> Iterator[FieldRow]:
     """Yield an object's fields. If `recursive` is true, each field is followed by its nested fields."""
     for name, field in (schema.get("properties") or {}).items():
         resolved = schemas.resolved(field)
         required = "required" if name in schema.get("required", ()) else ""
         notes = "; ".join(part for part in (required, _notes(resolved)) if part)
-        yield Row(f"{prefix}{name}", _type(schemas, resolved), notes, _description(schemas, resolved))
+        yield FieldRow(f"{prefix}{name}", _type(schemas, resolved), notes, _description(schemas, resolved))
         inner, inner_path = _inner_object(schemas, resolved, f"{prefix}{name}")
         if recursive and depth < MAX_DEPTH:
             yield from field_rows(schemas, inner, f"{inner_path}.", recursive=True, depth=depth + 1)

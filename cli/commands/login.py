@@ -11,7 +11,7 @@ import typer
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.transport.address import parse_address
 from rmctl.cli.client.transport.contexts import contexts_file
-from rmctl.cli.client.transport.http import Client
+from rmctl.cli.client.transport.http import ApiClient
 from rmctl.cli.commands.config import preferred_listener, reachable_address, read_contexts, write_contexts
 from rmctl.cli.errors import Unreachable
 from rmctl.cli.output.terminal import out, safe
@@ -29,7 +29,7 @@ def login(
     session.output()
     document, address = read_contexts(), parse_address(f"unix:{socket.absolute()}")
     try:
-        with closing(Client(address)) as client:
+        with closing(ApiClient(address)) as client:
             granted = client.send("POST", "/login")
     except Unreachable as error:
         error.hint = "run this on the machine where `rmctl server --members GROUP` is running"

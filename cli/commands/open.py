@@ -15,7 +15,7 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.name_lookup import find_target
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.transport.address import Address
+from rmctl.cli.client.transport.address import ServerAddress
 from rmctl.cli.client.transport.http import UnixConnection
 from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.terminal import out, print_info, safe
@@ -89,7 +89,7 @@ def _open_browser(url: str, print_only: bool) -> None:
     threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
 
 
-def _proxy(server: Address, port: int) -> ThreadingHTTPServer:
+def _proxy(server: ServerAddress, port: int) -> ThreadingHTTPServer:
     """Return a proxy that is bound to its port but not yet serving. Raises BadEnvironment."""
 
     class Handler(BaseHTTPRequestHandler):

@@ -26,7 +26,7 @@ from rmctl.cli.client.watching import Gone
 from rmctl.cli.commands.exec import require_terminal, run_in_job
 from rmctl.cli.commands.run_array import follow_array, parse_array, stop_if_it_has_results
 from rmctl.cli.commands.run_fetch import check_paths, fetch_after, with_time_to_fetch
-from rmctl.cli.errors import FAILED, ApiStatusError, CliError, Stalled, TimedOut, Unreachable, UsageError
+from rmctl.cli.errors import FAILED, ApiStatusError, CliError, Stalled, Unreachable, UsageError, WaitTimedOut
 from rmctl.cli.manifests.one_off import DEFAULT_VCPU, JOB_NAME, OneOff, parse_gpus
 from rmctl.cli.output.durations import parse_duration, parse_time_limit
 from rmctl.cli.output.progress import LineProgress
@@ -203,7 +203,7 @@ def run(
         return 0
     try:
         _await_start(session, bundle, timeout_seconds)
-    except (KeyboardInterrupt, Stalled, TimedOut) as error:
+    except (KeyboardInterrupt, Stalled, WaitTimedOut) as error:
         _cancel(session, one_off, bundle)
         if isinstance(error, CliError) and command and not like:
             error.hint = _suggest_exec(session, command)
@@ -379,7 +379,7 @@ def _deciding_rank(session: Session, bundle: Target) -> Document:
 
 
 def _await_start(session: Session, bundle: Target, timeout_seconds: float | None) -> None:
-    """Wait for the command to start, reporting delays. Raises TimedOut, or Stalled if no node can start it."""
+    """Wait for the command to start, reporting delays. Raises WaitTimedOut, or Stalled if no node can start it."""
     job, progress, explanation, previous = job_of(bundle), LineProgress(), "", None
     try:
         for document in follow_jobs(session, bundle, [job.name], Deadline(timeout_seconds)):
@@ -396,7 +396,7 @@ def _await_start(session: Session, bundle: Target, timeout_seconds: float | None
                 progress.update(str(job), explanation)
             previous = reason or previous
     except TimeoutError:
-        raise TimedOut(
+        raise WaitTimedOut(
             f"the command has not started after {format_duration(timeout_seconds or 0)}: {explanation}"
         ) from None
 

@@ -9,7 +9,7 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import BadManifest, Problem, UsageError
+from rmctl.cli.errors import BadManifest, ManifestProblem, UsageError
 from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
@@ -141,13 +141,13 @@ def _read_value(label: str) -> str:
 def _decode(data: bytes) -> str:
     data = data.removesuffix(b"\n").removesuffix(b"\r")
     if not data:
-        raise BadManifest([Problem("stdin", "the value is empty")])
+        raise BadManifest([ManifestProblem("stdin", "the value is empty")])
     if len(data) > MAX_BYTES:
-        raise BadManifest([Problem("stdin", f"the value is larger than {MAX_BYTES} bytes")])
+        raise BadManifest([ManifestProblem("stdin", f"the value is larger than {MAX_BYTES} bytes")])
     try:
         return data.decode()
     except UnicodeDecodeError as error:
-        raise BadManifest([Problem("stdin", f"invalid UTF-8 at byte {error.start}")]) from None
+        raise BadManifest([ManifestProblem("stdin", f"invalid UTF-8 at byte {error.start}")]) from None
 
 
 def _cells(entry: dict[str, Any], clock: ReferenceClock) -> tuple[str, ...]:

@@ -13,7 +13,7 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.transport.address import data_directory
-from rmctl.cli.errors import CliError, TimedOut, Unreachable, UsageError
+from rmctl.cli.errors import CliError, Unreachable, UsageError, WaitTimedOut
 from rmctl.cli.messages import LOOPBACK_ONLY
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
@@ -188,7 +188,7 @@ def _await_exit(session: Session, timeout: float, pid: object) -> None:
             session.client.get(paths.SERVER)
             time.sleep(POLL_SECONDS)
         except TimeoutError:
-            raise TimedOut(f"the server is still running after {format_duration(timeout)}") from None
+            raise WaitTimedOut(f"the server is still running after {format_duration(timeout)}") from None
         except CliError as error:
             if isinstance(error, Unreachable):
                 if _has_exited(session, error, pid):

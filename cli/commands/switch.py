@@ -11,7 +11,7 @@ from rmctl.cli.client.name_lookup import bundle_or_targets
 from rmctl.cli.client.outages import ActionDeadline
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.watching import follow_one
-from rmctl.cli.errors import Stalled, TimedOut, UsageError
+from rmctl.cli.errors import Stalled, UsageError, WaitTimedOut
 from rmctl.cli.output.formats import emit_all
 from rmctl.cli.output.terminal import out, warn
 from rmctl.resources.names import ROLES
@@ -41,7 +41,7 @@ def switch(
         states = (bundle["status"]["active"] for bundle in follow_one(session, target, ActionDeadline(CONFIRM_SECONDS)))
         active = next(state for state in states if not state.get("request"))
     except TimeoutError:
-        raise TimedOut(f"{target} has not acted on the request yet; see {session.command('why', target)}") from None
+        raise WaitTimedOut(f"{target} has not acted on the request yet; see {session.command('why', target)}") from None
     if active["role"] != to:
         raise Stalled(
             f"{target} stays on the {active['role']} replica: {active.get('standbyProblem') or active['message']}"

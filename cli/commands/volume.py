@@ -16,7 +16,7 @@ from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import BUNDLE, JOB, VOLUME
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, volume_target
-from rmctl.cli.client.transport.stream import Stream, open_stream
+from rmctl.cli.client.transport.stream import ClientStream, open_stream
 from rmctl.cli.errors import ApiStatusError, CliError, SeveralErrors, Stalled, UsageError
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.progress import LiveProgress, Progress, open_progress, transfer_bar
@@ -342,7 +342,7 @@ def _send_archive(session: Session, volume: Target, head: bytes) -> None:
         list(read_output(stream))
 
 
-def _open(session: Session, volume: Target, action: str, **fields: object) -> Stream:
+def _open(session: Session, volume: Target, action: str, **fields: object) -> ClientStream:
     return open_stream(session.client, paths.item(volume, session.project), {"action": action, **fields})
 
 

@@ -8,7 +8,7 @@ from graphlib import CycleError, TopologicalSorter
 from rmctl.cli.compose.defaults import SECTIONS, references
 from rmctl.cli.compose.findings import KeyPath
 from rmctl.cli.compose.nodes import Mapping, Node, Scalar, entries_of, find, items_of, value_of
-from rmctl.cli.compose.report import Report
+from rmctl.cli.compose.report import ConversionReport
 
 SYNONYMS = {
     "scale": ("deploy", "replicas"),
@@ -20,7 +20,7 @@ SYNONYMS = {
 CONTENT_KEYS = {"secrets": ("file", "environment"), "configs": ("file", "environment", "content")}
 
 
-def check_consistency(document: Mapping, skipped: Collection[str], report: Report) -> None:
+def check_consistency(document: Mapping, skipped: Collection[str], report: ConversionReport) -> None:
     services = entries_of(find(document, "services"))
     for name, service in services.items():
         path = ("services", name)
@@ -37,7 +37,7 @@ def check_consistency(document: Mapping, skipped: Collection[str], report: Repor
                 _check_content(resource, (section, name), keys, report)
 
 
-def _check_references(document: Mapping, service: Node, path: KeyPath, report: Report) -> None:
+def _check_references(document: Mapping, service: Node, path: KeyPath, report: ConversionReport) -> None:
     for section in SECTIONS:
         for name, node in references(service, section):
             if find(document, section, name) is None:
@@ -48,7 +48,7 @@ def _check_references(document: Mapping, service: Node, path: KeyPath, report: R
 
 
 def _check_dependencies(
-    service: Node, path: KeyPath, services: Collection[str], skipped: Collection[str], report: Report
+    service: Node, path: KeyPath, services: Collection[str], skipped: Collection[str], report: ConversionReport
 ) -> None:
     for name, dependency in entries_of(find(service, "depends_on")).items():
         if name not in services and name not in skipped:
@@ -58,7 +58,7 @@ def _check_dependencies(
             report.error(dependency.location, (*path, "depends_on"), problem)
 
 
-def _check_conflicts(service: Node, path: KeyPath, report: Report) -> None:
+def _check_conflicts(service: Node, path: KeyPath, report: ConversionReport) -> None:
     mode = find(service, "network_mode")
     if mode and value_of(mode) and entries_of(find(service, "networks")):
         report.error(mode.location, (*path, "network_mode"), "cannot be combined with networks; remove one of them")
@@ -74,7 +74,7 @@ def _check_conflicts(service: Node, path: KeyPath, report: Report) -> None:
         report.error(name.location, (*path, "container_name"), "several replicas cannot share a name; remove it")
 
 
-def _check_container_names(services: dict[str, Node], report: Report) -> None:
+def _check_container_names(services: dict[str, Node], report: ConversionReport) -> None:
     owners: dict[object, str] = {}
     for service, node in services.items():
         name = find(node, "container_name")
@@ -83,7 +83,7 @@ def _check_container_names(services: dict[str, Node], report: Report) -> None:
             report.error(name.location, ("services", service, "container_name"), problem)
 
 
-def _check_cycles(services: dict[str, Node], report: Report) -> None:
+def _check_cycles(services: dict[str, Node], report: ConversionReport) -> None:
     dependencies = {name: entries_of(find(service, "depends_on")) for name, service in services.items()}
     try:
         TopologicalSorter(dependencies).prepare()
@@ -93,7 +93,7 @@ def _check_cycles(services: dict[str, Node], report: Report) -> None:
         report.error(dependencies[cycle[0]][cycle[1]].location, ("services", cycle[0], "depends_on"), problem)
 
 
-def _check_content(resource: Node, path: KeyPath, keys: tuple[str, ...], report: Report) -> None:
+def _check_content(resource: Node, path: KeyPath, keys: tuple[str, ...], report: ConversionReport) -> None:
     entries = entries_of(resource)
     variable = entries.get("environment")
     # The content of a resource with `environment` is that variable's value.

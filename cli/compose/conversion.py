@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from rmctl.cli.compose.findings import Finding, KeyPath, Location, warning
+from rmctl.cli.compose.findings import ComposeFinding, KeyPath, Location, warning
 from rmctl.cli.compose.local_files import DiskFiles, LocalFiles
 from rmctl.cli.compose.nodes import entries_of
 from rmctl.cli.compose.project import Loaded, Project
@@ -13,7 +13,7 @@ from rmctl.cli.compose.result import Conversion
 from rmctl.cli.compose.translation import lifecycle, mounts, names, networking, options, overrides, process, routes
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.passwords import MIN_SEARCHED_LENGTH, from_variables
-from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec, UpdateRule
 from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE
@@ -83,7 +83,7 @@ def convert(project: Project, *, pool: str | None = None, files: LocalFiles = DI
     return replace(conversion, findings=ordered, named_volumes=named_volumes, compose_limits=limits)
 
 
-def load_findings(loaded: Loaded) -> list[Finding]:
+def load_findings(loaded: Loaded) -> list[ComposeFinding]:
     """Return the loader's findings. If it failed, add the rejected keys, so that one run reports both."""
     key_findings = routes.key_findings(Setting(loaded.partial)) if loaded.partial else ()
     errors = [finding for finding in key_findings if finding.is_error]
@@ -94,7 +94,7 @@ def bundle_name(project_name: str) -> str:
     return names.label(project_name)
 
 
-def _skipped_services(project: Project) -> Iterator[Finding]:
+def _skipped_services(project: Project) -> Iterator[ComposeFinding]:
     for service in project.skipped:
         flags = " or ".join(f"--profile {_shown_profile(project, profile)}" for profile in service.profiles)
         yield warning(service.location, ("services", service.name), f"skipped; enable it with {flags}")
@@ -106,7 +106,7 @@ def _shown_profile(project: Project, profile: str) -> str:
     return source.quoted[1:-1] if source and any(from_variables(source)) else profile
 
 
-def _passwords_in_names(project: Project) -> Iterator[Finding]:
+def _passwords_in_names(project: Project) -> Iterator[ComposeFinding]:
     document = Setting(project.document)
     settings = [document["name"]]
     for values in (service[key] for service in document["services"].children for key in NAMED_VALUES):
@@ -115,7 +115,7 @@ def _passwords_in_names(project: Project) -> Iterator[Finding]:
     for setting in settings:
         try:
             setting.reject_password()
-        except Rejected as rejected:
+        except SettingRejected as rejected:
             yield rejected.finding
 
 
@@ -127,16 +127,20 @@ def _add_jobs(bundle: BundleDraft) -> None:
             if replicas is not None and replicas.number == 0:
                 bundle.warn(replicas, "the service is skipped, because it has no replicas")
             elif owners.setdefault(name, service.key) != service.key:
-                raise Rejected(service, f'would become the job "{name}", as would "{owners[name]}"; rename one of them')
+                raise SettingRejected(
+                    service, f'would become the job "{name}", as would "{owners[name]}"; rename one of them'
+                )
             else:
                 bundle.jobs[service.key] = JobDraft(name, service, {"jobName": name})
                 if name != service.key:
                     bundle.warn(service, f'becomes the job "{name}"; use that name in rmctl commands')
     if not bundle.jobs:
-        raise Rejected(services, "there are no services to run")
+        raise SettingRejected(services, "there are no services to run")
     if (count := len(bundle.jobs)) > MAX_JOBS_PER_BUNDLE:
         bundle.jobs.clear()  # some steps compare every pair of services
-        raise Rejected(services, f"has {count} services, but the limit is {MAX_JOBS_PER_BUNDLE}; split the project")
+        raise SettingRejected(
+            services, f"has {count} services, but the limit is {MAX_JOBS_PER_BUNDLE}; split the project"
+        )
 
 
 def _collect_passwords(bundle: BundleDraft) -> None:
@@ -204,7 +208,7 @@ def _unmounted_secrets(bundle: BundleDraft) -> set[KeyPath]:
     return {secret.path for secret in bundle.document["secrets"].children if secret.key not in mounted}
 
 
-def _validate(bundle: BundleDraft, conversion: Conversion) -> list[Finding]:
+def _validate(bundle: BundleDraft, conversion: Conversion) -> list[ComposeFinding]:
     """Validate the bundle as the server would, with placeholders for the local files."""
     spec = conversion.document["spec"]
     jobs = [_with_placeholders(entry, job) for entry, job in zip(spec["jobs"], bundle.jobs.values(), strict=True)]

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from rmctl.cli.compose.findings import Location
 from rmctl.cli.compose.interpolation import Expansion, InvalidReference, MissingVariable, Variables, through, use
-from rmctl.cli.compose.nodes import Origin, Part, Scalar, Variable
-from rmctl.cli.compose.report import Report
+from rmctl.cli.compose.nodes import Part, Scalar, Variable, VariableOrigin
+from rmctl.cli.compose.report import ConversionReport
 from rmctl.cli.compose.strings import joined
 
 SPACE = "[ \t\v\f\r\x85\xa0]"
@@ -41,7 +41,7 @@ class _Assignment(NamedTuple):
 
 
 def parse_env_file(
-    text: str, file: str, report: Report, *, outer: Variables, earlier: Variables, is_raw: bool = False
+    text: str, file: str, report: ConversionReport, *, outer: Variables, earlier: Variables, is_raw: bool = False
 ) -> dict[str, Scalar]:
     """Return the variables that a file assigns.
 
@@ -55,7 +55,9 @@ def parse_env_file(
     for assignment in (_raw_assignments if is_raw else _assignments)(text, file, report):
         name, location = assignment.name, assignment.location
         if assignment.text is not None:
-            parts = through(Variable(name, Origin.ENV_FILE), _evaluate(assignment, assignment.text, variables, report))
+            parts = through(
+                Variable(name, VariableOrigin.ENV_FILE), _evaluate(assignment, assignment.text, variables, report)
+            )
         elif name in outer:
             parts = use(outer[name], location, report)
         else:
@@ -65,7 +67,7 @@ def parse_env_file(
     return assigned
 
 
-def _assignments(text: str, file: str, report: Report) -> Iterator[_Assignment]:
+def _assignments(text: str, file: str, report: ConversionReport) -> Iterator[_Assignment]:
     position, line, counted = 0, 1, 0
     while (position := _end(BLANKS_AND_COMMENTS, text, position)) < len(text):
         line, counted = line + text.count("\n", counted, position), position
@@ -105,7 +107,7 @@ def _unescape(match: re.Match[str]) -> str:
     return chr(int(code, 8)) if OCTAL_BYTE.fullmatch(code) else "\\" + code[1:]
 
 
-def _raw_assignments(text: str, file: str, report: Report) -> Iterator[_Assignment]:
+def _raw_assignments(text: str, file: str, report: ConversionReport) -> Iterator[_Assignment]:
     for number, line in enumerate(text.split("\n"), 1):
         name, equals, value = line.lstrip().partition("=")
         if name.startswith("#") or not (name or equals):
@@ -116,7 +118,7 @@ def _raw_assignments(text: str, file: str, report: Report) -> Iterator[_Assignme
             yield _Assignment(name, value if equals else None, Location(file, number))
 
 
-def _evaluate(assignment: _Assignment, text: str, variables: Variables, report: Report) -> Iterable[Part]:
+def _evaluate(assignment: _Assignment, text: str, variables: Variables, report: ConversionReport) -> Iterable[Part]:
     location, path = assignment.location, (assignment.name,)
     if UNDECODABLE.search(text):
         report.error(location, path, "the value is not UTF-8 text; save the file as UTF-8")

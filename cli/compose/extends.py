@@ -10,7 +10,7 @@ from rmctl.cli.compose.interpolation import Variables, interpolate
 from rmctl.cli.compose.long_syntax import SERVICE, convert
 from rmctl.cli.compose.merging import merge
 from rmctl.cli.compose.nodes import Mapping, Node, Scalar, entries_of, find, items_of, value_of
-from rmctl.cli.compose.scalars import Scope
+from rmctl.cli.compose.scalars import ValueScope
 from rmctl.cli.compose.sources import Reference, Sources
 
 MAX_CHAIN_LENGTH = 64
@@ -47,7 +47,7 @@ class Extender:
             service, path = file.services[name], ("services", name)
             if file.directory is not None:
                 service = interpolate(service, self._variables, self._report, path)
-                service = convert(SERVICE, service, Scope(self._report, path, file.directory))
+                service = convert(SERVICE, service, ValueScope(self._report, path, file.directory))
             if isinstance(service, Mapping) and "extends" in service.entries:
                 base = self._base(service.entries["extends"], (*chain, (file, name)))
                 own = {key: value for key, value in service.entries.items() if key != "extends"}

@@ -26,7 +26,7 @@ class Severity(StrEnum):
 
 
 @dataclass(frozen=True)
-class Finding:
+class ComposeFinding:
     """A warning or an error. `message` never quotes a password."""
 
     severity: Severity
@@ -48,9 +48,9 @@ class Finding:
         return f"{self.location}: {self.text}"
 
 
-def error(location: Location, path: KeyPath, message: str) -> Finding:
-    return Finding(Severity.ERROR, location, path, message)
+def error(location: Location, path: KeyPath, message: str) -> ComposeFinding:
+    return ComposeFinding(Severity.ERROR, location, path, message)
 
 
-def warning(location: Location, path: KeyPath, message: str) -> Finding:
-    return Finding(Severity.WARNING, location, path, message)
+def warning(location: Location, path: KeyPath, message: str) -> ComposeFinding:
+    return ComposeFinding(Severity.WARNING, location, path, message)

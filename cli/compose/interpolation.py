@@ -11,8 +11,8 @@ from collections.abc import Mapping as MappingOf
 from dataclasses import dataclass, field, replace
 
 from rmctl.cli.compose.findings import KeyPath, Location
-from rmctl.cli.compose.nodes import Mapping, Node, Origin, Part, Scalar, Sequence, Variable
-from rmctl.cli.compose.report import Report
+from rmctl.cli.compose.nodes import Mapping, Node, Part, Scalar, Sequence, Variable, VariableOrigin
+from rmctl.cli.compose.report import ConversionReport
 from rmctl.cli.compose.strings import joined
 
 Variables = MappingOf[str, tuple[Part, ...]]
@@ -43,7 +43,7 @@ class Expansion:
 
     variables: Variables
     location: Location
-    report: Report
+    report: ConversionReport
     unset: list[str] = field(default_factory=list)
 
     def expand(self, text: str, depth: int = 0) -> Iterator[Part]:
@@ -82,10 +82,10 @@ class Expansion:
             return self._value(name)
         if operator.endswith("?"):
             raise MissingVariable(name, argument)
-        return through(Variable(name, Origin.DEFAULT), self.expand(argument, depth))
+        return through(Variable(name, VariableOrigin.DEFAULT), self.expand(argument, depth))
 
 
-def use(value: tuple[Part, ...], location: Location, report: Report) -> tuple[Part, ...]:
+def use(value: tuple[Part, ...], location: Location, report: ConversionReport) -> tuple[Part, ...]:
     """Count one more copy of a variable's value against the size limits, and return the value."""
     report.spend(location, sum(len(part.variables) for part in value), sum(len(part.text) for part in value))
     return value
@@ -115,7 +115,7 @@ def _closing_brace(text: str, opening: int) -> int:
     return last
 
 
-def interpolate(node: Node, variables: Variables, report: Report, path: KeyPath = ()) -> Node:
+def interpolate(node: Node, variables: Variables, report: ConversionReport, path: KeyPath = ()) -> Node:
     """Expand every string below a node, but no keys. A string that cannot be expanded is reported and becomes null."""
     match node:
         case Mapping():

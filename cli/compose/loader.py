@@ -17,14 +17,25 @@ from rmctl.cli.compose.consistency import check_consistency
 from rmctl.cli.compose.defaults import Defaults
 from rmctl.cli.compose.env_files import parse_env_file
 from rmctl.cli.compose.extends import Extender
-from rmctl.cli.compose.findings import Finding, Location
+from rmctl.cli.compose.findings import ComposeFinding, Location
 from rmctl.cli.compose.interpolation import Variables, interpolate, through
 from rmctl.cli.compose.long_syntax import DOCUMENT
 from rmctl.cli.compose.merging import merge
-from rmctl.cli.compose.nodes import Mapping, Node, Origin, Part, Scalar, Variable, entries_of, find, items_of, value_of
+from rmctl.cli.compose.nodes import (
+    Mapping,
+    Node,
+    Part,
+    Scalar,
+    Variable,
+    VariableOrigin,
+    entries_of,
+    find,
+    items_of,
+    value_of,
+)
 from rmctl.cli.compose.project import EnvFile, Loaded, Project, SkippedService
-from rmctl.cli.compose.report import LimitExceeded, Report
-from rmctl.cli.compose.scalars import BOOLEANS, Scope
+from rmctl.cli.compose.report import ConversionReport, LimitExceeded
+from rmctl.cli.compose.scalars import BOOLEANS, ValueScope
 from rmctl.cli.compose.sources import Sources
 from rmctl.cli.compose.strings import literal, rewritten
 
@@ -60,7 +71,7 @@ def load(
 
     `files` and `env_files` may be relative to `cwd`. `read` gets absolute paths, and raises OSError.
     """
-    report = Report()
+    report = ConversionReport()
     sources = Sources(read, cwd, environment.get("HOME", ""), report)
     project = None
     with report.limits():
@@ -78,9 +89,9 @@ def load_name(
     cwd: Path,
     name: str | None = None,
     env_files: Sequence[Path] = (),
-) -> tuple[str | None, tuple[Finding, ...]]:
+) -> tuple[str | None, tuple[ComposeFinding, ...]]:
     """Return the name that `load` would choose, or None after an error, without looking at the services."""
-    report = Report()
+    report = ConversionReport()
     sources = Sources(read, cwd, environment.get("HOME", ""), report)
     chosen = None
     with report.limits():
@@ -97,7 +108,7 @@ def list_files(
     env_files: Sequence[Path] = (),
 ) -> list[str]:
     """Return the files that COMPOSE_FILE lists, relative to `directory`. Errors are left for `load` to report."""
-    sources = Sources(read, cwd, environment.get("HOME", ""), Report())
+    sources = Sources(read, cwd, environment.get("HOME", ""), ConversionReport())
     with suppress(LimitExceeded):
         return _listed_files(_project_variables(sources.resolve(cwd, directory), sources, environment, env_files)[0])
     return []
@@ -112,7 +123,7 @@ def _project_variables(
     directory: Path, sources: Sources, environment: MappingOf[str, str], env_files: Sequence[Path]
 ) -> tuple[dict[str, tuple[Part, ...]], list[Path]]:
     """Return the variables, and the paths of the project's env files."""
-    shell = {key: through(Variable(key, Origin.SHELL), [Part(value)]) for key, value in environment.items()}
+    shell = {key: through(Variable(key, VariableOrigin.SHELL), [Part(value)]) for key, value in environment.items()}
     named = [sources.resolve(sources.cwd, file) for file in env_files or _list(shell, "COMPOSE_ENV_FILES")]
     default = [directory / ".env"] if sources.exists(directory / ".env") else []
     is_default_disabled = (BOOLEANS | {"1": True}).get(_text(shell, "COMPOSE_DISABLE_ENV_FILE").lower())
@@ -150,7 +161,7 @@ def _build_project(inputs: _Inputs, sources: Sources, profiles: Sequence[str]) -
     extender = Extender(sources, directory, variables)
     merged: Node = Mapping({}, start)
     for document in inputs.documents:
-        merged = merge(merged, extender.extend(DOCUMENT(interpolate(document, variables, report), Scope(report))))
+        merged = merge(merged, extender.extend(DOCUMENT(interpolate(document, variables, report), ValueScope(report))))
     if not inputs.is_complete:
         return None  # the remaining checks would report everything in the unreadable file as missing
     if not inputs.documents:
@@ -193,7 +204,12 @@ def _read_variables(paths: list[Path], shell: Variables, sources: Sources) -> di
 
 
 def _project_name(
-    flag: str | None, documents: list[Mapping], variables: Variables, directory: Path, start: Location, report: Report
+    flag: str | None,
+    documents: list[Mapping],
+    variables: Variables,
+    directory: Path,
+    start: Location,
+    report: ConversionReport,
 ) -> Scalar:
     """A name from the flag or the variable must be valid. A name from a file or the directory is made valid."""
     if name := flag or _text(variables, NAME_VARIABLE):
@@ -212,7 +228,9 @@ def _project_name(
     return rewritten(source, name) if isinstance(source, Scalar) else literal(name, start)
 
 
-def _warn_of_unknown_profiles(services: Node, requested: Sequence[str], start: Location, report: Report) -> None:
+def _warn_of_unknown_profiles(
+    services: Node, requested: Sequence[str], start: Location, report: ConversionReport
+) -> None:
     known = {profile for service in entries_of(services).values() for profile in _profiles(service, report)}
     for profile in requested:
         if profile not in (*known, "*", ""):
@@ -221,11 +239,11 @@ def _warn_of_unknown_profiles(services: Node, requested: Sequence[str], start: L
             report.warn(start, (), f'no service has the profile "{profile}"; {choices}')
 
 
-def _profiles(service: Node, report: Report) -> tuple[str, ...]:
+def _profiles(service: Node, report: ConversionReport) -> tuple[str, ...]:
     return tuple(report.key(item) for item in items_of(find(service, "profiles")) if isinstance(item, Scalar))
 
 
-def _skipped_services(services: Node, active: Sequence[str], report: Report) -> Iterator[SkippedService]:
+def _skipped_services(services: Node, active: Sequence[str], report: ConversionReport) -> Iterator[SkippedService]:
     for name, service in entries_of(services).items():
         profiles = _profiles(service, report)
         if profiles and "*" not in active and not set(profiles) & set(active):

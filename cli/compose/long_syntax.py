@@ -16,8 +16,8 @@ from rmctl.cli.compose.merging import unique
 from rmctl.cli.compose.nodes import Mapping, Node, Scalar, Sequence, entries_of, find, is_null, items_of, value_of
 from rmctl.cli.compose.scalars import (
     Invalid,
-    Scope,
     Shape,
+    ValueScope,
     boolean,
     container_path,
     duration,
@@ -45,7 +45,7 @@ RESOURCE_NAME = re.compile(r"[a-zA-Z0-9._-]+")
 REMOTE_CONTEXT = re.compile(r"\w[\w+.-]*://|git@|github\.com/")
 
 
-def convert(shape: Shape, node: Node, scope: Scope) -> Node:
+def convert(shape: Shape, node: Node, scope: ValueScope) -> Node:
     """Apply a shape to a value other than null."""
     try:
         return node if is_null(node) else shape(node, scope)
@@ -64,8 +64,8 @@ def with_defaults(node: Mapping, **defaults: str | int | bool) -> Mapping:
     return replace(node, entries=node.entries | added)
 
 
-def _record(*required: str, **shapes: Shape) -> Callable[[Node, Scope], Mapping]:
-    def shape(node: Node, scope: Scope) -> Mapping:
+def _record(*required: str, **shapes: Shape) -> Callable[[Node, ValueScope], Mapping]:
+    def shape(node: Node, scope: ValueScope) -> Mapping:
         if not isinstance(node, Mapping):
             raise expected("a mapping", node)
         for key in required:
@@ -77,8 +77,8 @@ def _record(*required: str, **shapes: Shape) -> Callable[[Node, Scope], Mapping]
     return shape
 
 
-def _mapping_of(value_shape: Shape) -> Callable[[Node, Scope], Mapping]:
-    def shape(node: Node, scope: Scope) -> Mapping:
+def _mapping_of(value_shape: Shape) -> Callable[[Node, ValueScope], Mapping]:
+    def shape(node: Node, scope: ValueScope) -> Mapping:
         if not isinstance(node, Mapping):
             raise expected("a mapping", node)
         entries = {key: convert(value_shape, value, scope.at(key)) for key, value in node.entries.items()}
@@ -87,7 +87,7 @@ def _mapping_of(value_shape: Shape) -> Callable[[Node, Scope], Mapping]:
     return shape
 
 
-def _items(item_shape: Shape, node: Node, scope: Scope) -> Iterator[Node]:
+def _items(item_shape: Shape, node: Node, scope: ValueScope) -> Iterator[Node]:
     """Yield a list's valid items."""
     if not isinstance(node, Sequence):
         raise expected("a list", node)
@@ -103,7 +103,7 @@ def _list_of(item_shape: Shape) -> Shape:
 
 
 def _one_or_list_of(item_shape: Shape) -> Shape:
-    def shape(node: Node, scope: Scope) -> Node:
+    def shape(node: Node, scope: ValueScope) -> Node:
         return _list_of(item_shape)(Sequence((node,), node.location) if isinstance(node, Scalar) else node, scope)
 
     return shape
@@ -112,7 +112,7 @@ def _one_or_list_of(item_shape: Shape) -> Shape:
 def _abbreviated(key: str, long_shape: Shape) -> Shape:
     """A mapping, or a string that stands for one of its keys."""
 
-    def shape(node: Node, scope: Scope) -> Node:
+    def shape(node: Node, scope: ValueScope) -> Node:
         return long_shape(
             Mapping({key: string(node, scope)}, node.location) if isinstance(node, Scalar) else node, scope
         )
@@ -123,7 +123,7 @@ def _abbreviated(key: str, long_shape: Shape) -> Shape:
 def _named(value_shape: Shape) -> Shape:
     """A top-level section, in which a name without a value stands for an empty mapping."""
 
-    def shape(node: Node, scope: Scope) -> Node:
+    def shape(node: Node, scope: ValueScope) -> Node:
         if not isinstance(node, Mapping):
             raise expected("a mapping", node)
         entries: dict[str, Node] = {}
@@ -140,7 +140,7 @@ def _named(value_shape: Shape) -> Shape:
 
 
 def _names_or_mapping_of(value_shape: Shape, default: Callable[[Node], Node]) -> Shape:
-    def shape(node: Node, scope: Scope) -> Node:
+    def shape(node: Node, scope: ValueScope) -> Node:
         if isinstance(node, Scalar):
             raise expected("a list or a mapping", node)
         if isinstance(node, Mapping):
@@ -150,11 +150,11 @@ def _names_or_mapping_of(value_shape: Shape, default: Callable[[Node], Node]) ->
     return shape
 
 
-def _strings(node: Node, scope: Scope) -> Iterable[Scalar]:
+def _strings(node: Node, scope: ValueScope) -> Iterable[Scalar]:
     return (item for item in _items(string, node, scope) if isinstance(item, Scalar))
 
 
-def _variables(node: Node, scope: Scope) -> Mapping:
+def _variables(node: Node, scope: ValueScope) -> Mapping:
     """A mapping, or a list of `NAME=VALUE`. A name without a value maps to null."""
     if isinstance(node, Scalar):
         raise expected("a mapping or a list of NAME=VALUE", node)
@@ -170,19 +170,19 @@ def _variables(node: Node, scope: Scope) -> Mapping:
     return Mapping(entries, node.location)
 
 
-def _labels(node: Node, scope: Scope) -> Mapping:
+def _labels(node: Node, scope: ValueScope) -> Mapping:
     labels = _variables(node, scope)
     empty = {key: literal("", value.location) for key, value in labels.entries.items() if is_null(value)}
     return replace(labels, entries=labels.entries | empty)
 
 
-def _command(node: Node, scope: Scope) -> Node:
+def _command(node: Node, scope: ValueScope) -> Node:
     if isinstance(node, Sequence):
         return replace(node, items=tuple(_items(string, node, scope)))
     return command_words(string(node, scope), scope)
 
 
-def _health_test(node: Node, scope: Scope) -> Node:
+def _health_test(node: Node, scope: ValueScope) -> Node:
     if not isinstance(node, Sequence):
         return Sequence((literal("CMD-SHELL", node.location), string(node, scope)), node.location)
     if node.items and value_of(node.items[0]) not in ("CMD", "CMD-SHELL", "NONE"):
@@ -190,48 +190,48 @@ def _health_test(node: Node, scope: Scope) -> Node:
     return _command(node, scope)
 
 
-def _ports(node: Node, scope: Scope) -> Node:
+def _ports(node: Node, scope: ValueScope) -> Node:
     ports = (port for group in _items(_port_group, node, scope) for port in items_of(group))
     return Sequence(unique(ports, scope.path), node.location)
 
 
-def _port_group(node: Node, scope: Scope) -> Node:
+def _port_group(node: Node, scope: ValueScope) -> Node:
     ports = [node] if isinstance(node, Mapping) else port_mappings(stringified(node, scope), scope)
     return Sequence(
         tuple(with_defaults(PORT(port, scope), mode="ingress", protocol="tcp") for port in ports), node.location
     )
 
 
-def _container_port(node: Node, scope: Scope) -> Node:
+def _container_port(node: Node, scope: ValueScope) -> Node:
     port = integer(node, scope)
     if port.value not in range(1, 65536):
         raise expected("a port from 1 to 65535", node)
     return port
 
 
-def _protocol(node: Node, scope: Scope) -> Node:
+def _protocol(node: Node, scope: ValueScope) -> Node:
     protocol = string(node, scope)
     return one_of("tcp", "udp", "sctp")(rewritten(protocol, str(protocol.value).lower()), scope)
 
 
-def _name_server(node: Node, scope: Scope) -> Node:
+def _name_server(node: Node, scope: ValueScope) -> Node:
     """An empty string, which usually comes from an unset variable, is left out."""
     return Scalar(None, node.location) if value_of(node) == "" else string(node, scope)
 
 
-def _mount(node: Node, scope: Scope) -> Node:
+def _mount(node: Node, scope: ValueScope) -> Node:
     mount = MOUNT(node if isinstance(node, Mapping) else mount_mapping(string(node, scope), scope), scope)
     if value_of(find(mount, "type")) == "bind":
         return _record("source", source=host_path)(mount, scope)
     return mount
 
 
-def _device(node: Node, scope: Scope) -> Node:
+def _device(node: Node, scope: ValueScope) -> Node:
     return DEVICE(node if isinstance(node, Mapping) else device_mapping(string(node, scope), scope), scope)
 
 
-def _extra_hosts(node: Node, scope: Scope) -> Node:
-    def host(item: Node, item_scope: Scope) -> Node:
+def _extra_hosts(node: Node, scope: ValueScope) -> Node:
+    def host(item: Node, item_scope: ValueScope) -> Node:
         name, addresses = host_entry(string(item, item_scope))
         return Mapping({scope.report.key(name): Sequence(tuple(addresses), item.location)}, item.location)
 
@@ -246,16 +246,16 @@ def _extra_hosts(node: Node, scope: Scope) -> Node:
     return _mapping_of(_one_or_list_of(_host_address))(node, scope)
 
 
-def _host_address(node: Node, scope: Scope) -> Node:
+def _host_address(node: Node, scope: ValueScope) -> Node:
     address = string(node, scope)
     return rewritten(address, re.sub(r"^\[(.+)\]$", r"\1", str(address.value)))
 
 
-def _ulimit(node: Node, scope: Scope) -> Node:
+def _ulimit(node: Node, scope: ValueScope) -> Node:
     return (_record("soft", "hard", soft=integer, hard=integer) if isinstance(node, Mapping) else integer)(node, scope)
 
 
-def _secret_reference(node: Node, scope: Scope) -> Node:
+def _secret_reference(node: Node, scope: ValueScope) -> Node:
     reference = FILE_REFERENCE(node, scope)
     source = find(reference, "source")
     if isinstance(reference, Mapping) and isinstance(source, Scalar) and not value_of(find(reference, "target")):
@@ -268,27 +268,27 @@ def _dependency(name: Node) -> Node:
     return with_defaults(Mapping({}, name.location), condition="service_started", required=True)
 
 
-def _build_context(node: Node, scope: Scope) -> Node:
+def _build_context(node: Node, scope: ValueScope) -> Node:
     context = string(node, scope)
     return context if not context.value or REMOTE_CONTEXT.match(str(context.value)) else host_path(context, scope)
 
 
-def _pull_policy(node: Node, scope: Scope) -> Node:
+def _pull_policy(node: Node, scope: ValueScope) -> Node:
     policy = string(node, scope)
     return rewritten(policy, "missing") if policy.value == "if_not_present" else policy
 
 
-def _device_request(node: Node, scope: Scope) -> Node:
+def _device_request(node: Node, scope: ValueScope) -> Node:
     """A count of -1 means all devices."""
     request = _record(count=_device_count, capabilities=STRINGS, device_ids=STRINGS, options=_labels)(node, scope)
     return request if "device_ids" in request.entries else with_defaults(request, count=-1)
 
 
-def _device_count(node: Node, scope: Scope) -> Node:
+def _device_count(node: Node, scope: ValueScope) -> Node:
     return Scalar(-1, node.location) if value_of(node) == "all" else integer(node, scope)
 
 
-def _gpus(node: Node, scope: Scope) -> Node:
+def _gpus(node: Node, scope: ValueScope) -> Node:
     requests = Sequence((Mapping({}, node.location),), node.location) if value_of(node) == "all" else node
     return _list_of(_device_request)(requests, scope)
 
@@ -297,7 +297,7 @@ def _resource(**shapes: Shape) -> Shape:
     """A network, volume, secret or config. `external: {name: NAME}` is the old form of `external` with `name`."""
     record = _record(name=string, external=boolean, labels=_labels, driver=string, driver_opts=OPTIONS, **shapes)
 
-    def shape(node: Node, scope: Scope) -> Node:
+    def shape(node: Node, scope: ValueScope) -> Node:
         external = find(node, "external")
         if isinstance(node, Mapping) and isinstance(external, Mapping):
             node = replace(

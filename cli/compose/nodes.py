@@ -11,7 +11,7 @@ from rmctl.cli.compose.findings import Location
 MAX_QUOTED_LENGTH = 200
 
 
-class Origin(Enum):
+class VariableOrigin(Enum):
     """Where a variable's value came from."""
 
     SHELL = auto()
@@ -24,7 +24,7 @@ class Origin(Enum):
 @dataclass(frozen=True)
 class Variable:
     name: str
-    origin: Origin
+    origin: VariableOrigin
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Part:
     @property
     def is_external(self) -> bool:
         """Whether the text came from an env file or the shell."""
-        return any(variable.origin is not Origin.DEFAULT for variable in self.variables)
+        return any(variable.origin is not VariableOrigin.DEFAULT for variable in self.variables)
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from rmctl.cli.compose.findings import Finding, KeyPath, Location
+from rmctl.cli.compose.findings import ComposeFinding, KeyPath, Location
 from rmctl.cli.compose.nodes import Mapping, Scalar
 
 
@@ -65,6 +65,6 @@ class Loaded:
     """`project` is None if any finding is an error."""
 
     project: Project | None
-    findings: tuple[Finding, ...]
+    findings: tuple[ComposeFinding, ...]
     partial: Mapping | None = None
     """After an error, the document without its invalid values, if the files could be merged."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from rmctl.cli.compose.findings import Finding, KeyPath, Location, error, warning
+from rmctl.cli.compose.findings import ComposeFinding, KeyPath, Location, error, warning
 from rmctl.cli.compose.nodes import Scalar
 
 MAX_VALUES = 500_000
@@ -22,15 +22,15 @@ class LimitExceeded(Exception):
         self.location = location
 
 
-class Report:
+class ConversionReport:
     def __init__(self) -> None:
-        self._findings: dict[tuple[Location, KeyPath, str], Finding] = {}
+        self._findings: dict[tuple[Location, KeyPath, str], ComposeFinding] = {}
         self.interpolated_names: dict[str, Scalar] = {}
         self._values = 0
         self._characters = 0
 
     @property
-    def findings(self) -> tuple[Finding, ...]:
+    def findings(self) -> tuple[ComposeFinding, ...]:
         """The findings, ordered by file and line."""
         return tuple(sorted(self._findings.values(), key=lambda finding: finding.location))
 
@@ -77,7 +77,7 @@ class Report:
     def _shown(self, key: str) -> str:
         return self.interpolated_names[key].quoted[1:-1] if key in self.interpolated_names else key
 
-    def _add(self, finding: Finding) -> None:
+    def _add(self, finding: ComposeFinding) -> None:
         if len(self._findings) >= MAX_FINDINGS:
             raise LimitExceeded(finding.location, f"stopped after {MAX_FINDINGS} errors and warnings")
         # A mistake in an anchor is reported once, however many services use the anchor.

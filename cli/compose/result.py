@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from rmctl.cli.compose.findings import Finding, KeyPath, Location, error
+from rmctl.cli.compose.findings import ComposeFinding, KeyPath, Location, error
 from rmctl.resources.canonical_json import Document
 
 
@@ -31,13 +31,13 @@ class Conversion:
     directory: Path
     secret_name: str
     secret_values: Mapping[str, str] = field(repr=False)
-    findings: tuple[Finding, ...]
+    findings: tuple[ComposeFinding, ...]
     origins: Mapping[str, tuple[Location, KeyPath]]
     named_volumes: tuple[NamedVolume, ...] = ()
     compose_limits: frozenset[tuple[str, str]] = frozenset()
     """The job name and container field of each CPU or process limit that a compose key sets, and `x-rmctl` does not."""
 
-    def locate(self, field: str, message: str) -> Finding:
+    def locate(self, field: str, message: str) -> ComposeFinding:
         """Return an error in a field such as `spec.jobs[1].env.A` as an error in the compose file."""
         parents = (path for path in self.origins if f"{field}.".startswith((f"{path}.", f"{path}[")))
         return error(*self.origins[max(parents, key=len, default="")], message)

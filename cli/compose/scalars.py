@@ -11,7 +11,7 @@ from decimal import Decimal
 
 from rmctl.cli.compose.findings import KeyPath
 from rmctl.cli.compose.nodes import Mapping, Node, Scalar, Sequence, value_of
-from rmctl.cli.compose.report import Report
+from rmctl.cli.compose.report import ConversionReport
 from rmctl.cli.compose.strings import literal, rewritten
 from rmctl.resources.documents.yaml import FLOAT
 
@@ -26,18 +26,18 @@ WINDOWS_PATH = re.compile(r"[A-Za-z]:[\\/]|\.{0,2}\\")
 
 
 @dataclass(frozen=True)
-class Scope:
+class ValueScope:
     """Where a value is. `directory` is the base of its relative paths, and is relative to the project's directory."""
 
-    report: Report
+    report: ConversionReport
     path: KeyPath = ()
     directory: str = "."
 
-    def at(self, key: str | int) -> Scope:
-        return Scope(self.report, (*self.path, key), self.directory)
+    def at(self, key: str | int) -> ValueScope:
+        return ValueScope(self.report, (*self.path, key), self.directory)
 
 
-Shape = Callable[[Node, Scope], Node]
+Shape = Callable[[Node, ValueScope], Node]
 """Returns a value's long syntax. Raises Invalid."""
 
 
@@ -50,7 +50,7 @@ def expected(what: str, node: Node) -> Invalid:
     return Invalid(f"expected {what}, got {got}")
 
 
-def string(node: Node, _scope: Scope) -> Scalar:
+def string(node: Node, _scope: ValueScope) -> Scalar:
     if isinstance(node, Scalar) and isinstance(node.value, str):
         return node
     if isinstance(node, Mapping) and len(node.entries) == 1:
@@ -59,7 +59,7 @@ def string(node: Node, _scope: Scope) -> Scalar:
     raise problem if value_of(node) is None else Invalid(f"{problem}; put the value in quotes")
 
 
-def stringified(node: Node, scope: Scope) -> Scalar:
+def stringified(node: Node, scope: ValueScope) -> Scalar:
     """A string, or a number or boolean as Go prints it."""
     match value_of(node):
         case bool(flag):
@@ -79,7 +79,7 @@ def _format_float(real: float) -> str:
 
 
 def one_of(*choices: str) -> Shape:
-    def shape(node: Node, _scope: Scope) -> Node:
+    def shape(node: Node, _scope: ValueScope) -> Node:
         if value_of(node) not in choices:
             raise expected(f"{', '.join(choices[:-1])} or {choices[-1]}", node)
         return node
@@ -87,25 +87,25 @@ def one_of(*choices: str) -> Shape:
     return shape
 
 
-def boolean(node: Node, _scope: Scope) -> Scalar:
+def boolean(node: Node, _scope: ValueScope) -> Scalar:
     if isinstance(node, Scalar) and (word := str(node.value).lower()) in BOOLEANS:
         return replace(node, value=BOOLEANS[word])
     raise expected("true or false", node)
 
 
-def integer(node: Node, _scope: Scope) -> Scalar:
+def integer(node: Node, _scope: ValueScope) -> Scalar:
     if isinstance(node, Scalar) and INTEGER.fullmatch(digits := str(node.value).removesuffix(".0")):
         return replace(node, value=int(digits))
     raise expected("an integer", node)
 
 
-def number(node: Node, _scope: Scope) -> Scalar:
+def number(node: Node, _scope: ValueScope) -> Scalar:
     if isinstance(node, Scalar) and FLOAT.fullmatch(digits := str(node.value)) and math.isfinite(float(digits)):
         return replace(node, value=float(digits))
     raise expected("a number", node)
 
 
-def file_mode(node: Node, scope: Scope) -> Scalar:
+def file_mode(node: Node, scope: ValueScope) -> Scalar:
     """A string is octal. YAML has already converted a number with a leading zero."""
     if not isinstance(node, Scalar) or not isinstance(node.value, str):
         return integer(node, scope)
@@ -114,7 +114,7 @@ def file_mode(node: Node, scope: Scope) -> Scalar:
     return replace(node, value=int(node.value, 8))
 
 
-def size(node: Node, _scope: Scope) -> Scalar:
+def size(node: Node, _scope: ValueScope) -> Scalar:
     """Bytes, or -1 for no limit. All units are powers of 1024."""
     if isinstance(node, Scalar):
         if str(node.value) == "-1":
@@ -124,7 +124,7 @@ def size(node: Node, _scope: Scope) -> Scalar:
     raise expected("a size such as 512m or 2g", node)
 
 
-def duration(node: Node, _scope: Scope) -> Scalar:
+def duration(node: Node, _scope: ValueScope) -> Scalar:
     """Seconds."""
     if isinstance(node, Scalar) and DURATION.fullmatch(str(node.value)):
         terms = DURATION_TERM.findall(str(node.value))
@@ -132,7 +132,7 @@ def duration(node: Node, _scope: Scope) -> Scalar:
     raise expected("a duration such as 30s or 1m30s", node)
 
 
-def host_path(node: Node, scope: Scope) -> Scalar:
+def host_path(node: Node, scope: ValueScope) -> Scalar:
     """A path that is absolute, starts with `~`, or is relative to the project's directory."""
     path = string(node, scope)
     text = str(path.value)
@@ -146,6 +146,6 @@ def host_path(node: Node, scope: Scope) -> Scalar:
     return rewritten(path, relative if relative.partition("/")[0] in ("", ".", "..") else f"./{relative}")
 
 
-def container_path(node: Node, scope: Scope) -> Scalar:
+def container_path(node: Node, scope: ValueScope) -> Scalar:
     path = string(node, scope)
     return rewritten(path, re.sub("^//", "/", posixpath.normpath(str(path.value))))

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from rmctl.cli.compose.nodes import Mapping, Node, Part, Scalar, Sequence
-from rmctl.cli.compose.scalars import WINDOWS_PATH, Invalid, Scope, expected
+from rmctl.cli.compose.scalars import WINDOWS_PATH, Invalid, ValueScope, expected
 from rmctl.cli.compose.strings import Slicer, joined, literal, rewritten, split
 from rmctl.resources.ports import MAX_RANGE_PORTS, port_numbers
 
@@ -30,7 +30,7 @@ PROPAGATION_MODES = ("private", "rprivate", "shared", "rshared", "slave", "rslav
 DESKTOP_OPTIONS = ("cached", "delegated", "consistent")
 
 
-def command_words(command: Scalar, scope: Scope) -> Sequence:
+def command_words(command: Scalar, scope: ValueScope) -> Sequence:
     """Split a command as compose does: it honors quotes and backslashes, and stops at the first shell operator."""
     slicer = Slicer(command)
     words: list[list[Part]] = []
@@ -69,7 +69,7 @@ def _unescaped(slicer: Slicer, start: int, end: int) -> Iterator[Part]:
     yield from slicer.parts(start, end)
 
 
-def port_mappings(port: Scalar, scope: Scope) -> Iterator[Mapping]:
+def port_mappings(port: Scalar, scope: ValueScope) -> Iterator[Mapping]:
     """Yield one mapping per container port."""
     slicer = Slicer(port)
     match = PORT.fullmatch(slicer.text)
@@ -105,7 +105,7 @@ def _port_range(text: str, port: Scalar) -> range:
     return numbers
 
 
-def ip_address(node: Node, _scope: Scope) -> Node:
+def ip_address(node: Node, _scope: ValueScope) -> Node:
     try:
         ipaddress.ip_address(str(node.value) if isinstance(node, Scalar) else "")
     except ValueError:
@@ -113,7 +113,7 @@ def ip_address(node: Node, _scope: Scope) -> Node:
     return node
 
 
-def mount_mapping(mount: Scalar, scope: Scope) -> Mapping:
+def mount_mapping(mount: Scalar, scope: ValueScope) -> Mapping:
     """Expand `[SOURCE:]TARGET[:OPTIONS]`. The source is a host path if it starts with `.`, `/` or `~`."""
     location = mount.location
     pieces = split(mount, ":", 3)
@@ -146,7 +146,7 @@ def mount_mapping(mount: Scalar, scope: Scope) -> Mapping:
     return Mapping(entries, location)
 
 
-def device_mapping(device: Scalar, _scope: Scope) -> Mapping:
+def device_mapping(device: Scalar, _scope: ValueScope) -> Mapping:
     pieces = split(device, ":", 3)
     if len(pieces) > 3:
         raise expected("HOST_PATH[:CONTAINER_PATH[:PERMISSIONS]]", device)

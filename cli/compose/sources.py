@@ -10,7 +10,7 @@ from pathlib import Path
 
 from rmctl.cli.compose.findings import KeyPath, Location
 from rmctl.cli.compose.nodes import Mapping
-from rmctl.cli.compose.report import Report
+from rmctl.cli.compose.report import ConversionReport
 from rmctl.cli.compose.yaml_nodes import SURROGATE, parse_documents
 from rmctl.resources.documents.text import UTF16_MARKS
 
@@ -32,7 +32,7 @@ class Sources:
     read: Callable[[Path], bytes]
     cwd: Path
     home: str
-    report: Report
+    report: ConversionReport
     _contents: dict[Path, bytes | OSError] = field(default_factory=dict)
 
     def resolve(self, directory: Path, path: str | Path) -> Path:

@@ -22,7 +22,7 @@ from ruamel.yaml.events import (
 
 from rmctl.cli.compose.findings import KeyPath, Location
 from rmctl.cli.compose.nodes import Mapping, Node, Scalar, Sequence, is_null
-from rmctl.cli.compose.report import Report
+from rmctl.cli.compose.report import ConversionReport
 from rmctl.cli.compose.strings import literal
 from rmctl.resources.canonical_json import MAX_DEPTH
 from rmctl.resources.documents.json import NOT_UNICODE
@@ -51,7 +51,7 @@ class _Value(NamedTuple):
     depth: int
 
 
-def parse_documents(text: str, file: str, report: Report) -> list[Node] | None:
+def parse_documents(text: str, file: str, report: ConversionReport) -> list[Node] | None:
     """Return the documents that are not empty, or None after reporting a syntax error."""
     try:
         return list(_Parser(text, file, report).documents())
@@ -63,7 +63,7 @@ def parse_documents(text: str, file: str, report: Report) -> list[Node] | None:
 class _Parser:
     """Aliases share their anchor's nodes, so the expanded size is counted without being built."""
 
-    def __init__(self, text: str, file: str, report: Report) -> None:
+    def __init__(self, text: str, file: str, report: ConversionReport) -> None:
         self._events: Iterator[Any] = yaml_events(text, MAX_WRITTEN_VALUES)
         self._file = file
         self._report = report

@@ -9,7 +9,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.commands.apply import send
 from rmctl.cli.demo.ec2 import Ec2
 from rmctl.cli.demo.mock_clouds import Documents, Scenario, await_step, names_of, run_scenario
-from rmctl.cli.demo.oci import Oci
+from rmctl.cli.demo.oci import DemoOci
 from rmctl.cli.demo.processes import EXAMPLES
 from rmctl.cli.errors import CliError
 from rmctl.cli.manifests.documents import load
@@ -29,7 +29,9 @@ SUGGESTIONS = (
 def run(*, once: bool = False, data: Path | None = None) -> int:
     if find_spec("oci") is None:
         raise CliError("oci is not installed; the channel's backup replica runs on OCI", hint=install_hint("oci"))
-    return run_scenario(Scenario((Ec2, Oci), _start_channel, ("live", "fallback"), SUGGESTIONS), once=once, data=data)
+    return run_scenario(
+        Scenario((Ec2, DemoOci), _start_channel, ("live", "fallback"), SUGGESTIONS), once=once, data=data
+    )
 
 
 def _start_channel(session: Session) -> bool:

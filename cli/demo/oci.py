@@ -38,7 +38,7 @@ key_file = {directory}/oci-key.pem
 Response = tuple[int, object]
 
 
-class Oci:
+class DemoOci:
     name = "OCI"
 
     def __init__(self, instances: Instances) -> None:
@@ -107,7 +107,7 @@ class Oci:
 
 
 class _Server(HTTPServer):
-    def __init__(self, oci: Oci) -> None:
+    def __init__(self, oci: DemoOci) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.oci = oci
 

@@ -13,13 +13,13 @@ from typing import Any
 
 from rmctl.cli.compose import loader
 from rmctl.cli.compose.conversion import bundle_name, convert, load_findings
-from rmctl.cli.compose.findings import Finding, Location, error
+from rmctl.cli.compose.findings import ComposeFinding, Location, error
 from rmctl.cli.compose.result import Conversion
-from rmctl.cli.errors import BadManifest, Cause, Problem
+from rmctl.cli.errors import BadManifest, ManifestProblem, RejectedField
 from rmctl.cli.manifests.compose_detection import DEFAULT_NAMES, find_unnamed_override, is_compose, read_project
 from rmctl.cli.manifests.compose_options import ComposeOptions
 from rmctl.cli.manifests.file_inlining import BadFile, inline_files
-from rmctl.cli.manifests.files import PIPE_DIRECTORIES, STDIN, Source, read_file, sources
+from rmctl.cli.manifests.files import PIPE_DIRECTORIES, STDIN, ManifestSource, read_file, sources
 from rmctl.cli.manifests.manifest import API_VERSION, Manifest, Secret
 from rmctl.cli.output.terminal import safe, warn
 
@@ -28,18 +28,18 @@ from rmctl.cli.output.terminal import safe, warn
 class ComposeOrigin:
     """Maps a bundle's fields to the compose keys that they came from."""
 
-    locate: Callable[[str, str], Finding]
+    locate: Callable[[str, str], ComposeFinding]
 
     def where(self, path: str) -> str:
         return safe(str(self.locate(path, "").location))
 
-    def problem(self, cause: Cause) -> Problem:
+    def problem(self, cause: RejectedField) -> ManifestProblem:
         return _problem(self.locate(cause.field, cause.message))
 
 
 def read_compose(names: Sequence[str], options: ComposeOptions) -> Conversion:
     """Convert files and project directories, and print the warnings. Raises BadManifest."""
-    files: list[Source] = []
+    files: list[ManifestSource] = []
     for name in names:
         is_directory = name != "-" and Path(name).is_dir()
         if is_directory:
@@ -47,12 +47,12 @@ def read_compose(names: Sequence[str], options: ComposeOptions) -> Conversion:
         else:
             project = list(sources([name], allow_utf16=is_compose))
         if not project:
-            raise BadManifest([Problem(safe(name), f"this directory has no {DEFAULT_NAMES[0]}")])
+            raise BadManifest([ManifestProblem(safe(name), f"this directory has no {DEFAULT_NAMES[0]}")])
         files += project
     return _convert(files, options)
 
 
-def read_listed_files(directory: Path, options: ComposeOptions) -> list[Source]:
+def read_listed_files(directory: Path, options: ComposeOptions) -> list[ManifestSource]:
     """Return the files that COMPOSE_FILE lists for a project directory, if any. Raises BadManifest.
 
     The shell's variable describes the current directory, so it must not redirect a command that names another one.
@@ -64,11 +64,13 @@ def read_listed_files(directory: Path, options: ComposeOptions) -> list[Source]:
     paths = [directory / name for name in listed]
     if paths and paths[0].parent.resolve() != directory.resolve():  # it would be loaded with another .env
         problem = f'{loader.FILE_VARIABLE} starts with "{listed[0]}", which is in another directory'
-        raise BadManifest([Problem(safe(str(directory)), f"{problem}; name each file with -f, and pass --env-file")])
+        raise BadManifest(
+            [ManifestProblem(safe(str(directory)), f"{problem}; name each file with -f, and pass --env-file")]
+        )
     return list(sources(list(map(str, paths)), allow_utf16=is_compose))
 
 
-def compose_manifest(files: Sequence[Source], options: ComposeOptions) -> Manifest:
+def compose_manifest(files: Sequence[ManifestSource], options: ComposeOptions) -> Manifest:
     """Merge and convert the files, and print the warnings. Raises BadManifest."""
     conversion = _convert(files, options)
     try:
@@ -89,7 +91,7 @@ def compose_manifest(files: Sequence[Source], options: ComposeOptions) -> Manife
     )
 
 
-def compose_name_manifest(files: Sequence[Source], options: ComposeOptions) -> Manifest:
+def compose_name_manifest(files: Sequence[ManifestSource], options: ComposeOptions) -> Manifest:
     """Return a bundle with only a name, which works even if the services cannot be converted. Raises BadManifest."""
     _warn_of_override(files)  # it may set the name
     name, findings = loader.load_name(**_loader_arguments(files, options))
@@ -100,7 +102,7 @@ def compose_name_manifest(files: Sequence[Source], options: ComposeOptions) -> M
     return Manifest(document, origin, is_compose=True)
 
 
-def _convert(files: Sequence[Source], options: ComposeOptions) -> Conversion:
+def _convert(files: Sequence[ManifestSource], options: ComposeOptions) -> Conversion:
     _warn_of_override(files)
     loaded = loader.load(**_loader_arguments(files, options), profiles=options.profiles or ())
     _report(load_findings(loaded))
@@ -110,12 +112,12 @@ def _convert(files: Sequence[Source], options: ComposeOptions) -> Conversion:
     return conversion
 
 
-def _warn_of_override(files: Sequence[Source]) -> None:
+def _warn_of_override(files: Sequence[ManifestSource]) -> None:
     if override := find_unnamed_override(file.name for file in files):
         warn(f"{override} is ignored because it was not named; add -f {quote(str(override))} to merge it")
 
 
-def _loader_arguments(files: Sequence[Source], options: ComposeOptions) -> dict[str, Any]:
+def _loader_arguments(files: Sequence[ManifestSource], options: ComposeOptions) -> dict[str, Any]:
     """The files have been read already, and a pipe cannot be read twice. A pipe's project directory is the cwd."""
     names = [STDIN if file.name.startswith(PIPE_DIRECTORIES) else file.name for file in files]
     names = [
@@ -148,7 +150,7 @@ def read_project_file(path: Path) -> bytes:
         raise OSError(refusal.problems[0].message) from None
 
 
-def _report(findings: Sequence[Finding]) -> None:
+def _report(findings: Sequence[ComposeFinding]) -> None:
     """Print the warnings. Raises BadManifest with all errors."""
     for finding in findings:
         if not finding.is_error:
@@ -157,5 +159,5 @@ def _report(findings: Sequence[Finding]) -> None:
         raise BadManifest(errors)
 
 
-def _problem(finding: Finding) -> Problem:
-    return Problem(safe(str(finding.location)), finding.text)
+def _problem(finding: ComposeFinding) -> ManifestProblem:
+    return ManifestProblem(safe(str(finding.location)), finding.text)

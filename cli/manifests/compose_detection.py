@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from rmctl.cli.manifests.files import Source, sources
+from rmctl.cli.manifests.files import ManifestSource, sources
 
 DEFAULT_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 """In compose's order of preference."""
@@ -18,7 +18,7 @@ MANIFEST_KEY = re.compile(r"""(^|[{,])[ \t]*["']?(kind|bundleId|apiVersion)["']?
 TOP_LEVEL_MANIFEST_KEY = re.compile(r"""^["']?(kind|bundleId|apiVersion)["']?[ \t]*:""", re.MULTILINE)
 
 
-def is_compose(source: Source) -> bool:
+def is_compose(source: ManifestSource) -> bool:
     """Judge by the unindented keys or, if those are inconclusive, by the file name.
 
     A compose file in JSON or flow style that has another name is recognized only once it has been parsed.
@@ -32,7 +32,7 @@ def is_compose(source: Source) -> bool:
     return bool(has_name) and not MANIFEST_KEY.search(source.text)
 
 
-def read_project(directory: Path) -> list[Source]:
+def read_project(directory: Path) -> list[ManifestSource]:
     """Return a directory's compose file and its override file, or nothing if it has none. Raises BadManifest."""
     path = next((directory / name for name in DEFAULT_NAMES if (directory / name).is_file()), None)
     if path is None:

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from rmctl.cli import messages
-from rmctl.cli.errors import BadManifest, Cause, Problem
+from rmctl.cli.errors import BadManifest, ManifestProblem, RejectedField
 from rmctl.cli.manifests.compose_detection import is_compose, read_project
 from rmctl.cli.manifests.compose_options import NO_OPTIONS, ComposeOptions
 from rmctl.cli.manifests.file_inlining import BadFile, inline_files
-from rmctl.cli.manifests.files import STDIN, Source, sources
+from rmctl.cli.manifests.files import STDIN, ManifestSource, sources
 from rmctl.cli.manifests.manifest import API_VERSION, Manifest
 from rmctl.cli.manifests.parameter_literals import find_changed_literals
 from rmctl.cli.output.terminal import print_info, safe, warn
@@ -41,8 +41,8 @@ class FileOrigin:
         line, column = self.lines.at(self.parsed.position.find(self._in_file(path)).offset)
         return f"{safe(self.source)}:{line}:{column}"
 
-    def problem(self, cause: Cause) -> Problem:
-        return Problem(self.where(cause.field), str(cause))
+    def problem(self, cause: RejectedField) -> ManifestProblem:
+        return ManifestProblem(self.where(cause.field), str(cause))
 
     def _in_file(self, path: str) -> str:
         if self.flat:
@@ -59,16 +59,16 @@ def load(
     Raises BadManifest for the first invalid file, or if no file contains a document.
     """
     if not names:
-        raise BadManifest([Problem("", messages.NO_INPUT)])
+        raise BadManifest([ManifestProblem("", messages.NO_INPUT)])
     manifests: list[Manifest] = []
-    compose_files: list[Source] = []
+    compose_files: list[ManifestSource] = []
     has_documents = False
     for source, may_be_compose in _sources(names, recursive, compose):
         lines = Lines(source.text)
         documents = None if is_compose(source) else _read_documents(source, lines)
         if documents is None or (len(documents) == 1 and _has_services(documents[0].value)):
             if not may_be_compose:
-                raise BadManifest([Problem(safe(source.name), messages.UNNAMED_COMPOSE_FILE)])
+                raise BadManifest([ManifestProblem(safe(source.name), messages.UNNAMED_COMPOSE_FILE)])
             compose_files.append(source)
             continue
         for parsed in documents:
@@ -82,14 +82,14 @@ def load(
 
         manifests.append((compose_name_manifest if names_only else compose_manifest)(compose_files, compose))
     elif not has_documents:
-        raise BadManifest([Problem(safe(STDIN if name == "-" else name), messages.EMPTY) for name in names])
+        raise BadManifest([ManifestProblem(safe(STDIN if name == "-" else name), messages.EMPTY) for name in names])
     else:
         compose.reject()
     _check_duplicates(manifests)
     return manifests
 
 
-def _sources(names: Sequence[str], recursive: bool, options: ComposeOptions) -> Iterator[tuple[Source, bool]]:
+def _sources(names: Sequence[str], recursive: bool, options: ComposeOptions) -> Iterator[tuple[ManifestSource, bool]]:
     """Yield each file, and whether it may be a compose file.
 
     A compose project's directory stands for its compose file, since its other YAML files belong to the services. In
@@ -112,26 +112,26 @@ def _has_services(value: Any) -> bool:
     return isinstance(value, dict) and "services" in value and not value.keys() & {"kind", "bundleId"}
 
 
-def locate_causes(causes: Iterable[Cause], manifests: Sequence[Manifest]) -> list[Problem]:
+def locate_causes(causes: Iterable[RejectedField], manifests: Sequence[Manifest]) -> list[ManifestProblem]:
     """Attach file locations to server errors. A cause with no document index refers to the only document."""
     problems = []
     for cause in causes:
         index = cause.document if cause.document is not None else 0 if len(manifests) == 1 else None
         known = index is not None and 0 <= index < len(manifests)
         problems.append(
-            manifests[index].origin.problem(cause) if known and index is not None else Problem("", str(cause))
+            manifests[index].origin.problem(cause) if known and index is not None else ManifestProblem("", str(cause))
         )
     return problems
 
 
-def _read_documents(source: Source, lines: Lines) -> list[Parsed]:
+def _read_documents(source: ManifestSource, lines: Lines) -> list[Parsed]:
     try:
         return _parse(source) if source.text.strip() else []
     except Malformed as error:
         raise _syntax_error(source, lines, error) from None
 
 
-def _parse(source: Source) -> list[Parsed]:
+def _parse(source: ManifestSource) -> list[Parsed]:
     if source.is_json:
         return read_json(source.text)
     from rmctl.resources.documents.yaml import read_yaml
@@ -139,7 +139,7 @@ def _parse(source: Source) -> list[Parsed]:
     return read_yaml(source.text)
 
 
-def _resources(source: Source, lines: Lines, parsed: Parsed, value: Any, base: str) -> Iterator[Manifest]:
+def _resources(source: ManifestSource, lines: Lines, parsed: Parsed, value: Any, base: str) -> Iterator[Manifest]:
     """Yield the resources in a document, expanding a List and converting a flat bundle to a manifest."""
     if not isinstance(value, dict):
         raise _syntax_error(source, lines, Malformed(messages.TOP_LEVEL, parsed.position.find(base).offset, base))
@@ -161,11 +161,11 @@ def _resources(source: Source, lines: Lines, parsed: Parsed, value: Any, base: s
     try:
         blobs = inline_files(document, source.name, in_work_tree=True)
     except BadFile as error:
-        raise BadManifest([Problem(manifest.where(error.field), str(error))]) from None
+        raise BadManifest([ManifestProblem(manifest.where(error.field), str(error))]) from None
     yield replace(manifest, blobs=blobs) if blobs else manifest
 
 
-def _convert_flat_bundle(source: Source, lines: Lines, parsed: Parsed, value: Document, base: str) -> Document:
+def _convert_flat_bundle(source: ManifestSource, lines: Lines, parsed: Parsed, value: Document, base: str) -> Document:
     """Convert a flat bundle, which has `bundleId` and no `kind`, `metadata` or `spec`."""
     if value.get("state", "live") != "live":
         raise _field_error(source, lines, parsed, join_path(base, "state"), messages.FLAT_STATE)
@@ -187,13 +187,13 @@ def _check_duplicates(manifests: Sequence[Manifest]) -> None:
         if manifest.name and first is not manifest:
             resource = display_ref(manifest.kind.lower(), manifest.name)
             text = messages.DUPLICATE_RESOURCE.format(shown=resource, first=first.where("metadata.name"))
-            raise BadManifest([Problem(manifest.where("metadata.name"), text)])
+            raise BadManifest([ManifestProblem(manifest.where("metadata.name"), text)])
 
 
-def _field_error(source: Source, lines: Lines, parsed: Parsed, path: str, message: str) -> BadManifest:
+def _field_error(source: ManifestSource, lines: Lines, parsed: Parsed, path: str, message: str) -> BadManifest:
     return _syntax_error(source, lines, Malformed(message, parsed.position.find(path).offset))
 
 
-def _syntax_error(source: Source, lines: Lines, error: Malformed) -> BadManifest:
+def _syntax_error(source: ManifestSource, lines: Lines, error: Malformed) -> BadManifest:
     line, column = lines.at(error.offset)
-    return BadManifest([Problem(f"{safe(source.name)}:{line}:{column}", error.text)])
+    return BadManifest([ManifestProblem(f"{safe(source.name)}:{line}:{column}", error.text)])

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rmctl.cli.errors import BadManifest, Cause
+from rmctl.cli.errors import BadManifest, RejectedField
 from rmctl.cli.manifests.files import GIT, STDIN, read_file
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.text import join_path
@@ -32,7 +32,7 @@ class BadFile(Exception):
     """A referenced file cannot be sent. `field` is the path of the field that references it."""
 
     def __init__(self, field: str, problem: str) -> None:
-        super().__init__(str(Cause(field, problem)))
+        super().__init__(str(RejectedField(field, problem)))
         self.field = field
         self.problem = problem
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.cli import messages
-from rmctl.cli.errors import BadManifest, Problem
+from rmctl.cli.errors import BadManifest, ManifestProblem
 from rmctl.cli.output.terminal import safe
 from rmctl.resources.documents.text import UTF16_MARKS, NotUtf8, decode
 
@@ -28,7 +28,7 @@ ERRNO_MESSAGES = {
 }
 
 
-class Source(NamedTuple):
+class ManifestSource(NamedTuple):
     """A manifest's text, and the name used for it in messages."""
 
     name: str
@@ -44,10 +44,12 @@ class Source(NamedTuple):
         return head[:1] == "[" or (head[:1] == "{" and head[1:].lstrip(" \t\r\n")[:1] in ('"', "}", ""))
 
 
-SourceFilter = Callable[[Source], bool]
+SourceFilter = Callable[[ManifestSource], bool]
 
 
-def sources(names: list[str], *, recursive: bool = False, allow_utf16: SourceFilter | None = None) -> Iterator[Source]:
+def sources(
+    names: list[str], *, recursive: bool = False, allow_utf16: SourceFilter | None = None
+) -> Iterator[ManifestSource]:
     """Yield the text of each file. A directory's files are read in name order. Raises BadManifest.
 
     Files must be UTF-8, except those that `allow_utf16` accepts.
@@ -63,7 +65,7 @@ def sources(names: list[str], *, recursive: bool = False, allow_utf16: SourceFil
             yield _decode(name, read_file(name), allow_utf16)
 
 
-def _read_directory(directory: Path, recursive: bool, allow_utf16: SourceFilter | None) -> Iterator[Source]:
+def _read_directory(directory: Path, recursive: bool, allow_utf16: SourceFilter | None) -> Iterator[ManifestSource]:
     """Read a directory's manifests, skipping hidden entries, which typically belong to editors, git or macOS."""
     entries = sorted(directory.rglob("*") if recursive else directory.iterdir())
     visible = (path for path in entries if not any(part.startswith(".") for part in path.relative_to(directory).parts))
@@ -115,16 +117,16 @@ def _read_limited(name: str, descriptor: int) -> bytes:
     raise _file_error(name, messages.TOO_LARGE.format(limit=MAX_BYTES, mib=MAX_BYTES // 1024 // 1024))
 
 
-def _decode(name: str, data: bytes, allow_utf16: SourceFilter | None) -> Source:
+def _decode(name: str, data: bytes, allow_utf16: SourceFilter | None) -> ManifestSource:
     if allow_utf16 is not None and data.startswith(UTF16_MARKS):
         with suppress(UnicodeDecodeError):
-            if allow_utf16(source := Source(name, data.decode("utf-16"))):
+            if allow_utf16(source := ManifestSource(name, data.decode("utf-16"))):
                 return source
     try:
         text = decode(data)
     except NotUtf8 as error:
         raise _file_error(name, str(error)) from None
-    return Source(name, text)
+    return ManifestSource(name, text)
 
 
 def _reason(error: OSError) -> str:
@@ -134,4 +136,4 @@ def _reason(error: OSError) -> str:
 
 
 def _file_error(name: str, message: str) -> BadManifest:
-    return BadManifest([Problem(safe(name), message)])
+    return BadManifest([ManifestProblem(safe(name), message)])

@@ -6,21 +6,21 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from rmctl.cli.errors import Cause, Problem
+from rmctl.cli.errors import ManifestProblem, RejectedField
 from rmctl.cli.manifests.file_inlining import LocalBlob
 from rmctl.resources.canonical_json import Document
 
 API_VERSION = "rmctl/v1"
 
 
-class Origin(Protocol):
+class DocumentOrigin(Protocol):
     """Maps a document's field paths to locations in its file."""
 
     def where(self, path: str) -> str:
         """Return the location of a field, or of its nearest ancestor that exists."""
         ...
 
-    def problem(self, cause: Cause) -> Problem:
+    def problem(self, cause: RejectedField) -> ManifestProblem:
         """Describe a rejected field in the file's terms."""
         ...
 
@@ -38,7 +38,7 @@ class Manifest:
     """A document, with the archives and secret values that it refers to."""
 
     document: Document
-    origin: Origin
+    origin: DocumentOrigin
     blobs: Sequence[LocalBlob] = ()
     secret: Secret | None = None
     is_compose: bool = False

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from importlib.resources import files
 from typing import NamedTuple
 
-from rmctl.cli.diagnosis import Finding
+from rmctl.cli.diagnosis import DoctorFinding
 from rmctl.cli.views.wire import Document, blocker, ready, status
 from rmctl.resources.records.images import JOB_DIRECTORY
 
@@ -32,7 +32,7 @@ UNLIMITED = {
 }
 
 
-class Probe(NamedTuple):
+class DoctorProbe(NamedTuple):
     """A check that needs a job. `subject` is empty, `memory`, or a device class."""
 
     driver: str
@@ -64,39 +64,41 @@ class Probe(NamedTuple):
             entry |= {"image": image or default, "workingDir": JOB_DIRECTORY}
         return entry
 
-    def judge(self, job: Document, output: str) -> list[Finding]:
+    def judge(self, job: Document, output: str) -> list[DoctorFinding]:
         """Interpret the job, which may not have finished in time."""
         ended = status(job).get("lastExit") or {}
         has_completed = status(job).get("phase") == "completed"
         if self.limits_memory and ended.get("cause") == "outOfMemory":
-            return [Finding("ok", self.label, f"was killed at its limit of {LIMIT_MIB} MiB")]
+            return [DoctorFinding("ok", self.label, f"was killed at its limit of {LIMIT_MIB} MiB")]
         if not has_completed:
             problem = (output.splitlines() or [blocker(job).get("message") or ready(job).message])[-1]
-            return [Finding("FAIL", self.label, problem.removeprefix("rmctl: "))]
+            return [DoctorFinding("FAIL", self.label, problem.removeprefix("rmctl: "))]
         if self.limits_memory:
             message = f"used {USED_MIB} MiB despite a limit of {LIMIT_MIB} MiB: {UNLIMITED[self.driver]}"
-            return [Finding("FAIL", self.label, message)]
+            return [DoctorFinding("FAIL", self.label, message)]
         rows = (line.split("\t", 2) for line in output.splitlines() if line.startswith(("ok\t", "warn\t", "FAIL\t")))
-        findings = [Finding(state, self.label, " ".join(rest)) for state, *rest in rows]
+        findings = [DoctorFinding(state, self.label, " ".join(rest)) for state, *rest in rows]
         if self.devices and not findings:
-            return [Finding("warn", self.label, "started, but opened nothing, because the devices have no `paths`")]
-        return findings or [Finding("ok", self.label, "ran and exited")]
+            return [
+                DoctorFinding("warn", self.label, "started, but opened nothing, because the devices have no `paths`")
+            ]
+        return findings or [DoctorFinding("ok", self.label, "ran and exited")]
 
 
-def plan_probes(node: Document) -> Iterator[Probe | Finding]:
+def plan_probes(node: Document) -> Iterator[DoctorProbe | DoctorFinding]:
     """Yield the probes for the node's diagnosis, and a finding for whatever cannot be probed."""
     free = Counter(each["class"] for each in node["devices"] if each["healthy"] and not each["booked"])
     for driver in (PROCESS, CONTAINER):
         if driver in node["drivers"]:
-            yield from (Probe(driver), Probe(driver, "memory"))
-            yield from (Probe(driver, kind, count) for kind, count in sorted(free.items()))
+            yield from (DoctorProbe(driver), DoctorProbe(driver, "memory"))
+            yield from (DoctorProbe(driver, kind, count) for kind, count in sorted(free.items()))
         else:
             cause = "has no container engine" if driver == CONTAINER else "runs only containers"
-            yield Finding("warn", driver, f"was not checked, because the agent {cause}")
+            yield DoctorFinding("warn", driver, f"was not checked, because the agent {cause}")
     for device in node["devices"]:
         if not device["healthy"]:
-            yield Finding(
+            yield DoctorFinding(
                 "FAIL", device["class"], f"{device['id']} is unhealthy, or only just recovered; see the agent's log"
             )
         elif device["booked"]:
-            yield Finding("warn", device["class"], f"{device['id']} was not checked, because it is allocated")
+            yield DoctorFinding("warn", device["class"], f"{device['id']} was not checked, because it is allocated")

@@ -27,7 +27,7 @@ NVENC_PARAMETER_BYTES, NVENC_CUDA_DEVICE = 1552, 1
 NVENC_SESSION_LIMIT = (10, 21)
 
 
-class Failed(Exception):
+class ProbeFailed(Exception):
     """The message says what to do."""
 
 
@@ -60,12 +60,12 @@ def _load(name: str) -> ctypes.CDLL:
         return ctypes.CDLL(name)
     except OSError:
         remedy = "install the NVIDIA driver's compute and encode libraries and, for containers, its Container Toolkit"
-        raise Failed(f"cannot load {name}: {remedy}") from None
+        raise ProbeFailed(f"cannot load {name}: {remedy}") from None
 
 
 def _call(cuda: ctypes.CDLL, function: str, *arguments: object) -> None:
     if code := getattr(cuda, function)(*arguments):
-        raise Failed(f"{function} returned CUDA error {code}: {CUDA_ADVICE.get(code, 'see nvidia-smi and dmesg')}")
+        raise ProbeFailed(f"{function} returned CUDA error {code}: {CUDA_ADVICE.get(code, 'see nvidia-smi and dmesg')}")
 
 
 def _open_encoder(context: c_void_p) -> None:
@@ -77,7 +77,7 @@ def _open_encoder(context: c_void_p) -> None:
         code = open_session(ctypes.create_string_buffer(parameters, NVENC_PARAMETER_BYTES), byref(encoder))
     if code:
         remedy = "all of its sessions are in use" if code in NVENC_SESSION_LIMIT else "update the NVIDIA driver"
-        raise Failed(f"CUDA works, but the video encoder returned error {code}: {remedy}")
+        raise ProbeFailed(f"CUDA works, but the video encoder returned error {code}: {remedy}")
     ctypes.CFUNCTYPE(ctypes.c_int, c_void_p)(functions[NVENC_DESTROY])(encoder)
 
 
@@ -88,6 +88,6 @@ def _version(revision: int) -> int:
 if __name__ == "__main__":
     try:
         print(probe()) if sys.argv[1:] else main()
-    except Failed as failure:
+    except ProbeFailed as failure:
         print(failure)
         sys.exit(1)

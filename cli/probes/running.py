@@ -20,10 +20,10 @@ from rmctl.cli.client.targets import Target
 from rmctl.cli.client.volumes import confirm
 from rmctl.cli.client.waiting import stalled_condition
 from rmctl.cli.client.watching import Gone, follow_one
-from rmctl.cli.diagnosis import Finding
+from rmctl.cli.diagnosis import DoctorFinding
 from rmctl.cli.errors import ApiStatusError, CliError, UsageError
 from rmctl.cli.output.terminal import print_info
-from rmctl.cli.probes.checks import SHELL_IMAGE, Probe, plan_probes
+from rmctl.cli.probes.checks import SHELL_IMAGE, DoctorProbe, plan_probes
 from rmctl.cli.views.wire import Document, blocker, is_condition_true, ready, spec, status
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.quantities import format_price
@@ -34,7 +34,7 @@ PROBES_SECONDS, HOLD_SECONDS, LAUNCH_SECONDS, TERMINATE_SECONDS = 300, 600, 1200
 KEEP_SECONDS = 60
 
 
-def probe_node(session: Session, target: Target, image: str) -> Iterator[Finding]:
+def probe_node(session: Session, target: Target, image: str) -> Iterator[DoctorFinding]:
     node = fetch(session, target)
     if blocks := [block["reason"] for block in status(node).get("noSchedule", ())]:
         is_cordoned = set(blocks) <= {"cordoned", "draining"}
@@ -44,12 +44,12 @@ def probe_node(session: Session, target: Target, image: str) -> Iterator[Finding
         yield from _run_probes(session, bundle, target.name, image, {})
 
 
-def probe_tier(session: Session, pool: Target, tier: str, image: str, *, yes: bool) -> Iterator[Finding]:
+def probe_tier(session: Session, pool: Target, tier: str, image: str, *, yes: bool) -> Iterator[DoctorFinding]:
     """A job holds the new instance while the probes run beside it."""
     tiers = {each["name"]: each for each in spec(fetch(session, pool))["tiers"] if each["scaleOut"] == "elastic"}
     if tier not in tiers:
         raise UsageError(f'--launch: {pool} has no elastic tier "{tier}"; it has {", ".join(tiers) or "none"}')
-    holder = Probe("process").entry("") | {"jobName": HOLDER, "command": ["sleep", str(HOLD_SECONDS)]}
+    holder = DoctorProbe("process").entry("") | {"jobName": HOLDER, "command": ["sleep", str(HOLD_SECONDS)]}
     holder |= {"timeLimitSeconds": HOLD_SECONDS, "launchTier": tier, "exclusive": True, "singleUse": True}
     if tiers[tier].get("machine", {}).get("containersOnly"):
         holder |= {"image": image or SHELL_IMAGE, "stopGraceSeconds": 0}
@@ -60,26 +60,28 @@ def probe_tier(session: Session, pool: Target, tier: str, image: str, *, yes: bo
         print_info("waiting for the instance to join; Ctrl-C terminates it")
         job = bundle.wait([HOLDER], _has_launched, LAUNCH_SECONDS)[HOLDER]
         if status(job).get("phase") == "running":
-            yield Finding("ok", "launch", f"{status(job)['node']} has joined")
+            yield DoctorFinding("ok", "launch", f"{status(job)['node']} has joined")
             yield from _run_probes(session, bundle, status(job)["node"], image, {"coLocateWith": [HOLDER]})
         else:
-            yield Finding("FAIL", "launch", _explain_failure(session, job))
+            yield DoctorFinding("FAIL", "launch", _explain_failure(session, job))
     for launch in status(job).get("launches", ()):
         yield _await_termination(session, Target(NODE, launch["node"]))
 
 
-def _run_probes(session: Session, bundle: _Bundle, node: str, image: str, placement: Document) -> Iterator[Finding]:
+def _run_probes(
+    session: Session, bundle: _Bundle, node: str, image: str, placement: Document
+) -> Iterator[DoctorFinding]:
     diagnosis = session.client.get(f"{paths.ROOT}/diagnosis", {"node": node})
     if "drivers" not in diagnosis:
         raise CliError("the server is too old to probe a node", hint="upgrade it")
     plan = list(plan_probes(diagnosis))
-    probes = {f"probe{number}": each for number, each in enumerate(plan) if isinstance(each, Probe)}
+    probes = {f"probe{number}": each for number, each in enumerate(plan) if isinstance(each, DoctorProbe)}
     bundle.add([probe.entry(image) | placement | {"jobName": name, "node": node} for name, probe in probes.items()])
     print_info(f"running {len(probes)} probe jobs on {node}")
     jobs = bundle.wait(list(probes), _has_result, PROBES_SECONDS)
     for name, probe in probes.items():
         yield from probe.judge(jobs[name], bundle.output(jobs[name]))
-    yield from (each for each in plan if isinstance(each, Finding))
+    yield from (each for each in plan if isinstance(each, DoctorFinding))
 
 
 def _has_result(job: Document) -> bool:
@@ -111,13 +113,15 @@ def _explain_failure(session: Session, job: Document) -> str:
     return str(blocker(job).get("message") or ready(job).message)
 
 
-def _await_termination(session: Session, node: Target) -> Finding:
+def _await_termination(session: Session, node: Target) -> DoctorFinding:
     try:
         with suppress(Gone), closing(follow_one(session, node, Deadline(TERMINATE_SECONDS))) as states:
             next(state for state in states if status(state).get("phase") == "terminated")
     except TimeoutError:
-        return Finding("FAIL", "terminate", f"{node.name} may still be running; see `{session.command('why', node)}`")
-    return Finding("ok", "terminate", f"{node.name} is terminated")
+        return DoctorFinding(
+            "FAIL", "terminate", f"{node.name} may still be running; see `{session.command('why', node)}`"
+        )
+    return DoctorFinding("ok", "terminate", f"{node.name} is terminated")
 
 
 class _Bundle:

@@ -84,7 +84,9 @@ class ServerBackups:
     def _remove_expired(self, keep: Keep, host: str) -> None:
         """`host` limits retention to the backups since the last restore."""
         snapshots = self._repository.snapshots()
-        candidates = [retention.Candidate(snapshot.at, snapshot.id) for snapshot in snapshots if snapshot.host == host]
+        candidates = [
+            retention.RetentionCandidate(snapshot.at, snapshot.id) for snapshot in snapshots if snapshot.host == host
+        ]
         now = datetime.now(UTC)  # the clock with which restic has dated them
         if expired := retention.select_expired(candidates, dict(keep), now):
             self._repository.run("forget", *(backup.id for backup in expired))

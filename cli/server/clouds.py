@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn, cast
 
 from rmctl.api.listeners import listener
-from rmctl.cli.server.settings import Aws, Oci, ServerSettings
+from rmctl.cli.server.settings import Aws, OciSettings, ServerSettings
 from rmctl.controllers.providers.machines.catalog_source import CatalogSource
 from rmctl.controllers.providers.machines.cloud import Cloud
 from rmctl.controllers.providers.machines.driver import MachineDriver
@@ -113,7 +113,7 @@ def _aws(settings: Aws) -> Cloud:
     )
 
 
-def _oci(settings: Oci) -> Cloud:
+def _oci(settings: OciSettings) -> Cloud:
     from rmctl.controllers.providers.machines.oci import Oci as OciCompute
     from rmctl.controllers.providers.machines.oci import read_config
 

@@ -31,7 +31,7 @@ from rmctl.store import listing, nodes, queue
 from rmctl.store.cluster import plaintext_secrets, roster
 from rmctl.store.cluster.clock import DatabaseClock
 from rmctl.store.cluster.postgres.store import Limits, PostgresStore
-from rmctl.store.cluster.roster import Member
+from rmctl.store.cluster.roster import ClusterMember
 from rmctl.store.cluster.sealed_secrets import SealedSecrets
 from rmctl.store.cluster.servers import Server
 from rmctl.store.db.transaction import Tx
@@ -107,7 +107,7 @@ class Cluster:
             address = f"tls://{preferred.address}" if preferred.tls else preferred.address
         server, settings = self.membership.server, self._settings
         duties = fleet_settings.duties_of(settings)
-        member = Member(
+        member = ClusterMember(
             server.id,
             server.name,
             f"{socket.gethostname()}:{settings.directory.absolute()}",

@@ -9,7 +9,7 @@ from pathlib import Path
 from rmctl.cli.server.settings import ServerSettings
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources.canonical_json import Document, canonical, without
-from rmctl.store.cluster.roster import Member
+from rmctl.store.cluster.roster import ClusterMember
 
 DUTIES = ("backup", "mail", "aws", "oci")
 FLEET_WIDE = (
@@ -45,7 +45,7 @@ def _comparable(settings: ServerSettings) -> Document:
     return {name: without(value, *LOCAL_FIELDS) if isinstance(value, dict) else value for name, value in values.items()}
 
 
-def with_clouds_of(members: Iterable[Member], own: Scheduling) -> Scheduling:
+def with_clouds_of(members: Iterable[ClusterMember], own: Scheduling) -> Scheduling:
     """Add the clouds of other running servers. Any server may decide on a launch, which one with access carries out."""
     for member in members:
         added = {cloud: region for cloud, region in member.regions.items() if cloud not in own.clouds}

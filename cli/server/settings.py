@@ -116,7 +116,7 @@ class Aws(Frozen):
     """The address of the instance metadata service. Set it to use the credentials of this machine's role."""
 
 
-class Oci(Frozen):
+class OciSettings(Frozen):
     """OCI Compute settings, using API key authentication."""
 
     compartment: Text
@@ -235,7 +235,7 @@ class ServerSettings(Frozen):
     definitions: Definitions = Definitions()
     workflows: Workflows = Workflows()
     aws: Aws | None = None
-    oci: Oci | None = None
+    oci: OciSettings | None = None
     mail: Mail | None = None
     backup: Backup | None = None
     experimental: Experimental = Experimental()

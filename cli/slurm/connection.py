@@ -82,7 +82,7 @@ def connect_through_server(session: Session, job: Target, job_id: str, task: int
         try:
             with stream, suppress(OSError):
                 while frame := stream.receive():
-                    if frame.channel is streams.Channel.ERROR:
+                    if frame.channel is streams.StreamChannel.ERROR:
                         print_warning(frame.data)
                     else:
                         theirs.sendall(frame.data)

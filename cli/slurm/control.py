@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import ApiStatusError, CliError
 from rmctl.cli.slurm.allocation import SOCKET_VARIABLE
-from rmctl.cli.slurm.jobs import Job
+from rmctl.cli.slurm.jobs import SlurmJob
 
 
 class NotYours(CliError):
@@ -18,7 +18,7 @@ class NotYours(CliError):
 
 
 @contextmanager
-def naming_the_owner(session: Session, job: Job) -> Iterator[None]:
+def naming_the_owner(session: Session, job: SlurmJob) -> Iterator[None]:
     refusal = NotYours(f"job {job.base_id} belongs to {job.row['user'] or 'another project'}")
     if not job.row["name"]:
         raise refusal
@@ -30,7 +30,7 @@ def naming_the_owner(session: Session, job: Job) -> Iterator[None]:
         raise
 
 
-def is_service(job: Job) -> bool:
+def is_service(job: SlurmJob) -> bool:
     return bool(job.row["name"] and not job.row["finite"])
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 
-from rmctl.cli.errors import BadManifest, CliError, Problem
+from rmctl.cli.errors import BadManifest, CliError, ManifestProblem
 from rmctl.cli.slurm.options import Option, located
 from rmctl.cli.slurm.table.sbatch import SBATCH
 from rmctl.resources.documents.text import ODD_SPACE, name_space
@@ -51,7 +51,7 @@ def decode_script(data: bytes, file: str) -> str:
 
 def read_directives(script: str, file: str) -> list[Option]:
     """Raises CliError with every invalid line. Warns about lines that look like directives, but are not."""
-    options, problems, first_command = list[Option](), list[Problem](), 0
+    options, problems, first_command = list[Option](), list[ManifestProblem](), 0
     for number, line in enumerate(script.split("\n"), 1):
         text, cause = line.lstrip(), ""
         if text and not text.startswith("#"):
@@ -65,7 +65,7 @@ def read_directives(script: str, file: str) -> list[Option]:
             try:
                 options += _parse_directive(line.removeprefix(MAGIC), file, number)
             except CliError as error:
-                problems.append(Problem("", located(file, number, odd_space) if odd_space else error.message))
+                problems.append(ManifestProblem("", located(file, number, odd_space) if odd_space else error.message))
             else:
                 if odd_space:
                     SBATCH.warn(located(file, number, odd_space))

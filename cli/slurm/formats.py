@@ -32,7 +32,7 @@ class Ranked(NamedTuple):
         return self.text
 
 
-class Field(NamedTuple):
+class FormatField(NamedTuple):
     """A value that is wider than its column is cut, unless that would turn it into another valid value."""
 
     heading: str
@@ -43,13 +43,13 @@ class Field(NamedTuple):
 class Cell(NamedTuple):
     """A `width` of 0 leaves the text as it is, and None fits the longest one."""
 
-    field: Field
+    field: FormatField
     width: int | None = 0
     is_right_aligned: bool = False
 
 
-def constant(heading: str, text: object) -> Field:
-    return Field(heading, lambda _row: text)
+def constant(heading: str, text: object) -> FormatField:
+    return FormatField(heading, lambda _row: text)
 
 
 def duration(seconds: float | None, *, short: bool = False, unlimited: str = "UNLIMITED") -> Ranked:
@@ -88,14 +88,14 @@ def pairs(amounts: Mapping[str, object]) -> str:
     return ",".join(f"{name}={amount}" for name, amount in amounts.items() if str(amount) != "0")
 
 
-class Listing:
+class ListingFormat:
     """The columns and the order of a listing, from `--format`, `--Format` and `--sort`. Raises CliError."""
 
-    def __init__(self, syntax: Syntax, fields: Mapping[str, Field], options: Options, default: str) -> None:
+    def __init__(self, syntax: Syntax, fields: Mapping[str, FormatField], options: Options, default: str) -> None:
         self._syntax, self._fields, self._options = syntax, fields, options
         if "format" in options and "Format" in options:
             raise options.error("Format", "cannot be combined with --format")
-        self._order: list[tuple[Field, bool]] = []
+        self._order: list[tuple[FormatField, bool]] = []
         option = "Format" if "Format" in options else "format"
         try:
             if option == "Format":
@@ -110,7 +110,7 @@ class Listing:
             raise options.error(option, str(error)) from None
 
     @property
-    def fields(self) -> list[Field]:
+    def fields(self) -> list[FormatField]:
         return [part.field for part in self._parts if isinstance(part, Cell)]
 
     def print(self, rows: Sequence[object]) -> None:
@@ -130,7 +130,7 @@ class Listing:
                 columns.append([text.rjust(width) if part.is_right_aligned else text.ljust(width) for text in texts])
         out_lines(map("".join, zip(*columns, strict=True)))
 
-    def _field(self, word: str) -> Field:
+    def _field(self, word: str) -> FormatField:
         name = self._syntax.field(FIELDS, word).name
         return self._fields.get(name) or constant(name.upper(), UNKNOWN)
 

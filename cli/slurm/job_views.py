@@ -18,12 +18,12 @@ from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.slurm import values
 from rmctl.cli.slurm.allocation import NAME_PREFIX, PLAN_FILE, expand_pattern, format_hosts, format_ranges, user_name
 from rmctl.cli.slurm.formats import NULL, UNKNOWN, Ranked, number, pairs, size
-from rmctl.cli.slurm.jobs import ACTIVE_STATES, Job, find_jobs, list_jobs
+from rmctl.cli.slurm.jobs import ACTIVE_STATES, SlurmJob, find_jobs, list_jobs
 from rmctl.cli.slurm.options import Options
 from rmctl.cli.views.wire import Document, metadata, spec, status
 
 
-class Reader:
+class JobReader:
     """Fetches the resources behind jobs, each once. `unit` is for sizes; see `size`."""
 
     def __init__(self, session: Session, unit: str | None = None) -> None:
@@ -52,7 +52,7 @@ class Reader:
 class JobView:
     """A job's values. Those that are not in its workload row are empty unless the caller can access its project."""
 
-    def __init__(self, job: Job, reader: Reader) -> None:
+    def __init__(self, job: SlurmJob, reader: JobReader) -> None:
         self.job, self.row, self._reader = job, job.row, reader
         self.details: Document = job.row.get("details") or {}
 
@@ -270,7 +270,7 @@ def _details_of(row: Document) -> Document:
     return row.get("details") or {}
 
 
-def select_jobs(session: Session, options: Options, states: Collection[str]) -> list[Job]:
+def select_jobs(session: Session, options: Options, states: Collection[str]) -> list[SlurmJob]:
     """Apply the options that select whole jobs and arrays: `jobs`, `user`, `me`, `partition`, `name` and `qos`."""
     fields = {"user": "user", "partition": "pool", "name": "title"}
     wanted = {field: options.value(option) for option, field in fields.items() if option in options}
@@ -283,11 +283,11 @@ def select_jobs(session: Session, options: Options, states: Collection[str]) -> 
         query = {field: words[0] for field, words in wanted.items() if len(words) == 1}
         jobs = list_jobs(session, query | {"ended": "false" if set(states) <= set(ACTIVE_STATES) else "true"})
     if "qos" in options:
-        jobs = [job for job in jobs if JobView(job, Reader(session)).qos in options.value("qos")]
+        jobs = [job for job in jobs if JobView(job, JobReader(session)).qos in options.value("qos")]
     return [job for job in jobs if job.state in states and all(job.row[key] in each for key, each in wanted.items())]
 
 
-def on_nodes(jobs: Iterable[Job], options: Options) -> list[Job]:
+def on_nodes(jobs: Iterable[SlurmJob], options: Options) -> list[SlurmJob]:
     """Apply the option `nodelist`."""
     names = set(options.value("nodelist", ()))
     return [job for job in jobs if "nodelist" not in options or names.intersection(job.nodes)]

@@ -50,7 +50,7 @@ CREATION_SECONDS = 10.0
 POLL_SECONDS = 0.1
 
 
-class Job(NamedTuple):
+class SlurmJob(NamedTuple):
     """`tasks` maps Slurm's task IDs to the array's indexes. Tasks that have not started share one Job."""
 
     row: Row
@@ -140,7 +140,7 @@ def parse_states(text: str) -> set[str]:
     return set(STATES) if "ALL" in words else {names[word] for word in words}
 
 
-def list_jobs(session: Session, query: Mapping[str, str]) -> list[Job]:
+def list_jobs(session: Session, query: Mapping[str, str]) -> list[SlurmJob]:
     response = session.client.get(paths.WORKLOAD, {"tasks": "true", **query})
     gangs: dict[object, list[Row]] = {}
     for position, row in enumerate(response["items"]):
@@ -150,7 +150,7 @@ def list_jobs(session: Session, query: Mapping[str, str]) -> list[Job]:
     return [job._replace(ranks=rows) for rows in gangs.values() for job in _jobs_of(rows, response["now"])]
 
 
-def find_jobs(session: Session, references: Sequence[Reference]) -> list[list[Job]]:
+def find_jobs(session: Session, references: Sequence[Reference]) -> list[list[SlurmJob]]:
     """Return the jobs of each reference. A number may also be the SLURM_JOB_ID of a task."""
     numbers = {int(each.base_id) for each in references if each.base_id.isdecimal()}
     deadline = time.monotonic() + CREATION_SECONDS
@@ -172,7 +172,7 @@ def find_jobs(session: Session, references: Sequence[Reference]) -> list[list[Jo
     return [_in_one_project(session, list(_select(jobs, reference))) for reference in references]
 
 
-def get_jobs(session: Session, ids: str) -> list[Job]:
+def get_jobs(session: Session, ids: str) -> list[SlurmJob]:
     """Raises CliError unless each of the IDs exists."""
     matches = find_jobs(session, parse_references(ids))
     if not (matches and all(matches)):
@@ -180,7 +180,7 @@ def get_jobs(session: Session, ids: str) -> list[Job]:
     return [job for jobs in matches for job in jobs]
 
 
-def _in_one_project(session: Session, jobs: list[Job]) -> list[Job]:
+def _in_one_project(session: Session, jobs: list[SlurmJob]) -> list[SlurmJob]:
     """Unlike a number, a name can exist in several projects."""
     jobs = [job for job in jobs if job.row["project"] == session.project] or jobs
     if len(projects := sorted({job.row["project"] for job in jobs})) > 1:
@@ -199,7 +199,7 @@ def _is_submitted(session: Session, number: int) -> bool:
     return ID_LABEL in bundle["metadata"].get("labels", {}) and not bundle["metadata"].get("deletionTimestamp")
 
 
-def _select(jobs: Sequence[Job], reference: Reference) -> Iterator[Job]:
+def _select(jobs: Sequence[SlurmJob], reference: Reference) -> Iterator[SlurmJob]:
     for job in jobs:
         chosen = []
         if job.base_id == reference.base_id and not reference.tasks:
@@ -213,7 +213,7 @@ def _select(jobs: Sequence[Job], reference: Reference) -> Iterator[Job]:
             yield job._replace(tasks={task: job.tasks[task] for task in chosen}, is_group=len(chosen) > 1)
 
 
-def _jobs_of(rows: list[Row], now: float) -> Iterator[Job]:
+def _jobs_of(rows: list[Row], now: float) -> Iterator[SlurmJob]:
     rows.sort(key=lambda row: row["rank"])
     causes = (row for row in rows if row["phase"] == "dropped" and row["verdict"] != "GangFailed")
     row = rows[0]
@@ -228,13 +228,13 @@ def _jobs_of(rows: list[Row], now: float) -> Iterator[Job]:
     if row["tasks"]:
         yield from _tasks_of(row, state, reason, now)
     elif state == "FAILED" and decisive["verdict"] == NO_PATH:
-        yield Job(row, state, attempt=row["attempt"], reason=NO_PATH)
+        yield SlurmJob(row, state, attempt=row["attempt"], reason=NO_PATH)
     elif state == "PENDING":
-        yield Job(row, state, attempt=row["attempt"], reason=reason)
+        yield SlurmJob(row, state, attempt=row["attempt"], reason=reason)
     else:
         started_at, nodes = row["startedAt"], [node for each in rows for node in each["nodes"]]
         elapsed = (row["endedAt"] or now) - started_at if started_at else 0
-        job = Job(row, state, nodes, started_at, elapsed, row["attempt"], decisive["exit"])
+        job = SlurmJob(row, state, nodes, started_at, elapsed, row["attempt"], decisive["exit"])
         yield job._replace(reason=_end_reason(decisive))
 
 
@@ -256,7 +256,7 @@ def _is_held(row: Row) -> bool:
     return row["phase"] == "dormant" or not (row.get("details") or {}).get("active", True)
 
 
-def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[Job]:
+def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[SlurmJob]:
     array = row["tasks"]
     indexes = range(array["first"], array["first"] + array["total"])
     ids = _task_ids(row["notes"].get(INDEXES_NOTE, ""), indexes)
@@ -273,13 +273,15 @@ def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[J
         unstarted.pop(index, None)
         elapsed = now - started_at if state == "RUNNING" and started_at else task["ranSeconds"] or 0
         tasks = {ids[index - indexes[0]]: index}
-        job = Job(row, state, [task["node"] or ""], started_at, elapsed, task["attempt"], task["exit"], tasks)
+        job = SlurmJob(row, state, [task["node"] or ""], started_at, elapsed, task["attempt"], task["exit"], tasks)
         yield job._replace(task_peak_bytes=task.get("peakMemoryBytes", 0))
     if array["running"] and reason != "ProjectLimit" and not _is_held(row):
         reason = "JobArrayTaskLimit" if array["running"] >= (array["concurrency"] or len(indexes)) else "Resources"
     for state in sorted(set(unstarted.values())):
         tasks = {ids[index - indexes[0]]: index for index in sorted(unstarted) if unstarted[index] == state}
-        yield Job(row, state, tasks=tasks, is_group=True, reason=_end_reason(row) if state == "CANCELLED" else reason)
+        yield SlurmJob(
+            row, state, tasks=tasks, is_group=True, reason=_end_reason(row) if state == "CANCELLED" else reason
+        )
 
 
 def _task_ids(note: str, indexes: range) -> Sequence[int]:

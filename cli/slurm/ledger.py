@@ -10,7 +10,7 @@ from rmctl.cli.slurm.channel import Message
 COUNTED = ("cpus", "memory")
 
 
-class Claim:
+class StepClaim:
     """One step's demand, which `layout.demand_of` describes, and what it has been granted.
 
     `notify` receives `{"waiting": STEPS}` if the step has to wait, and then the grant.
@@ -28,17 +28,17 @@ class Ledger:
     """Every method is thread-safe. Waiting steps are served in order of arrival, skipping those that do not fit."""
 
     def __init__(self) -> None:
-        self._claims: list[Claim] = []
+        self._claims: list[StepClaim] = []
         self._next_step = 0
         self._lock = threading.Lock()
 
-    def add(self, claim: Claim) -> None:
+    def add(self, claim: StepClaim) -> None:
         with self._lock:
             self._claims.append(claim)
             if not self._try_to_grant(claim):
                 claim.notify({"waiting": [other.step for other in self._rivals(claim)]})
 
-    def remove(self, claim: Claim) -> None:
+    def remove(self, claim: StepClaim) -> None:
         with self._lock:
             self._claims.remove(claim)
             for waiting in [other for other in self._claims if not other.shares]:
@@ -54,7 +54,7 @@ class Ledger:
     def next_step(self) -> int:
         return self._next_step
 
-    def _try_to_grant(self, claim: Claim) -> bool:
+    def _try_to_grant(self, claim: StepClaim) -> bool:
         demand, rivals = claim.demand, self._rivals(claim)
         held = {node: [each.shares[node] for each in rivals if node in each.shares] for node in demand["candidates"]}
         fitting = [node for node in held if _fits(demand, held[node])]
@@ -69,7 +69,7 @@ class Ledger:
         claim.notify({"step": claim.step, "nodes": list(claim.shares), "gpus": gpus})
         return True
 
-    def _rivals(self, claim: Claim) -> list[Claim]:
+    def _rivals(self, claim: StepClaim) -> list[StepClaim]:
         """Return the running steps that this one cannot share with. It would wait forever for those that started it."""
         if claim.demand["overlaps"]:
             return []

@@ -23,7 +23,7 @@ STATES = {
 UNAVAILABLE = ("down", "drng", "drain")
 
 
-class NodeView(NamedTuple):
+class SlurmNodeView(NamedTuple):
     partition: Partition
     document: Document
 
@@ -104,11 +104,11 @@ def fetch_occupancy(session: Session) -> list[Partition]:
     return partitions
 
 
-def nodes_of(partition: Partition) -> list[NodeView]:
-    return [NodeView(partition, node) for node in partition.nodes]
+def nodes_of(partition: Partition) -> list[SlurmNodeView]:
+    return [SlurmNodeView(partition, node) for node in partition.nodes]
 
 
-def tres(nodes: Sequence[NodeView], *, used: bool = False, counted: bool = False) -> str:
+def tres(nodes: Sequence[SlurmNodeView], *, used: bool = False, counted: bool = False) -> str:
     """Sum up the nodes' resources, or those that are in use. With `counted`, the nodes are a resource too."""
     cpus, memory = (
         sum(node.amount(each, "reserved" if used else "cap") for node in nodes) for each in ("vcpu", "memory")

@@ -48,7 +48,7 @@ class Options(dict[str, Option]):
         return CliError(self[name].describe(message), hint=hint)
 
 
-class Row(NamedTuple):
+class OptionRow(NamedTuple):
     """Options or fields that are treated alike. `table/rows.py` explains `words`."""
 
     treatment: Treatment
@@ -57,17 +57,17 @@ class Row(NamedTuple):
     parse: Parser = str
 
 
-class Entry(NamedTuple):
+class OptionWord(NamedTuple):
     """One word of a row. `suffix` is `=` if a value is required, and `?` if it is optional."""
 
     name: str
     aliases: Sequence[str]
     letter: str
     suffix: str
-    row: Row
+    row: OptionRow
 
 
-def entries_of(rows: Iterable[Row]) -> dict[str, Entry]:
+def entries_of(rows: Iterable[OptionRow]) -> dict[str, OptionWord]:
     """Index the rows by name. A later row replaces an earlier one."""
     entries = {}
     for row in rows:
@@ -75,7 +75,7 @@ def entries_of(rows: Iterable[Row]) -> dict[str, Entry]:
             letter, _, long = word.rpartition(",")
             names = long.rstrip("=?")
             name, *aliases = names.split("|")
-            entries[name] = Entry(name, aliases, letter, long[len(names) :], row)
+            entries[name] = OptionWord(name, aliases, letter, long[len(names) :], row)
     return entries
 
 
@@ -83,7 +83,11 @@ class Syntax:
     """A command's part of the table. `fields` has the rows for the words within an option or a subcommand."""
 
     def __init__(
-        self, command: str, arguments: str, rows: Iterable[Row], fields: Mapping[str, Sequence[Row]] | None = None
+        self,
+        command: str,
+        arguments: str,
+        rows: Iterable[OptionRow],
+        fields: Mapping[str, Sequence[OptionRow]] | None = None,
     ) -> None:
         self.command = command
         self.hint = f"`rmctl {command} --help` lists the supported options"
@@ -103,7 +107,7 @@ class Syntax:
         except ValueError as error:
             raise CliError(option.describe(str(error))) from None
 
-    def field(self, group: str, word: str) -> Entry:
+    def field(self, group: str, word: str) -> OptionWord:
         """Look up a field, in any case unless it starts with `%`. Raises ValueError if it is unknown or refused."""
         entries = self.fields[group].values()
         fold = str if word.startswith("%") else str.lower

@@ -10,7 +10,7 @@ from rmctl.cli.client.kinds import NODE, POOL
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import CliError
 from rmctl.cli.slurm.options import Option, Options
-from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, NODE_LISTS, Request
+from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, NODE_LISTS, SlurmRequest
 from rmctl.cli.views.wire import Document, metadata, name, spec, status
 
 OWNER_LABEL = "rmctl/driver.owner"
@@ -59,7 +59,7 @@ def choose_partition(options: Options, partitions: Sequence[Partition]) -> Parti
     return by_name[names[0]]
 
 
-def fit(request: Request, options: Options, partition: Partition, project: str) -> Request:
+def fit(request: SlurmRequest, options: Options, partition: Partition, project: str) -> SlurmRequest:
     """Spell the GPU model as the nodes do, resolve `--mem=0`, and skip excluded names that match no node.
 
     Raises CliError if too few nodes are suitable.
@@ -110,7 +110,9 @@ def fit(request: Request, options: Options, partition: Partition, project: str) 
     return request._replace(gpu_model=model, memory_mib=memory)
 
 
-def _with_known_nodes(request: Request, options: Options, partition: Partition, *, is_elastic: bool) -> Request:
+def _with_known_nodes(
+    request: SlurmRequest, options: Options, partition: Partition, *, is_elastic: bool
+) -> SlurmRequest:
     known = {name(node) for node in partition.nodes}
     unknown = [each for each in request.named if each not in known]
     if unknown and not (is_elastic and request.node):  # a pinned job may wait for its instance
@@ -134,7 +136,7 @@ def longest_time(options: Options, partition: Partition, project: str) -> int:
     return int(min(limit or maximum, maximum))
 
 
-def _check_limits(request: Request, options: Options, partition: Partition, project: str) -> None:
+def _check_limits(request: SlurmRequest, options: Options, partition: Partition, project: str) -> None:
     policies = (partition.spec.get("queue") or {}).get("projects", {})
     limits = policies.get("*", {}).get("limits", {}) | policies.get(project, {}).get("limits", {})
     needs = (("gpu", request.gpus, GPUS), ("vcpu", request.cpus, CPUS), ("memoryMiB", request.memory_mib, MEMORY))

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 
 from rmctl.cli.slurm.channel import Channel, Message, in_background
-from rmctl.cli.slurm.ledger import Claim, Ledger
+from rmctl.cli.slurm.ledger import Ledger, StepClaim
 from rmctl.cli.slurm.steps import Steps
 
 JOIN_SECONDS = 300.0
@@ -145,7 +145,7 @@ def serve_srun(
                     hold(channel)
                 return
             if "demand" in request:
-                ledger.add(claim := Claim(request["demand"], channel.send))
+                ledger.add(claim := StepClaim(request["demand"], channel.send))
                 cleanup.callback(ledger.remove, claim)
                 request, _ = channel.receive()
             else:

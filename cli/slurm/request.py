@@ -21,7 +21,7 @@ NODE_NAME = "rmctl/name"
 """As in `resources.labels`, which takes too long to import."""
 
 
-class Request(NamedTuple):
+class SlurmRequest(NamedTuple):
     """`tasks` has one count per node. The amounts are per node, and enough for the node with the most tasks.
 
     The job runs only on the `named` nodes, if there are any.
@@ -61,7 +61,7 @@ def merge(*levels: Sequence[Option]) -> Options:
     return merged
 
 
-def read_request(options: Options) -> Request:
+def read_request(options: Options) -> SlurmRequest:
     """Raises CliError."""
     gres, gpus_per_node, all_gpus, gpus_per_task = (options.value(name, Gpus()).number for name in GPUS)
     models = {options.value(name).model: name for name in GPUS if options.value(name, Gpus()).model}
@@ -98,7 +98,7 @@ def read_request(options: Options) -> Request:
     if "array" in options and nodes > 1:
         hint = "with --nodes=1, each task runs on one of the named nodes" if named else ""
         raise options.error("array", "the tasks of an array cannot span several nodes", hint)
-    request = Request(tasks, cpus, memory, gpus, next(iter(models), ""), named, _excluded_nodes(options))
+    request = SlurmRequest(tasks, cpus, memory, gpus, next(iter(models), ""), named, _excluded_nodes(options))
     _check_layout(options, request)
     return request
 
@@ -122,7 +122,7 @@ def _excluded_nodes(options: Options) -> list[str]:
     return list(excluded)
 
 
-def _check_layout(options: Options, request: Request) -> None:
+def _check_layout(options: Options, request: SlurmRequest) -> None:
     """These options can be ignored only as long as the tasks get the same nodes and GPUs without them."""
     if options.value("distribution") == "cyclic" and len(request.tasks) > 1 and request.tasks[0] > 1:
         raise options.error("distribution", "not supported with several tasks on each of several nodes; use block")

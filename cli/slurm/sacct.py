@@ -12,8 +12,8 @@ from rmctl.cli.output.terminal import out_lines, safe
 from rmctl.cli.slurm import values
 from rmctl.cli.slurm.allocation import CLUSTER_NAME, ceil_div
 from rmctl.cli.slurm.formats import FIELDS, duration, instant
-from rmctl.cli.slurm.job_views import JobView, Reader, on_nodes, select_jobs
-from rmctl.cli.slurm.jobs import ACTIVE_STATES, STATES, Job
+from rmctl.cli.slurm.job_views import JobReader, JobView, on_nodes, select_jobs
+from rmctl.cli.slurm.jobs import ACTIVE_STATES, STATES, SlurmJob
 from rmctl.cli.slurm.options import Options
 from rmctl.cli.slurm.table.sacct import SACCT
 
@@ -112,7 +112,7 @@ def sacct(session: Session, words: Sequence[str]) -> int:
     jobs = _select(session, options)
     if {column.name for column in columns} & {"JobID", "JobIDRaw"} == {"JobIDRaw"}:
         jobs += _whole_arrays(jobs)
-    reader = Reader(session, options.value("units") or ("" if "noconvert" in options else None))
+    reader = JobReader(session, options.value("units") or ("" if "noconvert" in options else None))
     views = (JobView(job, reader) for job in jobs)
     rows = [[safe(str(column.read(view))) for column in columns] for view in views]
     names = [] if "noheader" in options else [[column.name for column in columns]]
@@ -151,7 +151,7 @@ def _columns_of(word: str) -> list[Column]:
     return [column._replace(width=int(width or column.width)) for column in columns]
 
 
-def _select(session: Session, options: Options) -> list[Job]:
+def _select(session: Session, options: Options) -> list[SlurmJob]:
     since = options.value("starttime", 0 if "jobs" in options else values.instant(time.strftime("%Y-%m-%d")))
     until = options.value("endtime", float("inf"))
     is_any_project = options.keys() & {"jobs", "user", "allusers"}
@@ -162,7 +162,7 @@ def _select(session: Session, options: Options) -> list[Job]:
         and job.row["createdAt"] <= until
         and (is_any_project or job.row["project"] == session.project)
     ]
-    jobs = [job for job in jobs if _matches(JobView(job, Reader(session)), options)]
+    jobs = [job for job in jobs if _matches(JobView(job, JobReader(session)), options)]
     return [_truncate(job, since, until) for job in jobs] if "truncate" in options else jobs
 
 
@@ -177,7 +177,7 @@ def _matches(view: JobView, options: Options) -> bool:
     )
 
 
-def _truncate(job: Job, since: float, until: float) -> Job:
+def _truncate(job: SlurmJob, since: float, until: float) -> SlurmJob:
     if not job.started_at:
         return job
     start = min(max(job.started_at, since), until)
@@ -185,7 +185,7 @@ def _truncate(job: Job, since: float, until: float) -> Job:
     return job._replace(started_at=start, elapsed_seconds=max(0, end - start))
 
 
-def _whole_arrays(jobs: Sequence[Job]) -> list[Job]:
+def _whole_arrays(jobs: Sequence[SlurmJob]) -> list[SlurmJob]:
     """In Slurm, one row always has an array's own number, and Snakemake waits for it. Here it sums up the tasks."""
     listed = {job.raw_id for job in jobs}
     worst_last = sorted(jobs, key=lambda job: (job.state in ACTIVE_STATES, job.state != "COMPLETED"))

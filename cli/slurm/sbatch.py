@@ -21,7 +21,7 @@ from rmctl.cli.slurm import allocation, dependencies, directives
 from rmctl.cli.slurm.exports import pack_environment
 from rmctl.cli.slurm.options import Option, Options
 from rmctl.cli.slurm.partitions import choose_partition, fetch_partitions, fit, longest_time
-from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, NODE_LISTS, Request, merge, read_request
+from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, NODE_LISTS, SlurmRequest, merge, read_request
 from rmctl.cli.slurm.table.sbatch import SBATCH
 from rmctl.cli.slurm.values import PREEMPTIBLE_PRIORITY
 from rmctl.resources.records.workload import NOTE_PREFIX, TITLE_ANNOTATION
@@ -164,7 +164,7 @@ def _read(names: Sequence[str]) -> bytes:
         return file.read(directives.MAX_SCRIPT_BYTES + 1)
 
 
-def _plan(options: Options, request: Request, arguments: list[str], variables: dict[str, object]) -> Plan:
+def _plan(options: Options, request: SlurmRequest, arguments: list[str], variables: dict[str, object]) -> Plan:
     directory, array = Path.cwd() / options.value("chdir", ""), options.value("array")
     for name in ("chdir", "output", "error"):
         parent = directory if name == "chdir" else (directory / options.value(name, "-")).parent
@@ -210,7 +210,7 @@ def required_paths(plan: Plan) -> list[str]:
     return [path for path in dict.fromkeys(required) if path.isprintable()]
 
 
-def _one_off(options: Options, request: Request, secret: str, limit: int) -> OneOff:
+def _one_off(options: Options, request: SlurmRequest, secret: str, limit: int) -> OneOff:
     array, warning = options.value("array"), options.value("signal")
     is_preemptible = options.value("qos") == "preemptible"
     if options.value("qos", "normal") not in ("normal", "preemptible"):

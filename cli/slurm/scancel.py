@@ -13,7 +13,7 @@ from rmctl.cli.output.terminal import print_info
 from rmctl.cli.slurm import values
 from rmctl.cli.slurm.control import NotYours, is_service, naming_the_owner, outlast_own_job
 from rmctl.cli.slurm.job_views import on_nodes, select_jobs
-from rmctl.cli.slurm.jobs import ACTIVE_STATES, Job, get_jobs, parse_references
+from rmctl.cli.slurm.jobs import ACTIVE_STATES, SlurmJob, get_jobs, parse_references
 from rmctl.cli.slurm.options import Option, Options
 from rmctl.cli.slurm.table.scancel import KILL, SCANCEL
 
@@ -43,7 +43,7 @@ def scancel(session: Session, words: Sequence[str]) -> int:
     for bundle, project in services:
         advice = session.command("stop", bundle, "--now", project=project)
         print_info(f"scancel: {'error' if ids else 'warning'}: {bundle} is a service or cron job; use `{advice}`")
-    parts: dict[object, tuple[Job, bool]] = {}
+    parts: dict[object, tuple[SlurmJob, bool]] = {}
     for job in jobs:
         if (job.bundle, job.row["project"]) not in services:
             is_whole = job.base_id in whole and job.target not in partial
@@ -68,13 +68,13 @@ def scancel(session: Session, words: Sequence[str]) -> int:
     return code
 
 
-def _describe_uncreated(session: Session, job: Job) -> str:
+def _describe_uncreated(session: Session, job: SlurmJob) -> str:
     project = job.row["project"]
     advice = session.command("delete", Target(BUNDLE, job.bundle, project), project=project)
     return f"job {job.base_id} was submitted to a paused partition; to keep it from running, use `{advice}`"
 
 
-def _cancel(session: Session, job: Job, options: Options, *, is_whole: bool) -> None:
+def _cancel(session: Session, job: SlurmJob, options: Options, *, is_whole: bool) -> None:
     """A pending job may have started since it was listed. Only the server can tell, and spare it."""
     is_pending = job.state == "PENDING"
     spares_running = is_pending and "RUNNING" not in options.value("state", ACTIVE_STATES)
@@ -90,7 +90,7 @@ def _cancel(session: Session, job: Job, options: Options, *, is_whole: bool) -> 
             control.cancel(session, job.target, task=task)
 
 
-def _signal(session: Session, job: Job, task: int | None, name: str, options: Options) -> None:
+def _signal(session: Session, job: SlurmJob, task: int | None, name: str, options: Options) -> None:
     if "batch" not in options or "full" in options:
         control.signal(session, job.target, name, task=task)
     if options.keys() & {"batch", "full"}:

@@ -19,8 +19,8 @@ from rmctl.cli.output.terminal import on_terminal, out, safe, safe_lines
 from rmctl.cli.slurm import values
 from rmctl.cli.slurm.allocation import CLUSTER_NAME, SCRIPT_FILE
 from rmctl.cli.slurm.control import is_service, naming_the_owner, outlast_own_job
-from rmctl.cli.slurm.job_views import JobView, Reader
-from rmctl.cli.slurm.jobs import ACTIVE_STATES, Job, get_jobs
+from rmctl.cli.slurm.job_views import JobReader, JobView
+from rmctl.cli.slurm.jobs import ACTIVE_STATES, SlurmJob, get_jobs
 from rmctl.cli.slurm.options import VERSION
 from rmctl.cli.slurm.scontrol_show import show
 from rmctl.cli.slurm.table.scontrol import COMMANDS, SCONTROL, complete
@@ -58,7 +58,7 @@ def scontrol(session: Session, words: Sequence[str]) -> int:
     return 0
 
 
-def _requeue(session: Session, jobs: Sequence[Job]) -> None:
+def _requeue(session: Session, jobs: Sequence[SlurmJob]) -> None:
     """Names the attempt, so that several tasks of a job can each ask for the same requeue."""
     outlast_own_job()
     for job in jobs:
@@ -69,7 +69,7 @@ def _requeue(session: Session, jobs: Sequence[Job]) -> None:
                 control.requeue(session, job.target, task=next(iter(job.tasks.values()), None), attempt=attempt)
 
 
-def _get_whole_jobs(session: Session, ids: str) -> list[Job]:
+def _get_whole_jobs(session: Session, ids: str) -> list[SlurmJob]:
     """Return one Job for each job or array, which is an unfinished one if any is. Raises CliError for single tasks."""
     jobs = get_jobs(session, ids)
     for job in jobs:
@@ -78,7 +78,7 @@ def _get_whole_jobs(session: Session, ids: str) -> list[Job]:
     return list({job.target: job for job in sorted(jobs, key=lambda job: job.state in ACTIVE_STATES)}.values())
 
 
-def _set_active(session: Session, jobs: Sequence[Job], *, is_active: bool) -> None:
+def _set_active(session: Session, jobs: Sequence[SlurmJob], *, is_active: bool) -> None:
     """As with `rmctl stop`, whatever is running keeps running."""
     for job in jobs:
         if is_service(job):
@@ -114,7 +114,7 @@ def _update(session: Session, words: Sequence[str]) -> None:
             control.set_time_limit(session, job.target, seconds)
 
 
-def _read_time_limit(job: Job, text: str) -> float:
+def _read_time_limit(job: SlurmJob, text: str) -> float:
     sign = {"+": 1, "-": -1}.get(text[:1], 0)
     seconds = values.time_limit(text[abs(sign) :])
     if not seconds or (sign and not job.row["timeLimitSeconds"]):
@@ -147,7 +147,7 @@ def _write_script(session: Session, number: str, file: str) -> None:
     job = get_jobs(session, number)[0]
     with naming_the_owner(session, job):
         fetch(session, job.target)
-    if not (script := JobView(job, Reader(session)).find_file(SCRIPT_FILE)):
+    if not (script := JobView(job, JobReader(session)).find_file(SCRIPT_FILE)):
         raise CliError(f"job {number} was not submitted with sbatch")
     if file == "-":
         sys.stdout.write(safe_lines(script) if on_terminal() else script)

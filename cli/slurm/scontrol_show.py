@@ -12,9 +12,9 @@ from rmctl.cli.output.terminal import out_lines, safe
 from rmctl.cli.slurm import sacct, squeue, values
 from rmctl.cli.slurm.allocation import CLUSTER_NAME, MAX_TASKS, format_hosts
 from rmctl.cli.slurm.formats import NULL, duration, instant, number
-from rmctl.cli.slurm.job_views import JobView, Reader
+from rmctl.cli.slurm.job_views import JobReader, JobView
 from rmctl.cli.slurm.jobs import get_jobs, list_jobs
-from rmctl.cli.slurm.node_views import NodeView, fetch_occupancy, max_time_seconds, nodes_of, tres
+from rmctl.cli.slurm.node_views import SlurmNodeView, fetch_occupancy, max_time_seconds, nodes_of, tres
 from rmctl.cli.slurm.partitions import Partition, fetch_partitions, host_order
 from rmctl.cli.slurm.table.scontrol import complete
 
@@ -56,7 +56,7 @@ def show(session: Session, entity: str, words: Sequence[str], *, is_one_line: bo
             out_lines(f"{name:23} = {value}" for name, value in settings.items())
         case "jobs":
             jobs = get_jobs(session, argument.lower()) if argument else list_jobs(session, {"ended": "false"})
-            reader = Reader(session)
+            reader = JobReader(session)
             records = (_job(JobView(job, reader)) for job in jobs)
             out_lines([] if jobs else ["No jobs in the system"])
         case "nodes":
@@ -95,7 +95,7 @@ def _job(view: JobView) -> Record:
     return [{name: value} for name, value in fields.items()]
 
 
-def _node(node: NodeView) -> Record:
+def _node(node: SlurmNodeView) -> Record:
     since = node.unavailable_since
     reason = f"{node.reason} [{instant(since)}]" if since else node.reason
     return [

@@ -7,8 +7,19 @@ from typing import NamedTuple
 
 from rmctl.cli.client.session import Session
 from rmctl.cli.slurm.allocation import format_hosts
-from rmctl.cli.slurm.formats import NULL, UNKNOWN, Field, Listing, Ranked, constant, duration, instant, number, repeat
-from rmctl.cli.slurm.node_views import STATES, UNAVAILABLE, NodeView, fetch_occupancy, max_time_seconds, nodes_of
+from rmctl.cli.slurm.formats import (
+    NULL,
+    UNKNOWN,
+    FormatField,
+    ListingFormat,
+    Ranked,
+    constant,
+    duration,
+    instant,
+    number,
+    repeat,
+)
+from rmctl.cli.slurm.node_views import STATES, UNAVAILABLE, SlurmNodeView, fetch_occupancy, max_time_seconds, nodes_of
 from rmctl.cli.slurm.options import Options
 from rmctl.cli.slurm.partitions import Partition, host_order
 from rmctl.cli.slurm.table.sinfo import SINFO
@@ -25,47 +36,51 @@ LAYOUTS = {
 """The first whose options are all given applies."""
 
 
-class Group(NamedTuple):
+class NodeGroup(NamedTuple):
     """It has no nodes if none of the partition's nodes is selected."""
 
     partition: Partition
-    nodes: list[NodeView]
+    nodes: list[SlurmNodeView]
 
 
-def _shared(heading: str, read: Callable[[NodeView], object], without_nodes: str = UNKNOWN) -> Field:
-    return Field(heading, lambda group: read(group.nodes[0]) if group.nodes else without_nodes)
+def _shared(heading: str, read: Callable[[SlurmNodeView], object], without_nodes: str = UNKNOWN) -> FormatField:
+    return FormatField(heading, lambda group: read(group.nodes[0]) if group.nodes else without_nodes)
 
 
-def _smallest(heading: str, resource: str) -> Field:
-    def read(group: Group) -> Ranked:
+def _smallest(heading: str, resource: str) -> FormatField:
+    def read(group: NodeGroup) -> Ranked:
         amounts = {node.amount(resource) for node in group.nodes}
         smallest = number(min(amounts, default=0))
         return Ranked(smallest.rank, f"{smallest}+") if len(amounts) > 1 else smallest
 
-    return Field(heading, read)
+    return FormatField(heading, read)
 
 
-def _count_nodes(group: Group) -> tuple[int, int, int, int]:
+def _count_nodes(group: NodeGroup) -> tuple[int, int, int, int]:
     """Return how many are allocated, idle and unavailable, and the total."""
     states = [node.state for node in group.nodes]
     allocated, idle = sum(map(states.count, ("alloc", "mix", "drng"))), states.count("idle")
     return allocated, idle, len(states) - allocated - idle, len(states)
 
 
-def _count_cpus(group: Group) -> str:
+def _count_cpus(group: NodeGroup) -> str:
     allocated = sum(node.amount("vcpu", "reserved") for node in group.nodes)
     idle = sum(node.amount("vcpu", "free") for node in group.nodes if node.state not in UNAVAILABLE)
     total = sum(node.amount("vcpu") for node in group.nodes)
     return "/".join(str(number(each)) for each in (allocated, idle, max(0, total - allocated - idle), total))
 
 
-def _time_limit(heading: str, unlimited: str) -> Field:
-    return Field(heading, lambda group: duration(max_time_seconds(group.partition), short=True, unlimited=unlimited))
+def _time_limit(heading: str, unlimited: str) -> FormatField:
+    return FormatField(
+        heading, lambda group: duration(max_time_seconds(group.partition), short=True, unlimited=unlimited)
+    )
 
 
 OF_PARTITION = {
-    "Partition": Field("PARTITION", lambda group: group.partition.name + ("*" if group.partition.is_default else "")),
-    "PartitionName": Field("PARTITION", lambda group: group.partition.name),
+    "Partition": FormatField(
+        "PARTITION", lambda group: group.partition.name + ("*" if group.partition.is_default else "")
+    ),
+    "PartitionName": FormatField("PARTITION", lambda group: group.partition.name),
     "Time": _time_limit("TIMELIMIT", "infinite"),
     "DefaultTime": _time_limit("DEFAULTTIME", "n/a"),
 }
@@ -84,22 +99,22 @@ OF_NODE = {
     "features_act": _shared("ACTIVE_FEATURES", lambda node: node.features, NULL),
     "Version": _shared("VERSION", lambda node: node.version),
 }
-OF_SIZE: dict[str, Field] = {
+OF_SIZE: dict[str, FormatField] = {
     "CPUs": _smallest("CPUS", "vcpu"),
     "Sockets": _smallest("SOCKETS", "vcpu"),
-    "SocketCoreThread": Field("S:C:T", lambda group: f"{OF_SIZE['CPUs'].read(group)}:1:1"),
+    "SocketCoreThread": FormatField("S:C:T", lambda group: f"{OF_SIZE['CPUs'].read(group)}:1:1"),
     "Memory": _smallest("MEMORY", "memory"),
 }
 """These split a group only with `--exact`."""
-FIELDS: dict[str, Field] = {
+FIELDS: dict[str, FormatField] = {
     **OF_PARTITION,
     **OF_NODE,
     **OF_SIZE,
-    "Nodes": Field("NODES", lambda group: len(group.nodes)),
-    "NodeList": Field("NODELIST", lambda group: format_hosts([node.name for node in group.nodes])),
-    "NodeAI": Field("NODES(A/I)", lambda group: "/".join(map(str, _count_nodes(group)[:2]))),
-    "NodeAIOT": Field("NODES(A/I/O/T)", lambda group: "/".join(map(str, _count_nodes(group)))),
-    "CPUsState": Field("CPUS(A/I/O/T)", _count_cpus),
+    "Nodes": FormatField("NODES", lambda group: len(group.nodes)),
+    "NodeList": FormatField("NODELIST", lambda group: format_hosts([node.name for node in group.nodes])),
+    "NodeAI": FormatField("NODES(A/I)", lambda group: "/".join(map(str, _count_nodes(group)[:2]))),
+    "NodeAIOT": FormatField("NODES(A/I/O/T)", lambda group: "/".join(map(str, _count_nodes(group)))),
+    "CPUsState": FormatField("CPUS(A/I/O/T)", _count_cpus),
     "Available": constant("AVAIL", "up"),
     "Cores": constant("CORES", 1),
     "Threads": constant("THREADS", 1),
@@ -128,31 +143,31 @@ RELEASED = [FIELDS[name] for name in ("Partition", "Available", "Time", "Nodes",
 def sinfo(session: Session, words: Sequence[str]) -> int:
     options, _ = SINFO.read(words)
     default = next(layout for names, layout in LAYOUTS.items() if all(name in options for name in names))
-    listing = Listing(SINFO, FIELDS, options, default)
+    listing = ListingFormat(SINFO, FIELDS, options, default)
     repeat(options, lambda: listing.print(_group(fetch_occupancy(session), listing.fields, options)))
     return 0
 
 
-def _group(partitions: Sequence[Partition], shown: Sequence[Field], options: Options) -> list[Group]:
+def _group(partitions: Sequence[Partition], shown: Sequence[FormatField], options: Options) -> list[NodeGroup]:
     is_by_partition = any(field in shown for field in OF_PARTITION.values()) or all(each in RELEASED for each in shown)
     splitting = [*OF_NODE.values(), *(OF_SIZE.values() if "exact" in options else ())]
-    groups: dict[object, Group] = {}
+    groups: dict[object, NodeGroup] = {}
     for partition in partitions:
         if partition.name not in options.value("partition", [partition.name]):
             continue
         nodes = [node for node in nodes_of(partition) if _is_selected(node, options)]
         if not nodes and is_by_partition and not options.keys() & {"Node", "list-reasons"}:
-            groups[partition.name] = Group(partition, [])
+            groups[partition.name] = NodeGroup(partition, [])
         for node in nodes:
-            texts = [str(field.read(Group(partition, [node]))) for field in shown if field in splitting]
+            texts = [str(field.read(NodeGroup(partition, [node]))) for field in shown if field in splitting]
             key = (is_by_partition and partition.name, "Node" in options and node.name, *texts)
-            groups.setdefault(key, Group(partition, [])).nodes.append(node)
+            groups.setdefault(key, NodeGroup(partition, [])).nodes.append(node)
     if "Node" in options:
         return sorted(groups.values(), key=lambda group: host_order(group.nodes[0].name))
     return list(groups.values())
 
 
-def _is_selected(node: NodeView, options: Options) -> bool:
+def _is_selected(node: SlurmNodeView, options: Options) -> bool:
     return (
         node.name in options.value("nodes", [node.name])
         and node.state in options.value("states", UNAVAILABLE if "list-reasons" in options else STATES)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from rmctl.cli.errors import TimedOut
+from rmctl.cli.errors import WaitTimedOut
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import safe
 from rmctl.cli.views.wire import Document, integer
@@ -13,9 +13,9 @@ from rmctl.resources.quantities import format_price, format_spend
 
 
 def refuse_incomplete(*previews: Document) -> None:
-    """Raise TimedOut if the server could not finish a preview. Call it after printing what is known."""
+    """Raise WaitTimedOut if the server could not finish a preview. Call it after printing what is known."""
     for problem in filter(None, (preview.get("incomplete") for preview in previews)):
-        raise TimedOut(f"the preview is incomplete: {problem}")
+        raise WaitTimedOut(f"the preview is incomplete: {problem}")
 
 
 def launch_lines(plan: Document) -> Iterator[str]:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from rmctl.cli.views.wire import Document, metadata, namespace, ready, status, title
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant
-from rmctl.resources.status.health import Health
+from rmctl.resources.status.health import ResourceHealth
 
 PROJECT = "PROJECT"
 HEADER = ("NAME", "READY", "REASON", "AGE", "WHERE", "DETAIL")
@@ -35,8 +35,8 @@ class Summary(NamedTuple):
     """The names and cells of the kind's extra columns."""
 
     @property
-    def health(self) -> Health:
-        return Health(str(self.document.get("kind")), self.ready, self.reason, self.detail, self.stalled)
+    def health(self) -> ResourceHealth:
+        return ResourceHealth(str(self.document.get("kind")), self.ready, self.reason, self.detail, self.stalled)
 
     def scoped(self, scope: ScopeMessage) -> Summary:
         """Make the suggested commands refer to the resource's project."""

@@ -108,7 +108,7 @@ def is_status_stale(document: Document) -> bool:
     return is_valid and health.is_wire_outdated(generation, observed, conditions(document))
 
 
-def ready(document: Document) -> health.Health:
+def ready(document: Document) -> health.ResourceHealth:
     """Return the verdict on the resource's health."""
     return health.assess(
         str(document.get("kind")),

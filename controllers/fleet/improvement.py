@@ -66,7 +66,7 @@ class ImprovementView:
     source: Node | None = None
 
 
-class Outcome(NamedTuple):
+class ImprovementOutcome(NamedTuple):
     """What `disruption.improve` adds to a pool's decision. `checks` holds delays, in seconds."""
 
     status: ImprovementStatus | None
@@ -77,7 +77,7 @@ class Outcome(NamedTuple):
     checks: tuple[float, ...] = ()
 
 
-class Step(NamedTuple):
+class ActionStep(NamedTuple):
     """The action after one reconcile, and the writes that take it there."""
 
     action: Action | None
@@ -127,7 +127,7 @@ def observe(pool: Pool, reader: FleetReader) -> ImprovementView:
     )
 
 
-def decide(pool: Pool, view: ImprovementView, facts: Facts) -> Outcome:
+def decide(pool: Pool, view: ImprovementView, facts: Facts) -> ImprovementOutcome:
     """The rollouts go first, so that a halt stops the action in the same commit."""
     now, before = whole_milliseconds(facts.now), pool.status.improvement or ImprovementStatus()
     rollouts = progress.advance(pool, view.rollouts, now)
@@ -145,7 +145,7 @@ def decide(pool: Pool, view: ImprovementView, facts: Facts) -> Outcome:
     blocks = [Block(name, BEING_REPLACED, str(pool.ref)) for name in sorted(cordoned.difference(before.cordoned))]
     unblocks = [Unblock(name, BEING_REPLACED, str(pool.ref)) for name in before.cordoned if name not in cordoned]
     changed_nodes = [Ref("node", name) for name in sorted(cordoned.symmetric_difference(before.cordoned))]
-    return Outcome(
+    return ImprovementOutcome(
         state and updated(state, rollouts=rollouts, cordoned=tuple(sorted(cordoned))),
         changes=(*blocks, *unblocks, *step.changes),
         children=step.children,
@@ -156,7 +156,7 @@ def decide(pool: Pool, view: ImprovementView, facts: Facts) -> Outcome:
 
 
 def _follow_planner(
-    rollout: TierRollout, before: ImprovementStatus, step: Step, view: ImprovementView, now: float
+    rollout: TierRollout, before: ImprovementStatus, step: ActionStep, view: ImprovementView, now: float
 ) -> TierRollout:
     """An obstacle outlasts the retry of a refused launch, so that a lasting shortage counts as one stall."""
     finding = next((finding for finding in view.findings if finding.reason == "outdated"), None)
@@ -170,26 +170,26 @@ def _follow_planner(
     return progress.after_action(rollout, step.action, list(view.jobs.values()), view.rollouts, now)
 
 
-def _advance(pool: Pool, view: ImprovementView, rollouts: Sequence[TierRollout], facts: Facts) -> Step:
+def _advance(pool: Pool, view: ImprovementView, rollouts: Sequence[TierRollout], facts: Facts) -> ActionStep:
     """A proposal that no longer holds is ignored, and the planner replaces it."""
     action = view.action
     if action is None:
-        return Step(None)
+        return ActionStep(None)
     held = progress.find_hold(rollouts, action)
     if action.phase == "moving":
         step = _follow_moves(action, view)
         if step.action == action and held is not None and held.halt is not None and action.reason != "separate":
-            return Step(action, (CancelDrain(action.node, report.describe_hold(held)),))
+            return ActionStep(action, (CancelDrain(action.node, report.describe_hold(held)),))
         return step
     problem = _find_intervention(pool, action, view) if held is None else report.describe_hold(held)
     if action.phase == "launching":
         return _follow_launch(pool, action, view, problem, facts.now)
     if problem or _find_job_change(action, view) or facts.excluded:
-        return Step(None)
+        return ActionStep(None)
     if action.launch is None or view.provisioner is None:
         return _move(pool, action, view)
     machine = plan_launch(action.launch, view.provisioner)
-    return Step(None) if machine is None else Step(updated(action, phase="launching"), (AddNode(machine),))
+    return ActionStep(None) if machine is None else ActionStep(updated(action, phase="launching"), (AddNode(machine),))
 
 
 def plan_launch(launch: PlannedLaunch, provisioner: Provisioner) -> LaunchRequest | None:
@@ -237,27 +237,27 @@ def _find_job_change(action: Action, view: ImprovementView) -> str | None:
     return None
 
 
-def _follow_launch(pool: Pool, action: Action, view: ImprovementView, problem: str | None, now: float) -> Step:
+def _follow_launch(pool: Pool, action: Action, view: ImprovementView, problem: str | None, now: float) -> ActionStep:
     node = view.launched
     failure = "its node was removed" if node is None else node.status.machine and node.status.machine.problem
     if node is None or failure:
         if node is not None and node.deleting and node.status.phase != "terminated":
-            return Step(updated(action, phase="cancelled", message=f"the new instance did not start: {failure}"))
+            return ActionStep(updated(action, phase="cancelled", message=f"the new instance did not start: {failure}"))
         backoff = _find_backoff(action, view)
         is_refused = backoff is None or backoff.code != BOOT_TIMEOUT or backoff.reason != failure
         trouble = node and node.status.machine and node.status.machine.trouble
         error = trouble.message if trouble else backoff.reason if node is None and backoff else failure
         message = f"the new instance did not start: {error}"
-        return Step(updated(action, phase="failed", message=message, is_refused=is_refused))
+        return ActionStep(updated(action, phase="failed", message=message, is_refused=is_refused))
     if problem:
         return _abandon(action, view, "cancelled", problem)
     if change := _find_job_change(action, view):
         return _abandon(updated(action, is_overtaken=True), view, "cancelled", change)
     if node.status.phase != "running":
-        return Step(action)
+        return ActionStep(action)
     opening = next_opening(pool.spec.disruption.windows, now)
     if opening is not None and opening <= now + pool.spec.lead_seconds:  # it was launched ahead of a short window
-        return Step(action, checks=(opening - now,))
+        return ActionStep(action, checks=(opening - now,))
     return _move(pool, action, view)
 
 
@@ -271,7 +271,7 @@ def _find_backoff(action: Action, view: ImprovementView) -> LaunchBackoff | None
     return max(own, key=lambda entry: entry.until, default=None)
 
 
-def _move(pool: Pool, action: Action, view: ImprovementView) -> Step:
+def _move(pool: Pool, action: Action, view: ImprovementView) -> ActionStep:
     """`separate` uses no drain, whose cordon would take the floating addresses from the node's primary replica."""
     moving, reason = updated(action, phase="moving"), f"{pool.ref}: {action.reason}"
     if action.reason == "separate":
@@ -285,7 +285,7 @@ def _move(pool: Pool, action: Action, view: ImprovementView) -> Step:
             )
             for move, job in view.jobs.items()
         )
-        return Step(moving, children=tuple(migrations))
+        return ActionStep(moving, children=tuple(migrations))
     stops_ms = sum(round(longest_stop(job).seconds * 1000) for job in view.jobs.values())
     spec = {
         "reason": reason,
@@ -294,10 +294,10 @@ def _move(pool: Pool, action: Action, view: ImprovementView) -> Step:
         "timeoutMs": DRAIN_TIMEOUT_MS + stops_ms + len(action.moves) * pool.spec.migration.starting_target_ms,
     }
     if action.launch is not None and action.launch.is_spare and view.source is not None:
-        return Step(
+        return ActionStep(
             moving, (RequestDrain(action.node, spec), MakeSpare(action.launch.node, view.source.document["spare"]))
         )
-    return Step(moving, (RequestDrain(action.node, spec),))
+    return ActionStep(moving, (RequestDrain(action.node, spec),))
 
 
 def _migration_ref(pool: Pool, move: PlannedMove) -> Ref:
@@ -307,11 +307,11 @@ def _migration_ref(pool: Pool, move: PlannedMove) -> Ref:
     return Ref("migration", hashlib.sha256(f"{pool.uid} {number} {move.job}".encode()).hexdigest()[:8], move.project)
 
 
-def _follow_moves(action: Action, view: ImprovementView) -> Step:
+def _follow_moves(action: Action, view: ImprovementView) -> ActionStep:
     drain = view.drain
     if action.reason == "separate":
         if any(each is not None and not each.status.is_finished for each in view.migrations):
-            return Step(action)
+            return ActionStep(action)
         for move, each in zip(action.moves, view.migrations, strict=True):
             if each is None or each.status.outcome != "done" or each.status.reason == NOT_READY:
                 has_failed = each is not None and each.status.target_node and not each.spec.abort and move in view.jobs
@@ -320,22 +320,22 @@ def _follow_moves(action: Action, view: ImprovementView) -> Step:
     elif drain is None or drain.spec.targets is None:
         return _abandon(action, view, "cancelled", "its drain was replaced or deleted")
     elif drain.is_active:
-        return Step(action)
+        return ActionStep(action)
     elif drain.spec.cancel is not None:
         return _abandon(action, view, "cancelled", drain.spec.cancel.reason)
     elif drain.status.phase == "partial":
         return _abandon(updated(action, is_overtaken=True), view, "cancelled", drain.status.reason)
     elif drain.status.phase != "done":
         return _abandon(action, view, "failed" if drain.status.phase == "failed" else "cancelled", drain.status.reason)
-    return Step(updated(action, phase="done"))
+    return ActionStep(updated(action, phase="done"))
 
 
-def _abandon(action: Action, view: ImprovementView, phase: str, message: str) -> Step:
+def _abandon(action: Action, view: ImprovementView, phase: str, message: str) -> ActionStep:
     """End the action, and terminate its new instance if that is unused. A tier may have no idle timeout."""
     node = view.nodes.get(action.launch.node) if action.launch else None
     is_unused = node is not None and not node.in_use and not node.no_schedule
     drains = (RequestDrain(node.name, {"reason": "not needed", "targets": []}),) if node and is_unused else ()
-    return Step(updated(action, phase=phase, message=message), drains)
+    return ActionStep(updated(action, phase=phase, message=message), drains)
 
 
 def _record(

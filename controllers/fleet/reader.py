@@ -37,7 +37,7 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.machine import LaunchBackoff, TierCost
 from rmctl.resources.records.move_slot import MoveSlot
-from rmctl.resources.records.problem import Problem
+from rmctl.resources.records.problem import ProblemCondition
 from rmctl.resources.records.task_rows import Slot, TaskCounts, TaskRow, TaskState
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, resources, tasks
@@ -52,7 +52,7 @@ from rmctl.store.capacity import (
     survival,
     volumes,
 )
-from rmctl.store.capacity.survival import Verdict
+from rmctl.store.capacity.survival import SurvivalVerdict
 from rmctl.store.cluster import roster, servers, streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs, scheduled_backups
@@ -254,7 +254,7 @@ class FleetReader(Reader):
         """Return the hourly cost of the pool's instances per tier."""
         return machines.costs(self._tx, pool)
 
-    def problems(self, project: str | None) -> Sequence[Problem]:
+    def problems(self, project: str | None) -> Sequence[ProblemCondition]:
         """Return the problems in a project, or in all projects and the server, oldest first."""
         problems = self._fleet.status_index.read(self._tx).alertable_with_roots(project, self.now)
         if project is not None:
@@ -262,7 +262,7 @@ class FleetReader(Reader):
         of_servers = filter(None, (scheduled_backups.find_overdue(self._tx), *roster.list_problems(self._tx)))
         return sorted([*problems, *of_servers], key=lambda problem: problem.since)
 
-    def survival(self, pool: Pool) -> Verdict | None:
+    def survival(self, pool: Pool) -> SurvivalVerdict | None:
         return survival.find(self._tx, pool)
 
     def proposal(self, pool: Pool) -> proposals.Proposal | None:

@@ -9,7 +9,7 @@ from rmctl.controllers.messages import counted
 from rmctl.resources.commands import quoted
 from rmctl.resources.names import Ref, display_ref
 from rmctl.store import effects, nodes, pauses, resource_rows, resources, tasks
-from rmctl.store.capacity.capacity_audit import Finding
+from rmctl.store.capacity.capacity_audit import CapacityFinding
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs
@@ -19,7 +19,7 @@ LEFTOVERS = "restoreLeftovers/"
 WAITING_PHASES = ("pending", "backoff", "starting")
 
 
-def audit(tx: Tx) -> tuple[Finding, ...]:
+def audit(tx: Tx) -> tuple[CapacityFinding, ...]:
     """Return the jobs that resuming a restored server may start or remove, and the nodes that the backup lacks.
 
     Only the nodes are listed once the server has been resumed.
@@ -43,13 +43,15 @@ def record_leftovers(tx: Tx, node: str, jobs: Sequence[tuple[str, str]]) -> None
         meta.remove(tx, LEFTOVERS + node)
 
 
-def _missing_nodes(tx: Tx) -> Iterator[Finding]:
+def _missing_nodes(tx: Tx) -> Iterator[CapacityFinding]:
     for node in refused_agents.list_names(tx):
         problem = "is not in the backup, so its agent is refused, and its jobs can run twice until it rejoins"
-        yield Finding("unheard", node, f"{problem}. Restart the agent with a token from {quoted('node token', node)}")
+        yield CapacityFinding(
+            "unheard", node, f"{problem}. Restart the agent with a token from {quoted('node token', node)}"
+        )
 
 
-def _starts(tx: Tx, since: float, unconnected: Collection[str]) -> Iterator[Finding]:
+def _starts(tx: Tx, since: float, unconnected: Collection[str]) -> Iterator[CapacityFinding]:
     instances = nodes.list_instances(tx)
     running = {instance.uid: instance.node for instance in instances if instance.alive}
     succeeded = {instance.id for instance in instances if instance.code == 0 and instance.cause in (None, "exited")}
@@ -64,26 +66,26 @@ def _starts(tx: Tx, since: float, unconnected: Collection[str]) -> Iterator[Find
             unfinished = job.spec.tasks.size - counts.completed - counts.failed
             if unfinished and job.spec.active and job.created_at <= since:
                 message = f"{_name(job.ref)} runs {counted(unfinished, 'task')} that may have run since the backup"
-                yield Finding("start", "", message)
+                yield CapacityFinding("start", "", message)
         elif node is not None and node in unconnected and job.spec.active:
             message = f"{_name(job.ref)} may start again if it has been stopped or deleted since the backup"
-            yield Finding("start", node, f"{message}; its node has not connected yet")
+            yield CapacityFinding("start", node, f"{message}; its node has not connected yet")
         elif waiting and not completed and node is None and job.created_at <= since:
             message = f"{_name(job.ref)} starts when the server resumes, and may already have run since the backup"
-            yield Finding("start", targets.get(job.uid) or job.status.node or "", message)
+            yield CapacityFinding("start", targets.get(job.uid) or job.status.node or "", message)
 
 
-def _removals(tx: Tx, unconnected: Collection[str]) -> Iterator[Finding]:
+def _removals(tx: Tx, unconnected: Collection[str]) -> Iterator[CapacityFinding]:
     leftovers = meta.list_by_prefix(tx, LEFTOVERS)
     for node in resources.list_all(tx, "node"):
         if node.name not in unconnected:
             refs = (Ref("job", name, project) for project, name in leftovers.get(LEFTOVERS + node.name, ()))
             for ref in (ref for ref in refs if resource_rows.find_uid(tx, ref) is None):
                 message = f"{_name(ref)} is not in the backup; resuming stops it and removes its directory"
-                yield Finding("remove", node.name, message)
+                yield CapacityFinding("remove", node.name, message)
         elif not node.status.given_up:
             message = "jobs created since the backup, if any, are removed with their directories once the node connects"
-            yield Finding("remove", node.name, message)
+            yield CapacityFinding("remove", node.name, message)
 
 
 def _name(job: Ref) -> str:

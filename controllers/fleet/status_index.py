@@ -25,9 +25,9 @@ from rmctl.resources.kinds.drain import DrainStatus
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.reasons import UNRECONCILED, meaning_of
 from rmctl.resources.records.messages import on_one_line
-from rmctl.resources.records.problem import POSITIVE_CONDITIONS, Problem, Root
+from rmctl.resources.records.problem import POSITIVE_CONDITIONS, ProblemCondition, Root
 from rmctl.resources.status import health
-from rmctl.resources.status.health import Health
+from rmctl.resources.status.health import ResourceHealth
 from rmctl.resources.status.incidents import Incident, Link, State, find_incidents
 from rmctl.store import changes, listing
 from rmctl.store.capacity import unheard
@@ -88,15 +88,15 @@ class StatusEntry(NamedTuple):
     moving: bool
     """True for an unfinished migration or drain."""
     condition_keys: tuple[ConditionKey, ...]
-    alertable: tuple[Problem, ...]
+    alertable: tuple[ProblemCondition, ...]
     kept: bool = False
     """True for a job that keeps running with its old spec while a change is waiting."""
     filling: str = ""
     """The action that is filling a volume. `since` is then the time at which it was requested."""
 
     @property
-    def health(self) -> Health:
-        return Health(self.kind, self.ready, self.reason, self.message, self.stalled)
+    def health(self) -> ResourceHealth:
+        return ResourceHealth(self.kind, self.ready, self.reason, self.message, self.stalled)
 
     @property
     def is_finished(self) -> bool:
@@ -184,13 +184,13 @@ class StatusSnapshot:
         """Return the number of resources that `rmctl get resources --problems` lists."""
         return sum(entry.health.is_unready and not entry.is_finished for entry in self.unsettled.values())
 
-    def alertable(self, project: str | None) -> list[Problem]:
+    def alertable(self, project: str | None) -> list[ProblemCondition]:
         """Return the problems in one project, or in all projects, oldest first."""
         entries = (entry for entry in self.unsettled.values() if project in (None, entry.project))
         problems = (problem for entry in entries for problem in entry.alertable)
         return sorted(problems, key=attrgetter("since", "ref", "condition"))
 
-    def alertable_with_roots(self, project: str | None, now: float) -> list[Problem]:
+    def alertable_with_roots(self, project: str | None, now: float) -> list[ProblemCondition]:
         problems = self.alertable(project)
         roots: dict[Ref, Root] = {}
         for incident in self._incidents(None if project is None else (project,), now) if problems else ():
@@ -413,13 +413,13 @@ def _condition_keys(kind: str, states: tuple[tuple[str, str, str], ...]) -> tupl
     return tuple(ConditionKey(kind, *state) for state in states)
 
 
-def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str, str]) -> tuple[Problem, ...]:
+def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str, str]) -> tuple[ProblemCondition, ...]:
     """Return one problem per abnormal condition, unless the resource is finished or being deleted."""
     ready = conditions.get("Ready", {})
-    if row.deletion_timestamp is not None or Health(row.kind, reason=ready.get("reason", "")).is_finished:
+    if row.deletion_timestamp is not None or ResourceHealth(row.kind, reason=ready.get("reason", "")).is_finished:
         return ()
     return tuple(
-        Problem(
+        ProblemCondition(
             Ref(row.kind, row.name, row.project),
             row.uid,
             type_,

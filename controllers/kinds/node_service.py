@@ -29,7 +29,7 @@ from rmctl.controllers.workloads.expansion.service_jobs import (
     template_name,
 )
 from rmctl.controllers.workloads.job_troubles import Trouble, find_stall, is_held_by_protection, list_troubles
-from rmctl.controllers.workloads.rollout.batches import Member, Version, next_batch
+from rmctl.controllers.workloads.rollout.batches import RolloutMember, Version, next_batch
 from rmctl.controllers.workloads.rollout.cause import cause_of
 from rmctl.controllers.workloads.rollout.image_pins import pin_service, with_digest
 from rmctl.controllers.workloads.rollout.inputs import (
@@ -259,9 +259,11 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
     )
 
 
-def _member(service: NodeService, name: str, node: Node, job: Job | None, version: str, *, is_rewound: bool) -> Member:
+def _member(
+    service: NodeService, name: str, node: Node, job: Job | None, version: str, *, is_rewound: bool
+) -> RolloutMember:
     if job is None or job.deleting:
-        member = Member(name, node.name, service.name, "missing")
+        member = RolloutMember(name, node.name, service.name, "missing")
     else:
         outdated = is_rewound or job.labels.get(VERSION_LABEL) != version
         member = member_of(job, node.name, service.name, outdated=outdated)

@@ -44,7 +44,7 @@ from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UN
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store.capacity import proposals, survival
 from rmctl.store.capacity.machines import clear_unavailable
-from rmctl.store.capacity.survival import Verdict
+from rmctl.store.capacity.survival import SurvivalVerdict
 from rmctl.store.catalogs import drop as drop_catalogs
 from rmctl.store.db.transaction import Tx
 
@@ -88,7 +88,7 @@ class PoolView:
     spares: SparePool | None = None
     recommendations: Sequence[Recommendation] = ()
     """The active rebalance recommendations."""
-    survival: Verdict | None = None
+    survival: SurvivalVerdict | None = None
     improvement: ImprovementView = field(default_factory=ImprovementView)
 
     @property
@@ -187,7 +187,7 @@ class PoolController:
         )
 
 
-def _survives(verdict: Verdict | None) -> Condition:
+def _survives(verdict: SurvivalVerdict | None) -> Condition:
     if verdict is None:
         return condition("Survives", None, "NotYet", "has not been checked against `survive` yet")
     return condition("Survives", verdict.holds, verdict.reason, verdict.message)

@@ -15,7 +15,7 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.loss_preview import Loss, NothingToLose, preview_loss
 from rmctl.controllers.planning.sandbox import Sandbox
-from rmctl.controllers.planning.survival import Case, Failure, Outcome, SurvivalCheck
+from rmctl.controllers.planning.survival import Case, Failure, SurvivalCheck, SurvivalOutcome
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.pool import Pool
@@ -39,7 +39,7 @@ class Casualty(NamedTuple):
     obstacle: str
 
 
-class Forecast(NamedTuple):
+class LossForecast(NamedTuple):
     """`broken` holds the casualties that `survive` covers. `reason` is empty if there are none."""
 
     case: Case
@@ -52,7 +52,7 @@ class Forecast(NamedTuple):
     caveat: str = ""
 
     @classmethod
-    def estimate(cls, outcome: Outcome) -> Forecast:
+    def estimate(cls, outcome: SurvivalOutcome) -> LossForecast:
         broken = tuple(Casualty(job_name(ref), obstacle) for ref, obstacle in sorted(outcome.stranded.items()))
         uncovered = tuple(Casualty(job_name(ref), "") for ref in sorted(outcome.uncovered))
         return cls(outcome.case, outcome.reason, broken, uncovered, tuple(outcome.targets.values()), outcome.doubt)
@@ -61,7 +61,7 @@ class Forecast(NamedTuple):
 class _Cached(NamedTuple):
     inputs: object
     at: float
-    forecast: Forecast
+    forecast: LossForecast
 
 
 class Forecaster:
@@ -74,10 +74,10 @@ class Forecaster:
         self,
         tx: Tx,
         fleet: Fleet,
-        outcomes: Iterable[tuple[Pool, Outcome]],
+        outcomes: Iterable[tuple[Pool, SurvivalOutcome]],
         may_begin: Callable[[], bool],
         may_continue: Callable[[], bool],
-    ) -> list[Forecast]:
+    ) -> list[LossForecast]:
         """Return a forecast for each outcome, worst first. `fleet` must be a copy that matches `tx`."""
         cache = {key: entry for key, entry in self._cache.copy().items() if 0 <= tx.now - entry.at < REUSE_SECONDS}
         self._cache = cache
@@ -85,7 +85,7 @@ class Forecaster:
         forecasts = []
         for rank, (pool, outcome) in enumerate(sorted(outcomes, key=lambda entry: _urgency(entry[1]))):
             key, inputs = (pool.uid, outcome.case.name), (pool.generation, outcome, traffic)
-            forecast = Forecast.estimate(outcome)
+            forecast = LossForecast.estimate(outcome)
             if (cached := cache.get(key)) is not None and cached.inputs == inputs:
                 forecast = cached.forecast
             elif rank < MAX_PREVIEWS and not outcome.is_harmless and may_begin():
@@ -96,11 +96,11 @@ class Forecaster:
         return sorted(forecasts, key=_severity)
 
 
-def _urgency(outcome: Outcome) -> tuple[int, bool, int, str]:
+def _urgency(outcome: SurvivalOutcome) -> tuple[int, bool, int, str]:
     return -outcome.down, not outcome.has_edge, -len(outcome.uncovered), outcome.case.name
 
 
-def _severity(forecast: Forecast) -> tuple[int, int, str]:
+def _severity(forecast: LossForecast) -> tuple[int, int, str]:
     return -len(forecast.broken), -len(forecast.uncovered), forecast.case.name
 
 
@@ -114,7 +114,7 @@ def _preview(tx: Tx, fleet: Fleet, case: Case, has_time: Callable[[], bool]) -> 
     return None if "incomplete" in loss else loss
 
 
-def _read_preview(loss: Document, pool: Pool, outcome: Outcome) -> Forecast:
+def _read_preview(loss: Document, pool: Pool, outcome: SurvivalOutcome) -> LossForecast:
     """A preview may launch instances, so it cannot clear a job that the promise allows none."""
     covered = {job_name(ref) for ref in (*outcome.targets, *outcome.stranded)}
     may_launch = pool.spec.survive is None or pool.spec.survive.launch
@@ -133,7 +133,7 @@ def _read_preview(loss: Document, pool: Pool, outcome: Outcome) -> Forecast:
     broken = tuple(each for each in casualties if each.name in covered)
     uncovered = tuple(each for each in casualties if each.name not in covered)
     reason: Failure = (outcome.reason or "CannotStart") if broken else ""
-    return Forecast(
+    return LossForecast(
         outcome.case, reason, broken, uncovered, tuple(targets), outcome.doubt, describe_kept_instances(loss)
     )
 
@@ -151,7 +151,7 @@ def describe_casualties(casualties: Sequence[Casualty]) -> Iterator[str]:
         yield f"{abridged(group, MAX_NAMED)} would stay down" + (f": {obstacle}" if obstacle else "")
 
 
-def describe_failures(failed: Sequence[Forecast]) -> str:
+def describe_failures(failed: Sequence[LossForecast]) -> str:
     """Describe the first of the losses that break a promise, and count the others."""
     worst, first = failed[0], failed[0].case
     others = {
@@ -180,7 +180,7 @@ def find_new_failures(
         known = {case for case, revision in (stored.failing.items() if stored else ()) if revision < since}
         cases = [case for case in check.cases() if case.name not in known]
         outcomes = [check.test(case) for case in cases if has_time()]
-        if failed := sorted((Forecast.estimate(each) for each in outcomes if each.reason), key=_severity):
+        if failed := sorted((LossForecast.estimate(each) for each in outcomes if each.reason), key=_severity):
             yield f"{pool.ref} {describe_failures(failed)}"
         elif len(outcomes) < len(cases) and since == math.inf:
             yield f"{pool.ref}: only {len(outcomes)} of {len(cases)} losses were checked against `survive`"

@@ -50,7 +50,7 @@ class Case(NamedTuple):
         return f"zone {self.zone}" if self.zone else self.nodes[0]
 
 
-class Outcome(NamedTuple):
+class SurvivalOutcome(NamedTuple):
     """The fate of the jobs on the lost nodes. `reason` is empty if all that are covered would start again."""
 
     case: Case
@@ -106,7 +106,7 @@ class SurvivalCheck:
         )
         return [Case(f"node/{node.name}", (node.name,)) for node in fullest]
 
-    def test(self, case: Case) -> Outcome:
+    def test(self, case: Case) -> SurvivalOutcome:
         allocations = [each for node in case.nodes for each in self._reader.allocations(node=node)]
         has_edge = any(each.owner.name == job_name_on(edge.SERVICE, each.node) for each in allocations if each.service)
         jobs = list(self._jobs_in_recovery_order(case, [each for each in allocations if not each.service]))
@@ -117,7 +117,7 @@ class SurvivalCheck:
         silence = replace(self._silence, names=tuple({*self._silence.names, *case.nodes}))
         if covered and silence.exceeds(self.pool.spec.brake):
             braked = dict.fromkeys(covered, describe_brake(self.pool, silence, case.nodes))
-            return Outcome(case, {}, braked, others, "Braked", has_edge)
+            return SurvivalOutcome(case, {}, braked, others, "Braked", has_edge)
         exhausted = [job for job in jobs if job.ref not in excluded and self._is_at_restart_limit(job)]
         broken = {(job.project, job.spec.bundle) for job in exhausted if job.spec.requirements.essential}
         recovering = {job.ref for job in jobs if (job.project, job.spec.bundle) not in broken}
@@ -136,7 +136,7 @@ class SurvivalCheck:
         elif stranded:
             reason = "CannotStart" if all(stranded.values()) else "NoRoom"
         targets = {ref: node for ref, node in started.items() if ref in covered}
-        return Outcome(
+        return SurvivalOutcome(
             case,
             targets,
             stranded,

@@ -9,15 +9,15 @@ from functools import partial
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.planning.loss_forecast import Forecast, Forecaster
+from rmctl.controllers.planning.loss_forecast import Forecaster, LossForecast
 from rmctl.controllers.planning.pool_sweeper import PoolSweeper
-from rmctl.controllers.planning.survival import Case, Outcome, SurvivalCheck
+from rmctl.controllers.planning.survival import Case, SurvivalCheck, SurvivalOutcome
 from rmctl.controllers.planning.survival_verdict import find_victims, judge, may_be_victim
 from rmctl.resources.kinds.pool import Pool, PoolSpec
 from rmctl.store import changes, resources
 from rmctl.store.auth import secrets
 from rmctl.store.capacity import survival
-from rmctl.store.capacity.survival import Verdict
+from rmctl.store.capacity.survival import SurvivalVerdict
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
 
@@ -37,7 +37,7 @@ class _Sweep:
     generation: object = None
     began_at: float = 0.0
     remaining: list[str] = field(default_factory=list)
-    outcomes: dict[str, Outcome] = field(default_factory=dict)
+    outcomes: dict[str, SurvivalOutcome] = field(default_factory=dict)
     claims: dict[str, object] = field(default_factory=dict)
     """The claims on each case's nodes when it was last tested."""
     forecaster: Forecaster = field(default_factory=Forecaster)
@@ -55,7 +55,7 @@ class SurvivalSweeper(PoolSweeper[_Sweep]):
         if (verdict := self._advance(name, sweep)) is not None:
             self._store.write(partial(survival.ROWS.put, pool=name, value=verdict))
 
-    def _advance(self, name: str, sweep: _Sweep) -> Verdict | None:
+    def _advance(self, name: str, sweep: _Sweep) -> SurvivalVerdict | None:
         """Return the verdict if it has changed."""
         with self._fleet.planning():
             view_revision = self._fleet.view.revision  # before the snapshot, so that no change is missed
@@ -85,7 +85,7 @@ class SurvivalSweeper(PoolSweeper[_Sweep]):
                 sweep.remaining = sorted(cases, key=lambda case: _urgency(sweep, fleet, cases[case]))[::-1]
             if fleet.scheduling.plugins:
                 sweep.remaining = []
-                verdict = Verdict(promise=check.promise, reason="Plugins", message=PLUGINS)
+                verdict = SurvivalVerdict(promise=check.promise, reason="Plugins", message=PLUGINS)
                 return verdict if verdict != stored else None
             self._test(check, fleet, cases, sweep)
             victims = find_victims(reader, fleet, check, entries)
@@ -95,7 +95,7 @@ class SurvivalSweeper(PoolSweeper[_Sweep]):
         is_known = not verdict.holds or not sweep.remaining
         return verdict if is_known and verdict != stored else None
 
-    def _forecast(self, tx: Tx, fleet: Fleet, pool: Pool, sweep: _Sweep) -> list[Forecast]:
+    def _forecast(self, tx: Tx, fleet: Fleet, pool: Pool, sweep: _Sweep) -> list[LossForecast]:
         now = self._environment.monotonic()
         may_begin, may_continue = (partial(self.has_time, now + limit) for limit in (SLICE_SECONDS, PREVIEW_SECONDS))
         outcomes = ((pool, outcome) for outcome in sweep.outcomes.values())

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.status_index import StatusEntry
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.planning.loss_forecast import MAX_NAMED, Forecast, describe_failures, job_name
+from rmctl.controllers.planning.loss_forecast import MAX_NAMED, LossForecast, describe_failures, job_name
 from rmctl.controllers.planning.survival import SurvivalCheck
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.commands import quoted
@@ -17,7 +17,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.reasons import SurvivalReason
 from rmctl.resources.records.loss_terms import describe_assumed_loss
 from rmctl.resources.records.messages import abridged
-from rmctl.store.capacity.survival import Verdict
+from rmctl.store.capacity.survival import SurvivalVerdict
 
 LOSS_CAUSES = frozenset({"nodeLost", "fenced", "reclaimed", "nodeShutdown"})
 
@@ -59,19 +59,19 @@ def find_victims(
 def judge(
     check: SurvivalCheck,
     victims: Sequence[Victim],
-    forecasts: Sequence[Forecast],
-    before: Verdict | None,
+    forecasts: Sequence[LossForecast],
+    before: SurvivalVerdict | None,
     revision: int,
-) -> Verdict:
+) -> SurvivalVerdict:
     """`forecasts` are sorted worst first. Unless all cases are among them, a verdict that holds is not final."""
     failed, known = [each for each in forecasts if each.reason], before.failing if before else {}
     holds, reason, message = _conclude(check, victims, failed, forecasts)
     since = {each.case.name: known.get(each.case.name, revision) for each in failed}
-    return Verdict(promise=check.promise, holds=holds, reason=reason, message=message, failing=since)
+    return SurvivalVerdict(promise=check.promise, holds=holds, reason=reason, message=message, failing=since)
 
 
 def _conclude(
-    check: SurvivalCheck, victims: Sequence[Victim], failed: Sequence[Forecast], forecasts: Sequence[Forecast]
+    check: SurvivalCheck, victims: Sequence[Victim], failed: Sequence[LossForecast], forecasts: Sequence[LossForecast]
 ) -> tuple[bool | None, SurvivalReason, str]:
     promise = check.promise
     if down := [victim for victim in victims if victim.is_down]:

@@ -12,7 +12,7 @@ from typing import IO
 
 import structlog
 
-from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed
+from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MessageChannel
 from rmctl.controllers.definitions.ipc.child import ChildProcess
 from rmctl.placement.plugins.sandbox import MAX_MESSAGE_CHARS, sanitize_message
 from rmctl.resources.canonical_json import Document
@@ -45,7 +45,7 @@ class PluginProcess(ChildProcess):
                 pass_fds=(life_reader, self._mark),
             )
             self._descriptors = owned.pop_all()
-        self._channel = Channel(self.socket)
+        self._channel = MessageChannel(self.socket)
 
     @property
     def running_rule(self) -> int:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from rmctl.controllers.definitions.ipc.channel import Channel
+from rmctl.controllers.definitions.ipc.channel import MessageChannel
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
 from rmctl.controllers.plugins.loading import load, sources
 from rmctl.controllers.plugins.protocol import (
@@ -123,7 +123,7 @@ def main(argv: list[str]) -> None:
     for name in CHILD_ONLY_VARIABLES:
         os.environ.pop(name, None)
     pid = os.getpid()
-    channel = Channel(sock)
+    channel = MessageChannel(sock)
 
     def mark(number: int) -> None:
         os.pwrite(mark_fd, number.to_bytes(4, "big"), 0)

@@ -100,7 +100,7 @@ class Promise(Protocol):
     def result(self, timeout: float | None = None, /) -> ApplyResult: ...
 
 
-class Stream(Protocol):
+class NodeStream(Protocol):
     """An open stream to one node. Both methods are thread-safe and non-blocking."""
 
     def deliver(self, command: Command) -> None: ...
@@ -113,12 +113,12 @@ class Connections:
     def __init__(self, promise: Callable[[], Promise] = Future) -> None:
         self._promise = promise
         self._lock = threading.Lock()
-        self._streams: dict[str, Stream] = {}
+        self._streams: dict[str, NodeStream] = {}
         self._callbacks: dict[tuple[str, str], ResponseCallback] = {}
         self._awaiting_result: dict[str, set[str]] = {}
         self._reconnecting: set[str] = set()
 
-    def register(self, node: str, stream: Stream) -> None:
+    def register(self, node: str, stream: NodeStream) -> None:
         """Route the node's commands through this stream, and close its previous stream."""
         with self._lock:
             previous = self._streams.get(node)
@@ -129,7 +129,7 @@ class Connections:
             previous.close("the node has reconnected")
         _fail(callbacks)
 
-    def unregister(self, node: str, stream: Stream) -> bool:
+    def unregister(self, node: str, stream: NodeStream) -> bool:
         """Remove the stream and fail its in-flight commands. Returns False if it has already been replaced."""
         with self._lock:
             if self._streams.get(node) is not stream:

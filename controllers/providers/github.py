@@ -76,7 +76,7 @@ class Checks:
     pending: tuple[str, ...] = ()
 
 
-class Client(GitHubAPI):
+class GitHubClient(GitHubAPI):
     """An API client that detects all kinds of rate limits, and follows redirects for renamed repositories."""
 
     deadline_seconds = DEADLINE_SECONDS
@@ -333,6 +333,6 @@ async def connected(
     except (ValueError, ImportError, httpx.InvalidURL):  # their messages may quote the proxy's password
         raise ValueError("HTTPS_PROXY, HTTP_PROXY or ALL_PROXY is invalid: expected http[s]://HOST:PORT") from None
     async with client:
-        github = Client(client, "rmctl", oauth_token=token, cache=_response_cache, base_url=api)
+        github = GitHubClient(client, "rmctl", oauth_token=token, cache=_response_cache, base_url=api)
         github.deadline_seconds = deadline_seconds
         yield GitHub(github)

@@ -68,7 +68,7 @@ class MailServer:
     security: str = "starttls"
 
 
-class Attempt:
+class DeliveryAttempt:
     """A single delivery attempt. Ending it from another thread interrupts any read or write on its socket."""
 
     def __init__(self) -> None:
@@ -120,7 +120,7 @@ class MessageDriver:
         self._environment = environment
         self._secrets = secrets
         self._mail = mail
-        self._attempts: WeakValueDictionary[str, Attempt] = WeakValueDictionary()
+        self._attempts: WeakValueDictionary[str, DeliveryAttempt] = WeakValueDictionary()
         """Keyed by effect id. An entry lives as long as the attempt's thread."""
 
     def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:  # noqa: ARG002  not observable
@@ -135,7 +135,7 @@ class MessageDriver:
             return self.time_out(effect) or results.get()
 
     def post(self, effect: EffectRecord, on_response: Callable[[ApplyResult], None]) -> None:
-        attempt = self._attempts[effect.id] = Attempt()
+        attempt = self._attempts[effect.id] = DeliveryAttempt()
 
         def run() -> None:
             result = self._deliver(effect, attempt)
@@ -150,7 +150,7 @@ class MessageDriver:
             return None
         return self._failed(effect, f"no complete response within {format_duration(self.timeout_seconds)}")
 
-    def _deliver(self, effect: EffectRecord, attempt: Attempt) -> ApplyResult:
+    def _deliver(self, effect: EffectRecord, attempt: DeliveryAttempt) -> ApplyResult:
         to = effect.request["to"]
         try:
             if "mail" in to:
@@ -169,7 +169,7 @@ class MessageDriver:
             return Rejected(f"{reason}; gave up after an hour", "UNDELIVERED")
         return Deferred(reason, exponential_delay(effect.attempts, FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS))
 
-    def _send_mail(self, effect: EffectRecord, address: str, attempt: Attempt) -> None:
+    def _send_mail(self, effect: EffectRecord, address: str, attempt: DeliveryAttempt) -> None:
         server, recipients = self._mail, mail_recipients(address)
         if server is None:
             raise Undelivered(NO_MAIL)
@@ -193,7 +193,7 @@ class MessageDriver:
             with suppress(OSError):  # already accepted, so a slow reply to QUIT must not cause a retry
                 session.putcmd("quit")
 
-    def _call(self, effect: EffectRecord, to: Document, attempt: Attempt) -> None:
+    def _call(self, effect: EffectRecord, to: Document, attempt: DeliveryAttempt) -> None:
         name, key, format_ = to["url"]["secret"], to["url"]["key"], to.get("format", "json")
         parts = _parts_of(self._secret(effect.request["project"], name, key).strip())
         if parts is None:
@@ -225,7 +225,7 @@ class MessageDriver:
 class MailSession(smtplib.SMTP):
     """An SMTP session whose socket belongs to an attempt."""
 
-    def __init__(self, server: MailServer, attempt: Attempt) -> None:
+    def __init__(self, server: MailServer, attempt: DeliveryAttempt) -> None:
         self._attempt = attempt
         self._implicit_tls = server.security == "tls"
         super().__init__(server.host, server.port)
@@ -270,7 +270,7 @@ def _status_error(status: int, format_: str) -> str:
     return f"the webhook returned {status} {http.client.responses.get(status, '')}".rstrip() + hint
 
 
-def _connect(parts: SplitResult, attempt: Attempt) -> http.client.HTTPConnection:
+def _connect(parts: SplitResult, attempt: DeliveryAttempt) -> http.client.HTTPConnection:
     """Resolve the URL's host, check that its addresses are allowed, and connect to one of them.
 
     The name is not resolved again after the check, which prevents DNS rebinding.

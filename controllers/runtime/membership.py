@@ -11,7 +11,7 @@ import structlog
 
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.store.cluster import roster, servers
-from rmctl.store.cluster.roster import Member
+from rmctl.store.cluster.roster import ClusterMember
 from rmctl.store.cluster.servers import LEASE_SECONDS, Server
 from rmctl.store.cluster.store import SharedStore
 from rmctl.store.db.transaction import Tx
@@ -38,9 +38,9 @@ class Membership:
         self._checkpoint_at, self._checkpoint, self._trimmable = -math.inf, 0, 0
         """When this server last noted its position in the commit log, that position, and the previous one."""
         self.on_renewal: Callable[[], None] = lambda: None
-        self.member: Member | None = None
+        self.member: ClusterMember | None = None
         """This server's entry on the roster, once it has enrolled. The next renewal stores a change."""
-        self.members: tuple[Member, ...] = ()
+        self.members: tuple[ClusterMember, ...] = ()
         """The roster as of the last renewal."""
         self.on_roster_change: Callable[[], None] = lambda: None
         self._task = PeriodicTask(environment, "membership", self.renew, RENEW_SECONDS)
@@ -49,7 +49,7 @@ class Membership:
         self.renew()
         self._task.start()
 
-    def enroll(self, member: Member) -> None:
+    def enroll(self, member: ClusterMember) -> None:
         """Join the roster. A server does so once it is listening, so that a failed first start is no lost server."""
         self._store.write(lambda tx: roster.enroll(tx, member))
         self.member, self.server = member, replace(self.server, address=member.address)

@@ -36,7 +36,7 @@ Rank = tuple[Any, ...]
 """A sort key that begins with the two elements of `_rank` that outweigh a project's share."""
 
 
-class Entry(NamedTuple):
+class BacklogEntry(NamedTuple):
     """A backlog entry. Entries sort by `rank`, then by arrival."""
 
     rank: Rank
@@ -71,10 +71,10 @@ class Backlog:
         self._pool = pool
         self._by_name = by_name
         self._arrivals = count()
-        self._entries: dict[str, Entry] = {}
-        self._shapes: dict[Hashable, list[Entry]] = {}
-        self._unblocked: dict[Hashable, list[Entry]] = {}
-        self._offer: Entry | None = None
+        self._entries: dict[str, BacklogEntry] = {}
+        self._shapes: dict[Hashable, list[BacklogEntry]] = {}
+        self._unblocked: dict[Hashable, list[BacklogEntry]] = {}
+        self._offer: BacklogEntry | None = None
         self._reset()
 
     def _reset(self) -> None:
@@ -127,7 +127,7 @@ class Backlog:
         arrival = next(self._arrivals) if before is None else before.arrival
         newly_queued = resource.status.queue is not None and (before is None or before.resource.status.queue is None)
         missed_its_turn = newly_queued and self._offering and self._may_be_nominated(resource)
-        entry = Entry(self._rank_of(resource), arrival, resource, shape, request)
+        entry = BacklogEntry(self._rank_of(resource), arrival, resource, shape, request)
         self._insert(entry, unblocked=shape in self._unblocked or missed_its_turn)
         if self.policy is not None or self.nominees:
             self._set_nominee(resource.uid, self._contender(resource))
@@ -148,7 +148,7 @@ class Backlog:
             )
             self._set_nominee(job.uid, self._contender(job) if is_nominee else None)
 
-    def _insert(self, entry: Entry, *, unblocked: bool) -> None:
+    def _insert(self, entry: BacklogEntry, *, unblocked: bool) -> None:
         self._remove(entry.resource.uid)
         self._entries[entry.resource.uid] = entry
         self.job_count += isinstance(entry.resource, Job)
@@ -277,7 +277,7 @@ class Backlog:
         past = None if half_life is None else self.past.average(project, half_life, now)
         return self.view.usage(self._pool).share(project, self.policy.weight_of(project), now, added, past)
 
-    def _sort_key(self, now: float) -> Callable[[list[Entry]], Rank] | None:
+    def _sort_key(self, now: float) -> Callable[[list[BacklogEntry]], Rank] | None:
         """Return the key by which shapes are visited, or None if their first entries can simply be compared."""
         order = self._order(now)
         return None if order is _without_share else lambda shape: order(shape[0].rank, shape[0].resource.project)
@@ -293,7 +293,7 @@ class Backlog:
 
         held_since = {nominee.uid: nominee.precedence[1] for nominee in self.nominees if nominee.nodes}
 
-        def key(other: Entry) -> Rank:
+        def key(other: BacklogEntry) -> Rank:
             rank = order(other.rank, other.resource.project)
             return *rank[:2], held_since.get(other.resource.uid, math.inf), *rank[2:]
 
@@ -311,7 +311,7 @@ class Backlog:
                 unschedulable += len(shape)
         return queued, unschedulable
 
-    def possible_rivals(self, job: Job) -> Iterator[Entry]:
+    def possible_rivals(self, job: Job) -> Iterator[BacklogEntry]:
         """Yield the first entry of each shape that lacks capacity and, at some shares, ranks ahead of the job."""
         rank, is_fair = self._rank_of(job), self.policy is not None and self.policy.fair_share
         for head in (shape[0] for shape in self._shapes.values()):
@@ -357,7 +357,7 @@ class Backlog:
         self._offering = True
         self._insert(entry._replace(shape=uid, request=None), unblocked=True)
 
-    def _is_blocked(self, entry: Entry) -> bool:
+    def _is_blocked(self, entry: BacklogEntry) -> bool:
         return entry.request is not None and entry.shape not in self._unblocked
 
     def offer(self, tx: Tx) -> None:
@@ -382,10 +382,10 @@ class Backlog:
                 queue.enqueue(tx, resource.ref)
         self._reset()
 
-    def _find_head(self, now: float) -> Entry | None:
+    def _find_head(self, now: float) -> BacklogEntry | None:
         return next(self.offerable_heads(now), None) if self._unblocked else None
 
-    def offerable_heads(self, now: float) -> Iterator[Entry]:
+    def offerable_heads(self, now: float) -> Iterator[BacklogEntry]:
         """Yield the first job of each unblocked shape in order, blocking shapes that cannot fit on the freed nodes."""
         for entries in sorted(self._unblocked.values(), key=self._sort_key(now)):
             if self._may_fit(entries[0], now):
@@ -393,7 +393,7 @@ class Backlog:
             else:
                 del self._unblocked[entries[0].shape]
 
-    def _may_fit(self, entry: Entry, now: float) -> bool:
+    def _may_fit(self, entry: BacklogEntry, now: float) -> bool:
         request, job = entry.request, entry.resource
         if request is None or self._freed_nodes is None:
             return True

@@ -21,7 +21,7 @@ from rmctl.controllers.scheduling.turn import Turn, total_demand
 from rmctl.controllers.workloads.disruption.policy import may_preempt
 from rmctl.placement import Claim, FleetView, Request, claim_for
 from rmctl.placement.filters import may_host_with_devices
-from rmctl.placement.nomination import Forecast, with_its_group, without_claims
+from rmctl.placement.nomination import StartForecast, with_its_group, without_claims
 from rmctl.placement.rebooking import preempt
 from rmctl.placement.usage import demand_of
 from rmctl.resources.kinds.job import Job
@@ -40,7 +40,7 @@ class Victim(NamedTuple):
 
 def plan_preemption(
     requests: Sequence[Request], fleet: FleetView, provisioner: Provisioner, turn: Turn
-) -> Forecast | None:
+) -> StartForecast | None:
     """Return the capacity that the requests get by evicting few jobs, or None if evicting all would not be enough.
 
     `fleet` must contain the claims of the nominations ahead. The search spares victims in a given order. It runs once
@@ -74,7 +74,7 @@ def plan_preemption(
     if not isinstance(result, Granted):
         return None
     claims = (claim_for(request, placed.node, "", placed.devices) for request, _, placed, _ in result.assignments)
-    return Forecast(None, tuple(claims), names)
+    return StartForecast(None, tuple(claims), names)
 
 
 def nominate_bypassing(
@@ -89,7 +89,7 @@ def nominate_bypassing(
         return None
     turn = replace(turn, ahead=tuple(nominee for nominee in turn.ahead if nominee.victims), is_next=True)
 
-    def find_victims() -> Forecast | None:
+    def find_victims() -> StartForecast | None:
         with fleet.with_claims(turn.held_claims()):
             return plan_preemption(requests, fleet, provisioner, turn)
 

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from rmctl.controllers.scheduling.backlog import Backlog, Entry
+from rmctl.controllers.scheduling.backlog import Backlog, BacklogEntry
 from rmctl.controllers.scheduling.charges import times
 from rmctl.controllers.scheduling.placement_requests import estimated_end, request_for, reservation_request
 from rmctl.controllers.scheduling.turn import Turn
@@ -33,7 +33,7 @@ class Allowance(NamedTuple):
 class _Rival(NamedTuple):
     """An entry that may benefit from a slot's release, and the nodes on which that would make no difference."""
 
-    entry: Entry
+    entry: BacklogEntry
     request: Request
     turn: Turn | None
     is_at_limit: bool

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from rmctl.controllers.scheduling.charges import Charges
 from rmctl.controllers.scheduling.queue_messages import format_amount
 from rmctl.placement import Amounts, Claim, FleetView, PoolPolicy, Request
-from rmctl.placement.nomination import Forecast, fits_when_empty, forecast
+from rmctl.placement.nomination import StartForecast, fits_when_empty, forecast
 from rmctl.placement.usage import Demand, Exempt, demand_of_claim
 from rmctl.resources.counted import counts_of
 from rmctl.resources.intervals import Hold, peak
@@ -162,7 +162,7 @@ class Turn:
         inside: str | None = None,
         charge: Demand | None = None,
         replaced: Demand | None = None,
-        preempt: Callable[[], Forecast | None] = lambda: None,
+        preempt: Callable[[], StartForecast | None] = lambda: None,
     ) -> QueueStatus | TooLarge | None:
         """Decide whether the contender is queued, given whether the placer found capacity for its requests.
 
@@ -182,7 +182,7 @@ class Turn:
         if not fits and not fits_when_empty(requests, fleet, policy):
             return None
 
-        def find_capacity() -> Forecast | None:
+        def find_capacity() -> StartForecast | None:
             with fleet.with_claims(self.held_claims()):
                 return preempt() or forecast(requests, fleet, policy, self.contender.nodes)
 
@@ -240,7 +240,11 @@ class Turn:
         return None
 
     def nominate(
-        self, requests: Sequence[Request], demand: Demand, fleet: FleetView, find: Callable[[], Forecast | None] | None
+        self,
+        requests: Sequence[Request],
+        demand: Demand,
+        fleet: FleetView,
+        find: Callable[[], StartForecast | None] | None,
     ) -> Nomination | None:
         """Make or refresh the nomination, for the capacity that `find` returns.
 

@@ -17,14 +17,14 @@ from rmctl.resources.reasons import (
     reason_for_owner,
     severity_of,
 )
-from rmctl.resources.status.health import Health, assess
+from rmctl.resources.status.health import ResourceHealth, assess
 
 
 class Trouble(NamedTuple):
     """Why a job is not ready. `reason` is what its owner reports for that."""
 
     job: Job
-    health: Health
+    health: ResourceHealth
     reason: ReadyReason
 
     @property

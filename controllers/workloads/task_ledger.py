@@ -13,7 +13,7 @@ from rmctl.resources.kinds.job import JobSpec, JobStatus
 from rmctl.resources.kinds.job_fields.tasks import DEFAULT_RETRIES
 from rmctl.resources.records.exits import REQUEUE_CAUSES, ExitCause
 from rmctl.resources.records.task_report import TaskResult
-from rmctl.resources.records.task_rows import Attempt, Slot, TaskCounts, TaskRow, TaskState
+from rmctl.resources.records.task_rows import Slot, TaskAttempt, TaskCounts, TaskRow, TaskState
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import nodes, tasks
 from rmctl.store.db.transaction import Tx
@@ -90,7 +90,7 @@ class TaskLedger:
         self._slots.pop(slot.number, None)
         self._removed.append(slot)
 
-    def assign(self, slot: Slot, attempts: Sequence[Attempt], *, fresh: int, now: float) -> Slot:
+    def assign(self, slot: Slot, attempts: Sequence[TaskAttempt], *, fresh: int, now: float) -> Slot:
         """Give an idle slot its next batch. `fresh` is the number of those tasks that have no row yet.
 
         A task counts as started `now`, until its result reports the actual time.
@@ -144,10 +144,10 @@ class TaskLedger:
         self._rows.append(row._replace(state="failed", node=None, cause="cancelled"))
         self.counts = self.counts._replace(issued=self.counts.issued + len(unissued), failed=self.counts.failed + 1)
 
-    def is_last_retry(self, attempt: TaskRow | Attempt) -> bool:
+    def is_last_retry(self, attempt: TaskRow | TaskAttempt) -> bool:
         return 0 < self._retries <= attempt.failures
 
-    def _finish(self, slot: Slot, attempt: Attempt, result: TaskResult) -> TaskState:
+    def _finish(self, slot: Slot, attempt: TaskAttempt, result: TaskResult) -> TaskState:
         action = self._requests.get((attempt.task, attempt.attempt))
         if result.returned and action != "cancel":
             self._rows.append(TaskRow(*attempt, "pending"))

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterator
 
 from rmctl.resources.kinds.pool import Install, Machine, Tier
-from rmctl.resources.model import Finding
+from rmctl.resources.model import SpecFinding
 from rmctl.resources.quoting import quoted
 
 TOKEN_PLACEHOLDER = "{joinToken}"  # noqa: S105 (a placeholder)
@@ -21,7 +21,7 @@ URL_WITH_LOGIN = re.compile(r"[^/]*//[^/?#]*@")
 SHA256 = re.compile("[0-9a-fA-F]{64}")
 
 
-def boot_findings(tier: Tier) -> Iterator[Finding]:
+def boot_findings(tier: Tier) -> Iterator[SpecFinding]:
     machine = tier.machine
     if machine is None:
         return
@@ -35,16 +35,16 @@ def boot_findings(tier: Tier) -> Iterator[Finding]:
             f"the user data could be up to {size} bytes, but the limit is {MAX_USER_DATA_BYTES}: "
             "shorten setup, for example by downloading a script, or use fewer labels"
         )
-        yield Finding("machine.setup" if machine.setup else "machine", size, message, "userDataTooLarge")
+        yield SpecFinding("machine.setup" if machine.setup else "machine", size, message, "userDataTooLarge")
 
 
-def _install(install: Install) -> Iterator[Finding]:
+def _install(install: Install) -> Iterator[SpecFinding]:
     problem = _url_problem(install.url)
     if problem is not None:
-        yield Finding("machine.install.url", install.url, problem)
+        yield SpecFinding("machine.install.url", install.url, problem)
     if not SHA256.fullmatch(install.sha256):
         message = f"expected 64 hexadecimal digits, as printed by sha256sum, got {quoted(install.sha256)}"
-        yield Finding("machine.install.sha256", install.sha256, message)
+        yield SpecFinding("machine.install.sha256", install.sha256, message)
 
 
 def _url_problem(url: str) -> str | None:
@@ -55,10 +55,10 @@ def _url_problem(url: str) -> str | None:
     return _placeholder_problem(url)
 
 
-def _setup(setup: str) -> Iterator[Finding]:
+def _setup(setup: str) -> Iterator[SpecFinding]:
     problem = "must not contain a null character" if "\0" in setup else _placeholder_problem(setup)
     if problem is not None:
-        yield Finding("machine.setup", setup, problem)
+        yield SpecFinding("machine.setup", setup, problem)
 
 
 def _placeholder_problem(text: str) -> str | None:

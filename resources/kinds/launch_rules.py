@@ -8,7 +8,7 @@ from types import MappingProxyType
 
 from rmctl.resources.kinds.oci_shapes import flexible_size, is_flexible
 from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, RootVolume, Tier
-from rmctl.resources.model import Finding
+from rmctl.resources.model import SpecFinding
 from rmctl.resources.quoting import quoted
 
 SSM_PREFIX = "resolve:ssm:"
@@ -34,7 +34,7 @@ RESERVATION_FORMATS: Mapping[str, tuple[re.Pattern[str], str]] = MappingProxyTyp
 )
 
 
-def launch_findings(tier: Tier) -> Iterator[Finding]:
+def launch_findings(tier: Tier) -> Iterator[SpecFinding]:
     """Yield the launch settings that are invalid in a new manifest."""
     machine = tier.machine or Machine()
     if tier.kind == "aws":
@@ -58,36 +58,38 @@ def size_key(tier: Tier, shape: InstanceShape) -> Hashable:
     return shape.instance_type
 
 
-def _aws(machine: Machine, volume: RootVolume | None) -> Iterator[Finding]:
+def _aws(machine: Machine, volume: RootVolume | None) -> Iterator[SpecFinding]:
     template = machine.launch_template
     if template is not None and not TEMPLATE_ID.fullmatch(template.id):
         message = f"expected an ID such as lt-0123456789abcdef0, got {quoted(template.id)}"
-        yield Finding("machine.launchTemplate.id", template.id, message)
+        yield SpecFinding("machine.launchTemplate.id", template.id, message)
     for key, value in machine.tags.items():
         for part, text, limit in (("key", key, AWS_MAX_TAG_KEY), ("value", value, AWS_MAX_TAG_VALUE)):
             if len(text) > limit:
                 message = f"the {part} of {quoted(key)} has {len(text)} characters; aws allows at most {limit}"
-                yield Finding("machine.tags", text, message)
+                yield SpecFinding("machine.tags", text, message)
     if volume is not None:
         yield from _ebs_volume(volume, has_template=template is not None)
 
 
-def _ebs_volume(volume: RootVolume, *, has_template: bool) -> Iterator[Finding]:
+def _ebs_volume(volume: RootVolume, *, has_template: bool) -> Iterator[SpecFinding]:
     if volume.type not in EBS_SIZES_GIB:
-        yield Finding("rootVolume.type", volume.type, f"{quoted(volume.type)} is not one of {', '.join(EBS_SIZES_GIB)}")
+        yield SpecFinding(
+            "rootVolume.type", volume.type, f"{quoted(volume.type)} is not one of {', '.join(EBS_SIZES_GIB)}"
+        )
         return
     yield from _range("rootVolume.sizeGiB", volume.size_gib, EBS_SIZES_GIB[volume.type], volume.type)
     if volume.iops is not None and volume.type in EBS_IOPS:
         yield from _range("rootVolume.iops", volume.iops, EBS_IOPS[volume.type], volume.type)
     elif volume.iops is not None:
         message = f"got {volume.iops}, but only {', '.join(EBS_IOPS)} support provisioned IOPS, not {volume.type}"
-        yield Finding("rootVolume.iops", volume.iops, message)
+        yield SpecFinding("rootVolume.iops", volume.iops, message)
     elif volume.type in ("io1", "io2") and not has_template:
         low, high = EBS_IOPS[volume.type]
-        yield Finding("rootVolume.iops", None, f"required for {volume.type}: {low} to {high}", missing=True)
+        yield SpecFinding("rootVolume.iops", None, f"required for {volume.type}: {low} to {high}", missing=True)
 
 
-def _oci(machine: Machine, volume: RootVolume | None) -> Iterator[Finding]:
+def _oci(machine: Machine, volume: RootVolume | None) -> Iterator[SpecFinding]:
     if machine.launch_template is not None:
         yield _aws_only("machine.launchTemplate", machine.launch_template.id, "use the other fields of machine")
     if machine.instance_profile is not None:
@@ -103,16 +105,16 @@ def _oci(machine: Machine, volume: RootVolume | None) -> Iterator[Finding]:
         yield _aws_only("rootVolume.iops", volume.iops, "set only sizeGiB")
 
 
-def _reservation(tier: Tier, reservation: str | None) -> Iterator[Finding]:
+def _reservation(tier: Tier, reservation: str | None) -> Iterator[SpecFinding]:
     field = "machine.capacityReservation"
     if reservation is None or tier.kind not in RESERVATION_FORMATS:
         return
     pattern, expected = RESERVATION_FORMATS[tier.kind]
     if not pattern.fullmatch(reservation):
-        yield Finding(field, reservation, f"expected {expected}, got {quoted(reservation)}")
+        yield SpecFinding(field, reservation, f"expected {expected}, got {quoted(reservation)}")
     elif tier.launch_mode != "reserved":
         message = f"{quoted(reservation)} requires launchMode: reserved, but the tier has {tier.launch_mode}"
-        yield Finding(field, reservation, message)
+        yield SpecFinding(field, reservation, message)
 
 
 def _warnings(tier: Tier, machine: Machine) -> Iterator[str]:
@@ -137,11 +139,11 @@ def _warnings(tier: Tier, machine: Machine) -> Iterator[str]:
             yield f"{field}: {problem}; lower it, or raise totalCapacity"
 
 
-def _range(field: str, value: int, limits: tuple[int, int], subject: str) -> Iterator[Finding]:
+def _range(field: str, value: int, limits: tuple[int, int], subject: str) -> Iterator[SpecFinding]:
     low, high = limits
     if not low <= value <= high:
-        yield Finding(field, value, f"must be between {low} and {high} for {subject}, got {value}")
+        yield SpecFinding(field, value, f"must be between {low} and {high} for {subject}, got {value}")
 
 
-def _aws_only(field: str, value: str | int, hint: str) -> Finding:
-    return Finding(field, value, f"{quoted(value)} is supported only on aws; on oci, {hint}")
+def _aws_only(field: str, value: str | int, hint: str) -> SpecFinding:
+    return SpecFinding(field, value, f"{quoted(value)} is supported only on aws; on oci, {hint}")

@@ -13,7 +13,7 @@ from rmctl.resources.kinds.pool import PoolSpec, Tier
 from rmctl.resources.kinds.reservation import ReservationSpec
 from rmctl.resources.kinds.spare_pool import broken_tag_rules
 from rmctl.resources.kinds.tier_rules import tier_findings
-from rmctl.resources.model import Finding
+from rmctl.resources.model import SpecFinding
 from rmctl.resources.names import key_problem
 from rmctl.resources.records.images import is_reference
 from rmctl.resources.resource import Spec
@@ -61,7 +61,7 @@ def _parts(spec: Spec | None) -> Iterator[tuple[str, str, Spec | Work | Tier]]:
             yield "spec", "", spec
 
 
-def _new_errors(path: str, findings: Iterator[Finding], stored: Iterator[Finding]) -> Iterator[FieldError]:
+def _new_errors(path: str, findings: Iterator[SpecFinding], stored: Iterator[SpecFinding]) -> Iterator[FieldError]:
     existing = {(finding.field, finding.value) for finding in stored}
     return (
         FieldError(f"{path}.{finding.field}", finding.message, code=finding.code, missing=finding.missing)
@@ -70,7 +70,7 @@ def _new_errors(path: str, findings: Iterator[Finding], stored: Iterator[Finding
     )
 
 
-def _findings(value: Spec | Work | Tier | None) -> Iterator[Finding]:
+def _findings(value: Spec | Work | Tier | None) -> Iterator[SpecFinding]:
     match value:
         case Tier():
             yield from tier_findings(value)
@@ -82,37 +82,39 @@ def _findings(value: Spec | Work | Tier | None) -> Iterator[Finding]:
             )
             spare = {} if value.spare is None else value.spare.model_dump(by_alias=True)
             for rule in broken_tag_rules(spare):
-                yield Finding(f"spare.{rule.field}", spare[rule.field], rule.message, rule.code)
+                yield SpecFinding(f"spare.{rule.field}", spare[rule.field], rule.message, rule.code)
         case ReservationSpec():
             yield from _text_findings(
                 (("holder", value.holder), ("tenant", value.tenant), ("idempotencyKey", value.idempotency_key))
             )
 
 
-def _text_findings(texts: Iterable[tuple[str, str | None]]) -> Iterator[Finding]:
+def _text_findings(texts: Iterable[tuple[str, str | None]]) -> Iterator[SpecFinding]:
     """Check identifiers that users may have to type elsewhere. They must be non-empty and on a single line."""
     for field, text in texts:
         problem = None if text is None else key_problem(text)
         if problem is not None:
-            yield Finding(field, text, problem)
+            yield SpecFinding(field, text, problem)
 
 
-def _job_findings(work: Work) -> Iterator[Finding]:
+def _job_findings(work: Work) -> Iterator[SpecFinding]:
     """Check for unsupported fields, and for references that no node could resolve."""
     if work.run_as is not None:
-        yield Finding("runAs", work.run_as, NO_USER)
+        yield SpecFinding("runAs", work.run_as, NO_USER)
     if work.image is not None and not is_reference(work.image):
         message = f'"{work.image}" is not a valid image reference (examples: nginx:1.27, registry.example/api:1.4)'
-        yield Finding("image", work.image, message)
+        yield SpecFinding("image", work.image, message)
     for field, text in work.texts_with_references():
         for name in dict.fromkeys(reference_names(text)):
             escaped = f"use $${{{name}}} to pass it through literally"
             if name.startswith(SECRET_VARIABLE):
                 if field.startswith("files."):
-                    yield Finding(field, text, f"${{{name}}} is only available in command, env and probes; {escaped}")
+                    yield SpecFinding(
+                        field, text, f"${{{name}}} is only available in command, env and probes; {escaped}"
+                    )
             elif name in REPLICA:
                 if not field.startswith("files."):
-                    yield Finding(field, text, f"${{{name}}} changes while the job runs, so only files can use it")
+                    yield SpecFinding(field, text, f"${{{name}}} changes while the job runs, so only files can use it")
             elif name not in KNOWN and not name.startswith(PARAMETER) and job_reference(name) is None:
                 message = f"unknown reference ${{{name}}}: only {REPLACED} are substituted; {escaped}"
-                yield Finding(field, text, message)
+                yield SpecFinding(field, text, message)

@@ -21,7 +21,7 @@ class Root(NamedTuple):
     summary: str
 
 
-class Problem(NamedTuple):
+class ProblemCondition(NamedTuple):
     """A condition that indicates a problem. `since` is in Unix seconds."""
 
     ref: Ref

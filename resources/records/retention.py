@@ -21,7 +21,7 @@ MAX_NAMED_REMOVALS = 5
 REMOVED = "BackupsRemoved"
 
 
-class Candidate(NamedTuple):
+class RetentionCandidate(NamedTuple):
     """A good backup. Its day, week and month are those in the time zone of `at`, as in restic."""
 
     at: datetime
@@ -29,7 +29,7 @@ class Candidate(NamedTuple):
     is_manual: bool = False
 
 
-PERIODS: Mapping[str, Callable[[Candidate], Hashable]] = {
+PERIODS: Mapping[str, Callable[[RetentionCandidate], Hashable]] = {
     "last": lambda backup: backup.id,
     "daily": lambda backup: backup.at.date(),
     "weekly": lambda backup: backup.at.isocalendar()[:2],
@@ -37,7 +37,9 @@ PERIODS: Mapping[str, Callable[[Candidate], Hashable]] = {
 }
 
 
-def select_expired(backups: Iterable[Candidate], keep: Mapping[str, int], now: datetime) -> list[Candidate]:
+def select_expired(
+    backups: Iterable[RetentionCandidate], keep: Mapping[str, int], now: datetime
+) -> list[RetentionCandidate]:
     """Return the backups to remove, oldest first.
 
     Only scheduled backups count towards a rule. A manual backup expires once the scheduled backups after it fill every
@@ -48,7 +50,7 @@ def select_expired(backups: Iterable[Candidate], keep: Mapping[str, int], now: d
     rules = [(PERIODS[rule], count) for rule, count in keep.items() if count]
     if not scheduled or not rules:
         return []
-    kept: set[Candidate] = set()
+    kept: set[RetentionCandidate] = set()
     is_filled = True
     for period_of, count in rules:
         last_per_period = sorted({period_of(backup): backup for backup in scheduled}.values())

@@ -36,7 +36,7 @@ NAMED_CAUSES: dict[str, str] = {
 }
 
 
-class Attempt(NamedTuple):
+class TaskAttempt(NamedTuple):
     """One attempt at a task. `failures` is the number of retries that earlier attempts have used."""
 
     task: int
@@ -87,7 +87,7 @@ class Slot(NamedTuple):
     """Whether its agent stops the slot before the node is declared lost."""
     batch: int = 0
     """The number of its latest batch."""
-    attempts: tuple[Attempt, ...] = ()
+    attempts: tuple[TaskAttempt, ...] = ()
     """The attempts in that batch that have no result yet."""
     task_seconds: float | None = None
     """The average duration of its latest tasks. None until it has run one."""

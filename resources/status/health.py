@@ -1,6 +1,6 @@
 """The verdict on a resource's health, which the CLI, the web pages, metrics and alerts all show.
 
-Controllers report facts as conditions. `assess` turns them into the verdict, and `Health` classifies it.
+Controllers report facts as conditions. `assess` turns them into the verdict, and `ResourceHealth` classifies it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class WireCondition(NamedTuple):
     message: str
 
 
-class Health(NamedTuple):
+class ResourceHealth(NamedTuple):
     """`status`, `reason` and `message` have the meaning of a Ready condition's."""
 
     kind: str
@@ -89,7 +89,7 @@ class Health(NamedTuple):
 
 def assess(
     kind: str, conditions: Iterable[Condition | WireCondition], *, outdated: bool = False, deleting: bool = False
-) -> Health:
+) -> ResourceHealth:
     """Return the verdict. `outdated` means that the conditions describe an earlier spec."""
     by_type = {condition.type: condition for condition in conditions}
     ready, stall, loop = by_type.get("Ready"), by_type.get("Stalled"), by_type.get("CrashLooping")
@@ -100,20 +100,20 @@ def assess(
             cause = stall.message
         if not cause and ready is not None and ready.status == "False" and is_user_defined(kind, ready.reason):
             cause = ready.message
-        return Health(kind, "False", "Deleting", on_one_line(cause), stalled)
+        return ResourceHealth(kind, "False", "Deleting", on_one_line(cause), stalled)
     if ready is None or outdated:
-        return Health(kind, stalled=stalled)
+        return ResourceHealth(kind, stalled=stalled)
     message = on_one_line(ready.message)
     if kind == "job" and loop is not None and loop.status == "True" and meaning_of(kind, ready.reason).is_routine:
-        return Health(kind, "False", "CrashLooping", f"keeps crashing: {loop.message}; it {message}", stalled)
+        return ResourceHealth(kind, "False", "CrashLooping", f"keeps crashing: {loop.message}; it {message}", stalled)
     renewal = by_type.get("CertificateFailed")
     if kind == "route" and renewal is not None and renewal.status == "True" and ready.reason == "Serving":
         problem = "its certificate" if renewal.reason == "Expiring" else "cannot renew its certificate:"
-        return Health(kind, "False", NOT_RENEWED, f"is serving, but {problem} {on_one_line(renewal.message)}")
-    return Health(kind, ready.status, ready.reason, message, stalled)
+        return ResourceHealth(kind, "False", NOT_RENEWED, f"is serving, but {problem} {on_one_line(renewal.message)}")
+    return ResourceHealth(kind, ready.status, ready.reason, message, stalled)
 
 
-def health_of(resource: ManagedResource[Any, Any]) -> Health:
+def health_of(resource: ManagedResource[Any, Any]) -> ResourceHealth:
     outdated = is_outdated(resource)
     return assess(resource.ref.kind, resource.status.conditions, outdated=outdated, deleting=resource.deleting)
 

@@ -12,7 +12,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rmctl.resources.names import Ref
-from rmctl.resources.status.health import Health, health_of, is_outdated
+from rmctl.resources.status.health import ResourceHealth, health_of, is_outdated
 
 if TYPE_CHECKING:
     from rmctl.resources.resource import ManagedResource
@@ -31,7 +31,7 @@ class State(NamedTuple):
     """A resource's verdict and its cause. `since` is in Unix seconds, or 0 if it is unknown."""
 
     ref: Ref
-    health: Health
+    health: ResourceHealth
     since: float = 0.0
     is_problem: bool = True
     """False while the resource is only waiting or changing. It is then listed only as the effect of a problem."""
@@ -150,7 +150,7 @@ def _next_links(unwell: Mapping[Ref, State]) -> dict[Ref, State]:
 def _resolve(link: Link, unwell: Mapping[Ref, State]) -> State | None:
     state = unwell.get(link.ref)
     if link.reason and (state is None or not state.is_problem):
-        return State(link.ref, Health(link.ref.kind, "False", link.reason))
+        return State(link.ref, ResourceHealth(link.ref.kind, "False", link.reason))
     return state
 
 

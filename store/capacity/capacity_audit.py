@@ -24,7 +24,7 @@ IDLE_PHASES = ("backoff", "scheduled")
 
 
 @dataclass(frozen=True)
-class Finding:
+class CapacityFinding:
     """An inconsistency found by the audit. `kind` is one of:
 
     - ledger: a total is wrong
@@ -45,7 +45,7 @@ class Finding:
         return {"kind": self.kind, "node": self.node, "message": self.message}
 
 
-def audit(tx: Tx, strays: Iterable[Instance] = ()) -> tuple[Finding, ...]:
+def audit(tx: Tx, strays: Iterable[Instance] = ()) -> tuple[CapacityFinding, ...]:
     """Return all findings, ordered by kind and node.
 
     `strays` are instances that agents have reported but that are not in the store.
@@ -95,38 +95,46 @@ def _sum_allocations(tx: Tx) -> Counter[tuple[str, str]]:
     return sums
 
 
-def _check_totals(tx: Tx) -> Iterator[Finding]:
+def _check_totals(tx: Tx) -> Iterator[CapacityFinding]:
     claimed = _sum_allocations(tx)
     for row in tx.execute(select(node_scalars)).all():
         actual = claimed.pop((row.node, row.resource), 0)
         if row.allocated != actual:
-            yield Finding(
+            yield CapacityFinding(
                 "ledger", row.node, f"{row.resource}: {row.allocated} recorded, but its allocations add up to {actual}"
             )
     for (node, resource), amount in claimed.items():
         if amount:
-            yield Finding("ledger", node, f"{resource}: {amount} allocated, but the node has no recorded {resource}")
+            yield CapacityFinding(
+                "ledger", node, f"{resource}: {amount} allocated, but the node has no recorded {resource}"
+            )
     pool_totals = _sum_pools(tx)
     for row in tx.execute(select(pool_rollup)).all():
         actual_capacity, actual_allocated = pool_totals.pop((row.pool, row.resource), (0, 0))
         if (row.capacity, row.allocated) != (actual_capacity, actual_allocated):
             recorded = f"pool {row.pool}: {row.allocated} of {row.capacity} {row.resource} recorded"
-            yield Finding("ledger", "", f"{recorded}, but its nodes add up to {actual_allocated} of {actual_capacity}")
+            yield CapacityFinding(
+                "ledger", "", f"{recorded}, but its nodes add up to {actual_allocated} of {actual_capacity}"
+            )
     known = {allocation.id for allocation in ledger.list_allocations(tx)}
     for row in tx.execute(select(port_claims)).all():
         if row.allocation not in known:
-            yield Finding("ledger", row.node, f"port {row.port} is claimed by {row.allocation}, which does not exist")
+            yield CapacityFinding(
+                "ledger", row.node, f"port {row.port} is claimed by {row.allocation}, which does not exist"
+            )
     yield from _check_bookings(tx)
 
 
-def _check_bookings(tx: Tx) -> Iterator[Finding]:
+def _check_bookings(tx: Tx) -> Iterator[CapacityFinding]:
     """Report device bookings that have no allocation, and allocated devices that have no booking."""
     booked = set(device_bookings.all_bookings(tx))
     expected = {(a.node, device, a.id, units) for a in ledger.list_allocations(tx) for device, units in a.devices}
     for node, device, allocation, units in sorted(booked - expected):
-        yield Finding("ledger", node, f"{device}: {units}/1000 booked for {allocation}, which does not claim it")
+        yield CapacityFinding(
+            "ledger", node, f"{device}: {units}/1000 booked for {allocation}, which does not claim it"
+        )
     for node, device, allocation, units in sorted(expected - booked):
-        yield Finding("ledger", node, f"{device}: {units}/1000 claimed by {allocation}, but not booked")
+        yield CapacityFinding("ledger", node, f"{device}: {units}/1000 claimed by {allocation}, but not booked")
 
 
 def _sum_pools(tx: Tx) -> dict[tuple[str, str], tuple[int, int]]:
@@ -143,7 +151,7 @@ def _sum_pools(tx: Tx) -> dict[tuple[str, str], tuple[int, int]]:
     return {key: (capacity[key], allocated[key]) for key in capacity.keys() | allocated.keys()}
 
 
-def _check_ports(tx: Tx) -> Iterator[Finding]:
+def _check_ports(tx: Tx) -> Iterator[CapacityFinding]:
     """Report allocations on one node whose ports overlap."""
     by_node: dict[str, dict[str, str]] = {}
     for allocation in ledger.list_allocations(tx):
@@ -151,19 +159,19 @@ def _check_ports(tx: Tx) -> Iterator[Finding]:
             holders = by_node.setdefault(allocation.node, {})
             if held := find_overlap(port, holders):
                 message = f"port {port} of {allocation.id} overlaps {held} of {holders[held]}"
-                yield Finding("over", allocation.node, message)
+                yield CapacityFinding("over", allocation.node, message)
             holders[port] = allocation.id
 
 
-def _check_overcommitment(tx: Tx) -> Iterator[Finding]:
+def _check_overcommitment(tx: Tx) -> Iterator[CapacityFinding]:
     """Report nodes that are overcommitted, now or in the future."""
     for row in tx.execute(select(node_scalars).where(node_scalars.c.allocated > node_scalars.c.capacity)).all():
         capacity, peak = windows.reserved_total(tx, row.node)[row.resource]
         if peak > capacity:
-            yield Finding("over", row.node, f"{row.resource}: {peak} claimed, but the capacity is {capacity}")
+            yield CapacityFinding("over", row.node, f"{row.resource}: {peak} claimed, but the capacity is {capacity}")
 
 
-def _check_instances(tx: Tx, strays: Iterable[Instance]) -> Iterator[Finding]:
+def _check_instances(tx: Tx, strays: Iterable[Instance]) -> Iterator[CapacityFinding]:
     jobs = {row.uid: row.name for row in tx.execute(select(resources_table.c.uid, resources_table.c.name))}
     claimed = {(a.uid, a.instance) for a in ledger.list_allocations(tx)}
     for instance in (*nodes.list_instances(tx), *strays):
@@ -172,12 +180,14 @@ def _check_instances(tx: Tx, strays: Iterable[Instance]) -> Iterator[Finding]:
         name = display_ref("job", instance.job) if instance.job else "a process"
         process = f"{name} is running as {instance.id}" + (f", pid {instance.pid}" if instance.pid else "")
         if instance.uid in jobs:
-            yield Finding("unclaimed", instance.node, f"{process}, but has no allocation")
+            yield CapacityFinding("unclaimed", instance.node, f"{process}, but has no allocation")
         else:
-            yield Finding("unowned", instance.node, f"{process}, but its job does not exist (uid {instance.uid})")
+            yield CapacityFinding(
+                "unowned", instance.node, f"{process}, but its job does not exist (uid {instance.uid})"
+            )
 
 
-def _check_idle(tx: Tx) -> Iterator[Finding]:
+def _check_idle(tx: Tx) -> Iterator[CapacityFinding]:
     """Report allocations whose job is not running. Reservations and jobs waiting for their next start are exempt."""
     alive = {(i.uid, i.id) for i in nodes.list_instances(tx) if i.alive}
     busy = set(tx.execute(select(effects.c.uid).where(OPEN).distinct()).scalars().all())
@@ -188,14 +198,14 @@ def _check_idle(tx: Tx) -> Iterator[Finding]:
         facts = nodes.facts(tx, allocation.node)
         connected = facts is not None and facts.connected
         if connected and allocation.uid not in busy | waiting and (allocation.uid, allocation.instance) not in alive:
-            yield Finding(
+            yield CapacityFinding(
                 "idle", allocation.node, f"capacity is claimed for {allocation.owner}, which is not running there"
             )
 
 
-def _check_disconnected(tx: Tx) -> Iterator[Finding]:
+def _check_disconnected(tx: Tx) -> Iterator[CapacityFinding]:
     """Report nodes whose jobs cannot be checked, except nodes that an operator has abandoned."""
     for node in resources.list_all(tx, "node"):
         facts = nodes.facts(tx, node.name)
         if facts is not None and not facts.connected and not node.status.given_up:
-            yield Finding("unheard", node.name, "not checked: its agent is not connected")
+            yield CapacityFinding("unheard", node.name, "not checked: its agent is not connected")

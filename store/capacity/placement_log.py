@@ -33,7 +33,7 @@ _newest = (
 )
 
 
-class Change(NamedTuple):
+class AllocationChange(NamedTuple):
     """An allocation was made or changed or, if it is None, released."""
 
     id: str
@@ -75,11 +75,11 @@ def allocations_at(tx: Tx, number: int) -> tuple[Allocation, ...]:
     return tuple(map(allocation_rows.allocation_of, rows))
 
 
-def list_changes(tx: Tx, number: int) -> tuple[Change, ...]:
+def list_changes(tx: Tx, number: int) -> tuple[AllocationChange, ...]:
     """Return the changes to allocations after entry `number`, in order."""
     rows = tx.execute(select(placement_log).where(placement_log.c.id > number).order_by(placement_log.c.id))
     claims = (row for row in rows if row.kind == CLAIM)
-    return tuple(Change(row.name, row.at, _parse(row.document) if row.document else None) for row in claims)
+    return tuple(AllocationChange(row.name, row.at, _parse(row.document) if row.document else None) for row in claims)
 
 
 def list_before_changes(tx: Tx, number: int) -> tuple[Allocation, ...]:

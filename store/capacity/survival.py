@@ -11,7 +11,7 @@ from rmctl.store.capacity.pool_rows import PoolRows
 from rmctl.store.db.transaction import Tx
 
 
-class Verdict(Frozen):
+class SurvivalVerdict(Frozen):
     promise: Survive
     holds: bool | None = None
     reason: SurvivalReason
@@ -20,10 +20,10 @@ class Verdict(Frozen):
     """The losses that the pool would not survive, each with the revision at which that was first found."""
 
 
-ROWS = PoolRows("survival/", Verdict)
+ROWS = PoolRows("survival/", SurvivalVerdict)
 
 
-def find(tx: Tx, pool: Pool) -> Verdict | None:
+def find(tx: Tx, pool: Pool) -> SurvivalVerdict | None:
     """Return None unless the pool's current promise has been checked."""
     verdict = None if pool.spec.survive is None else ROWS.find(tx, pool.name)
     return verdict if verdict is not None and verdict.promise == pool.spec.survive else None

@@ -22,7 +22,7 @@ _from = prepared(
 _trim = prepared(delete(table).where(table.c.number < bindparam("n")))
 
 
-class Position(NamedTuple):
+class CommitPosition(NamedTuple):
     """Identifies a commit. If the database loses a commit, its number is reused, but probably by another server."""
 
     number: int = 0
@@ -34,23 +34,23 @@ def head(tx: Tx) -> int:
     return int(tx.execute(_head).scalar_one())
 
 
-def position(tx: Tx, number: int) -> Position:
-    return Position(number, tx.execute(_server, {"n": number}).scalar_one_or_none() or "")
+def position(tx: Tx, number: int) -> CommitPosition:
+    return CommitPosition(number, tx.execute(_server, {"n": number}).scalar_one_or_none() or "")
 
 
-def append(tx: Tx, after: Position, encoded_notifications: str) -> Position:
+def append(tx: Tx, after: CommitPosition, encoded_notifications: str) -> CommitPosition:
     tx.write(_insert, {"number": after.number + 1, "server": tx.server, "notes": encoded_notifications})
-    return Position(after.number + 1, tx.server)
+    return CommitPosition(after.number + 1, tx.server)
 
 
-def since(tx: Tx, known: Position) -> tuple[Position, list[str]]:
+def since(tx: Tx, known: CommitPosition) -> tuple[CommitPosition, list[str]]:
     """Return the newest position and the notifications after `known`. Raises OutOfStep on a gap or a divergence."""
     rows = tx.execute(_from, {"n": known.number}).all()
     if rows and rows[0].number > max(known.number, 1):
         raise OutOfStep("this server was offline too long to catch up with the others: restart it")
     if known.number and (not rows or rows[0].server != known.server):
         raise OutOfStep("the database has lost changes that this server has seen: it was restored, or has failed over")
-    newest = Position(rows[-1].number, rows[-1].server) if rows else known
+    newest = CommitPosition(rows[-1].number, rows[-1].server) if rows else known
     return newest, [row.notes for row in rows if row.notes]
 
 

@@ -12,7 +12,7 @@ log = structlog.get_logger("rmctl.store")
 TIMEOUT_SECONDS = 10.0
 
 
-class Health:
+class WriterHealth:
     """Retains the writer's latest failure until the next success, and logs each transition.
 
     After a timeout it also acts as a circuit breaker: until the writer's probe succeeds, calls fail immediately instead

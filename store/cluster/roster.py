@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Literal
 
 from rmctl.resources.names import Ref
-from rmctl.resources.records.problem import Problem
+from rmctl.resources.records.problem import ProblemCondition
 from rmctl.store.cluster import servers
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
@@ -24,7 +24,7 @@ State = Literal["running", "lost", "stopped"]
 
 
 @dataclass(frozen=True)
-class Member:
+class ClusterMember:
     """The latest run of a server. `id` is that of its lease. Times are Unix seconds on the database clock."""
 
     id: str
@@ -48,19 +48,19 @@ class Member:
     """When it stopped or was declared lost."""
 
 
-def list_all(tx: Tx) -> tuple[Member, ...]:
+def list_all(tx: Tx) -> tuple[ClusterMember, ...]:
     """Return the members, oldest first. A store that is not shared has none."""
     if not tx.server:
         return ()
-    members = (Member(**stored) for stored in meta.list_by_prefix(tx, MEMBERS).values())
+    members = (ClusterMember(**stored) for stored in meta.list_by_prefix(tx, MEMBERS).values())
     return tuple(sorted(members, key=lambda member: (member.started_at, member.id)))
 
 
-def list_running(tx: Tx) -> tuple[Member, ...]:
+def list_running(tx: Tx) -> tuple[ClusterMember, ...]:
     return tuple(member for member in list_all(tx) if member.state == "running")
 
 
-def list_lost(tx: Tx) -> tuple[Member, ...]:
+def list_lost(tx: Tx) -> tuple[ClusterMember, ...]:
     return tuple(member for member in list_all(tx) if member.state == "lost")
 
 
@@ -74,7 +74,7 @@ def is_configured(tx: Tx, duty: str) -> bool:
     return any(duty in member.duties for member in list_all(tx))
 
 
-def enroll(tx: Tx, own: Member) -> None:
+def enroll(tx: Tx, own: ClusterMember) -> None:
     """Add a server that has started, in place of its previous run, or else of an absent server of the same name."""
     namesakes = [member for member in list_all(tx) if member.name == own.name and member.id != own.id]
     previous = [member for member in namesakes if member.home == own.home]
@@ -83,7 +83,7 @@ def enroll(tx: Tx, own: Member) -> None:
     _put(tx, own)
 
 
-def refresh(tx: Tx, own: Member | None) -> tuple[Member, ...]:
+def refresh(tx: Tx, own: ClusterMember | None) -> tuple[ClusterMember, ...]:
     """Store this server's entry, mark the members without a lease as lost, and return all members."""
     leased = {server.id for server in servers.list_live(tx)}
     members = {member.id: member for member in list_all(tx)}
@@ -99,28 +99,30 @@ def refresh(tx: Tx, own: Member | None) -> tuple[Member, ...]:
     return list_all(tx) if changes else tuple(members.values())
 
 
-def mark_stopped(tx: Tx, own: Member) -> None:
+def mark_stopped(tx: Tx, own: ClusterMember) -> None:
     _put(tx, replace(own, state="stopped", ended_at=tx.now, unreachable={}))
 
 
-def remove(tx: Tx, member: Member) -> None:
+def remove(tx: Tx, member: ClusterMember) -> None:
     meta.remove(tx, MEMBERS + member.id)
 
 
-def _put(tx: Tx, member: Member) -> None:
+def _put(tx: Tx, member: ClusterMember) -> None:
     meta.put(tx, MEMBERS + member.id, asdict(member))
 
 
-def list_problems(tx: Tx) -> list[Problem]:
+def list_problems(tx: Tx) -> list[ProblemCondition]:
     members = list_all(tx)
     return [
-        Problem(Ref("server", lost.name), lost.id, "Ready", LOST, describe_absence(lost, members), lost.ended_at, {})
+        ProblemCondition(
+            Ref("server", lost.name), lost.id, "Ready", LOST, describe_absence(lost, members), lost.ended_at, {}
+        )
         for lost in members
         if lost.state == "lost"
     ]
 
 
-def describe_absence(absent: Member, members: Iterable[Member]) -> str:
+def describe_absence(absent: ClusterMember, members: Iterable[ClusterMember]) -> str:
     """Say what a lost or stopped server leaves undone, in words that follow its name."""
     running = [member for member in members if member.state == "running"]
     cause = "is lost: it has stopped renewing its lease" if absent.state == "lost" else "was stopped"

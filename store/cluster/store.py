@@ -8,7 +8,7 @@ from pathlib import Path
 
 from sqlalchemy import Engine
 
-from rmctl.store.cluster.health import Health
+from rmctl.store.cluster.health import WriterHealth
 from rmctl.store.cluster.writer import SharedConnection, SharedWriter
 from rmctl.store.db.lock import DirectoryLock
 from rmctl.store.db.transaction import Tx, WatchTable
@@ -34,9 +34,9 @@ class SharedStore(Store):
         *,
         directory: Path | None = None,
         lock: DirectoryLock | None = None,
-        health: Health | None = None,
+        health: WriterHealth | None = None,
     ) -> None:
-        self.health = health or Health()
+        self.health = health or WriterHealth()
         self.server = f"{environment.random().getrandbits(64):016x}"
         self.on_out_of_step: Callable[[OutOfStep], None] = lambda _error: None
         """Called if this server can never write again."""

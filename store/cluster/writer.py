@@ -20,11 +20,11 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from rmctl.store.cluster import commits, notification_codec
-from rmctl.store.cluster.commits import Position
-from rmctl.store.cluster.health import Health
+from rmctl.store.cluster.commits import CommitPosition
+from rmctl.store.cluster.health import WriterHealth
 from rmctl.store.db.cache import Cache
 from rmctl.store.db.transaction import PinnedConnection, Tx, WatchTable, translate_error
-from rmctl.store.db.writer import Batch, Listener, Request, Writer
+from rmctl.store.db.writer import Listener, WriteBatch, Writer, WriteRequest
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Failed, OutOfStep, TransactionLost
 
@@ -72,7 +72,7 @@ class SharedWriter(Writer):
         watches: WatchTable,
         connection: SharedConnection,
         listeners: list[Listener],
-        health: Health,
+        health: WriterHealth,
     ) -> None:
         super().__init__(environment, watches, connection, listeners)
         self._health = health
@@ -88,9 +88,9 @@ class SharedWriter(Writer):
         """The notifications from the commits between `published` and `_read`."""
         self._begun_at = environment.monotonic()
 
-    def write_all(self, functions: Sequence[Callable[[Tx], Any]], *, background: bool = False) -> list[Request]:
+    def write_all(self, functions: Sequence[Callable[[Tx], Any]], *, background: bool = False) -> list[WriteRequest]:
         if self._health.writes_suspended and not self._stopping:
-            requests = [Request(fn) for fn in functions]
+            requests = [WriteRequest(fn) for fn in functions]
             if self._reject_if_suspended(requests):
                 return requests
         return super().write_all(functions, background=background)
@@ -99,11 +99,11 @@ class SharedWriter(Writer):
         """Also return True for any write of another server, because the lock does not tell their kinds apart."""
         return super().is_awaited() or self._connection.is_lock_awaited()
 
-    def _commit(self, requests: list[Request]) -> None:
+    def _commit(self, requests: list[WriteRequest]) -> None:
         if not self._reject_if_suspended(requests):
             super()._commit(requests)
 
-    def _reject_if_suspended(self, requests: Sequence[Request]) -> bool:
+    def _reject_if_suspended(self, requests: Sequence[WriteRequest]) -> bool:
         """If writes are suspended, fail the requests and return True."""
         error = self._health.write_error()
         if error is None:
@@ -208,7 +208,7 @@ class SharedWriter(Writer):
         self._health.record_success()
         self._publish_foreign()
 
-    def _was_stored(self, position: Position) -> bool:
+    def _was_stored(self, position: CommitPosition) -> bool:
         """Return True if the commit was stored, retrying until the database responds.
 
         Taking the write lock guarantees that the interrupted transaction has either committed or rolled back.
@@ -239,7 +239,7 @@ class SharedWriter(Writer):
         with self._lock:
             batch = self._open
             if batch.done is not None and self._reject_if_suspended(batch.requests):
-                self._open = Batch()
+                self._open = WriteBatch()
                 batch.done.set()
 
     def _roll_back(self) -> None:

@@ -33,7 +33,7 @@ INDEPENDENT_OWNERS = {events.name: "uid", generations.name: "uid", labels.name: 
 """Tables in which different resources' rows may be reordered, mapped to the column that identifies the resource."""
 
 
-class Connection(Protocol):
+class BufferedConnection(Protocol):
     driver: Any
     dialect: Dialect
 
@@ -43,7 +43,7 @@ class Connection(Protocol):
 class WriteBuffer:
     """The deferred rows and the savepoints of one connection."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: BufferedConnection) -> None:
         self._connection = connection
         self.deferring = False
         self.numbers: dict[Hashable, int] = {}

@@ -67,7 +67,7 @@ class Follower(Protocol):
         ...
 
 
-class Request:
+class WriteRequest:
     """One caller's write function, and its result or error."""
 
     __slots__ = ("error", "fn", "notifications", "result")
@@ -79,13 +79,13 @@ class Request:
         self.notifications: list[object] = []
 
 
-class Batch:
+class WriteBatch:
     """Requests that arrived while the writer was busy; one signal wakes all of their callers."""
 
     __slots__ = ("callers", "done", "is_awaited", "requests")
 
     def __init__(self) -> None:
-        self.requests: list[Request] = []
+        self.requests: list[WriteRequest] = []
         self.callers = 0
         self.is_awaited = False
         """True if any request is not a background write."""
@@ -121,7 +121,7 @@ class Writer:
         self._followed = False
         """True if followers have received notifications that are not yet committed."""
         self._lock = Lock()
-        self._open = Batch()
+        self._open = WriteBatch()
         self._is_current_awaited = False
         self._work = environment.signal()
         self._switch = environment.signal()
@@ -147,7 +147,7 @@ class Writer:
             raise request.error
         return cast("T", request.result)
 
-    def write_all(self, functions: Sequence[Callable[[Tx], Any]], *, background: bool = False) -> list[Request]:
+    def write_all(self, functions: Sequence[Callable[[Tx], Any]], *, background: bool = False) -> list[WriteRequest]:
         """Run several independent writes with a single commit. A failing write does not roll back the others.
 
         Returns after COMMIT. Each request holds its result or its error. A `background` write holds up no client
@@ -155,7 +155,7 @@ class Writer:
         """
         if self._environment.in_transaction():
             raise WriteInsideWrite
-        requests = [Request(fn) for fn in functions]
+        requests = [WriteRequest(fn) for fn in functions]
         if not requests:
             return []
         with self._lock:
@@ -167,7 +167,7 @@ class Writer:
             batch.callers += 1
             batch.is_awaited |= not background
             if is_leader:
-                self._writing, self._open = True, Batch()
+                self._writing, self._open = True, WriteBatch()
             else:
                 batch.done = batch.done or self._environment.signal()
                 if batch.callers == self._expected:
@@ -186,7 +186,7 @@ class Writer:
         """
         return self._is_current_awaited or self._open.is_awaited
 
-    def _lead(self, batch: Batch) -> None:
+    def _lead(self, batch: WriteBatch) -> None:
         """Commit the caller's own batch. Requests that arrived in the meantime are left to the writer task."""
         self._switch.wait()
         try:
@@ -198,7 +198,7 @@ class Writer:
             if hand_over:
                 self._work.set()
 
-    def _process(self, batch: Batch) -> None:
+    def _process(self, batch: WriteBatch) -> None:
         self._is_current_awaited = batch.is_awaited
         self._environment.enter_transaction()
         try:
@@ -213,7 +213,7 @@ class Writer:
             if batch.done is not None:
                 batch.done.set()
 
-    def _commit(self, requests: list[Request]) -> None:
+    def _commit(self, requests: list[WriteRequest]) -> None:
         """Commit the requests together, falling back to one at a time if the database aborts the transaction.
 
         If a hook caused the abort, they are committed without hooks.
@@ -236,14 +236,14 @@ class Writer:
         if isinstance(lost.__cause__, Failed):
             self.failed_at = self._environment.monotonic()
 
-    def _commit_together(self, requests: list[Request], *, hooks: bool = True) -> None:
+    def _commit_together(self, requests: list[WriteRequest], *, hooks: bool = True) -> None:
         """Run one transaction, then notify listeners. Raises TransactionLost, with nothing stored, if it is aborted."""
         try:
             self._run_and_commit(requests, hooks=hooks, deferring=True)
         except RetryTransaction:
             self._run_and_commit(requests, hooks=hooks, deferring=False)
 
-    def _run_and_commit(self, requests: list[Request], *, hooks: bool, deferring: bool) -> None:
+    def _run_and_commit(self, requests: list[WriteRequest], *, hooks: bool, deferring: bool) -> None:
         with self.publishing:
             with self._rolled_back_on_error():
                 if not self._run_all(requests, savepoints=False, deferring=deferring) and len(requests) > 1:
@@ -274,7 +274,7 @@ class Writer:
         """Durably commit the transaction that produced these notifications."""
         self._connection.commit()
 
-    def _run_all(self, requests: list[Request], *, savepoints: bool, deferring: bool) -> bool:
+    def _run_all(self, requests: list[WriteRequest], *, savepoints: bool, deferring: bool) -> bool:
         """Run the requests and leave the transaction open. Without savepoints, roll back and return False on a failure.
 
         Savepoints are skipped on the first try, because failures are rare and each one costs as much as a statement.
@@ -295,7 +295,7 @@ class Writer:
                 part.notify_followers()
         return True
 
-    def _run_hooks(self, notifications: list[object]) -> list[tuple[CommitHook, Request]]:
+    def _run_hooks(self, notifications: list[object]) -> list[tuple[CommitHook, WriteRequest]]:
         """Run the hooks that apply, and return those that succeeded.
 
         Hooks run in savepoints only when the transaction is rerun after a failure, because nested savepoints are
@@ -305,7 +305,7 @@ class Writer:
         for hook in self._hooks:
             if not hook.applies(notifications):
                 continue
-            request, part = Request(hook.run), self._transaction()
+            request, part = WriteRequest(hook.run), self._transaction()
             try:
                 self._run_one(request, part, savepoint=not buffer.deferring)
             except RetryTransaction:
@@ -334,7 +334,7 @@ class Writer:
             cache=self._cache,
         )
 
-    def _run_one(self, request: Request, tx: Tx, *, savepoint: bool) -> None:
+    def _run_one(self, request: WriteRequest, tx: Tx, *, savepoint: bool) -> None:
         request.error, request.notifications = None, []
         try:
             request.result = tx.attempt(request.fn) if savepoint else request.fn(tx)
@@ -387,7 +387,7 @@ class Writer:
             follower.reload(tx)
         self._followed = False
 
-    def _publish(self, succeeded: list[Request]) -> None:
+    def _publish(self, succeeded: list[WriteRequest]) -> None:
         notifications = [notification for request in succeeded for notification in request.notifications]
         if notifications:
             for listener in self._listeners:
@@ -418,12 +418,12 @@ class Writer:
                 if self._stopping and not self._writing and not self._open.requests:
                     return
 
-    def _next(self) -> Batch | None:
+    def _next(self) -> WriteBatch | None:
         with self._lock:
             batch = self._open
             if self._writing or not batch.requests:
                 return None
-            self._writing, self._open = True, Batch()
+            self._writing, self._open = True, WriteBatch()
             return batch
 
     def _linger(self, callers: int) -> None:

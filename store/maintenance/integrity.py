@@ -18,7 +18,7 @@ MAX_FINDINGS = 100
 """The maximum number of structural problems to report."""
 
 
-class Finding(NamedTuple):
+class IntegrityFinding(NamedTuple):
     """A problem found by the integrity check. `kind` is one of:
 
     - file: the database structure is damaged
@@ -36,7 +36,7 @@ class Finding(NamedTuple):
         return {"kind": self.kind, "where": self.where, "message": self.message}
 
 
-def verify(tx: Tx) -> tuple[Finding, ...]:
+def verify(tx: Tx) -> tuple[IntegrityFinding, ...]:
     """Run all checks. On PostgreSQL, pages and foreign keys are skipped, because the database protects them."""
     if tx.connection.dialect.name != "sqlite":
         return (*_rows(tx), *_log(tx))
@@ -51,26 +51,26 @@ def counts(tx: Tx) -> Document:
     }
 
 
-def _structure(tx: Tx) -> Iterator[Finding]:
+def _structure(tx: Tx) -> Iterator[IntegrityFinding]:
     problems = [str(row[0]) for row in tx.execute(text(f"PRAGMA integrity_check({MAX_FINDINGS})"))]
     if problems != ["ok"]:
-        yield from (Finding("file", "state.db", line) for line in problems)
+        yield from (IntegrityFinding("file", "state.db", line) for line in problems)
 
 
-def _rows(tx: Tx) -> Iterator[Finding]:
+def _rows(tx: Tx) -> Iterator[IntegrityFinding]:
     for row in tx.execute(select(resources)):
         try:
             verified(row)
         except Corrupt:
-            yield Finding("row", str(Ref(row.kind, row.name, row.project)), "does not match its checksum")
+            yield IntegrityFinding("row", str(Ref(row.kind, row.name, row.project)), "does not match its checksum")
 
 
-def _references(tx: Tx) -> Iterator[Finding]:
+def _references(tx: Tx) -> Iterator[IntegrityFinding]:
     for table, rowid, parent, _ in tx.execute(text("PRAGMA foreign_key_check")):
-        yield Finding("reference", str(table), f"row {rowid} refers to a missing row in {parent}")
+        yield IntegrityFinding("reference", str(table), f"row {rowid} refers to a missing row in {parent}")
 
 
-def _log(tx: Tx) -> Iterator[Finding]:
+def _log(tx: Tx) -> Iterator[IntegrityFinding]:
     """Compare each resource with its newest change. Having no changes is valid, because the log is compacted."""
     newest = (
         select(changes.c.uid, func.max(changes.c.revision).label("revision"))
@@ -84,4 +84,4 @@ def _log(tx: Tx) -> Iterator[Finding]:
     for row in tx.execute(differing):
         where = str(Ref(row.kind, row.name, row.project))
         problem = f"has version {row.resource_version}, but its latest change has revision {row.revision}"
-        yield Finding("log", where, problem)
+        yield IntegrityFinding("log", where, problem)

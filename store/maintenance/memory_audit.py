@@ -18,7 +18,7 @@ from rmctl.store.db.cached_table import TABLES
 from rmctl.store.db.transaction import Tx
 from rmctl.store.db.writer import Writer
 from rmctl.store.errors import Corrupt
-from rmctl.store.maintenance.integrity import Finding
+from rmctl.store.maintenance.integrity import IntegrityFinding
 from rmctl.store.resource_rows import RESOURCES, AnyResource
 
 AUDIT_BATCH_SIZE = 100
@@ -28,7 +28,7 @@ Key = Ref | tuple[str, Any]
 """A resource, or the name and key of a list."""
 
 
-def verify(writer: Writer) -> tuple[Finding, ...]:
+def verify(writer: Writer) -> tuple[IntegrityFinding, ...]:
     """Compare the cache with the database.
 
     The check is read-only, but runs in the writer, because only there are the two guaranteed to agree.
@@ -38,12 +38,12 @@ def verify(writer: Writer) -> tuple[Finding, ...]:
     return tuple(finding for batch in batches for finding in writer.write(partial(_compare_in_write, keys=batch)))
 
 
-def compare(tx: Tx, cache: Cache, keys: Iterable[Key]) -> list[Finding]:
+def compare(tx: Tx, cache: Cache, keys: Iterable[Key]) -> list[IntegrityFinding]:
     """Compare the given keys, skipping any that have been evicted. `tx` must bypass the cache, as a snapshot does."""
-    return [Finding("memory", _describe(key), MISMATCH_MESSAGE) for key in keys if _differs(tx, cache, key)]
+    return [IntegrityFinding("memory", _describe(key), MISMATCH_MESSAGE) for key in keys if _differs(tx, cache, key)]
 
 
-def _compare_in_write(tx: Tx, keys: Iterable[Key]) -> list[Finding]:
+def _compare_in_write(tx: Tx, keys: Iterable[Key]) -> list[IntegrityFinding]:
     uncached = copy(tx)
     uncached.cache = NO_CACHE
     return compare(uncached, tx.cache, keys)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from rmctl.resources.backups import OVERDUE
 from rmctl.resources.durations import HOUR, format_duration
 from rmctl.resources.names import Ref
-from rmctl.resources.records.problem import Problem
+from rmctl.resources.records.problem import ProblemCondition
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 
@@ -49,10 +49,10 @@ def clear_lock_holders(tx: Tx) -> None:
     meta.remove(tx, LOCK_HOLDERS)
 
 
-def find_overdue(tx: Tx) -> Problem | None:
+def find_overdue(tx: Tx) -> ProblemCondition | None:
     state = find(tx)
     if state is None or tx.now < (due := (state.good_at or state.since) + state.max_age_hours * HOUR):
         return None
     message = f"no good backup in {state.to} for over {format_duration(state.max_age_hours * HOUR)}"
     message += f": {state.error}" if state.error else ""
-    return Problem(Ref("server", "server"), "server", OVERDUE, OVERDUE, message, due, {})
+    return ProblemCondition(Ref("server", "server"), "server", OVERDUE, OVERDUE, message, due, {})

@@ -18,7 +18,7 @@ RETENTION_SECONDS = 86_400.0
 """How long the outcome remains available to clients."""
 
 
-class Member(Frozen):
+class GuardedResource(Frozen):
     """A resource that has to become ready."""
 
     ref: Ref
@@ -28,7 +28,7 @@ class Member(Frozen):
     """Whether the guarded write replaced its spec. Only those members are undone."""
 
 
-class Outcome(Frozen):
+class GuardOutcome(Frozen):
     state: Literal["ready", "undone", "refused", "superseded"]
     failure: str = ""
     culprit: str = ""
@@ -50,12 +50,12 @@ class Guard(Frozen):
     by: str
     projects: tuple[str, ...] | None = None
     """The projects that the author is limited to. The undo has no more permissions than the author."""
-    members: tuple[Member, ...]
+    members: tuple[GuardedResource, ...]
     timeout_seconds: float | None = None
     deadline: float | None = None
     """The deadline in Unix seconds. When a suspension ends, the deadline is extended by its duration."""
     suspended_at: float | None = None
-    outcome: Outcome | None = None
+    outcome: GuardOutcome | None = None
 
 
 _insert = prepared(insert(table))
@@ -82,7 +82,7 @@ def replace(tx: Tx, guard: Guard) -> None:
     tx.write(_update, {"b_id": guard.id, "document": _text(guard)})
 
 
-def end(tx: Tx, guard: Guard, outcome: Outcome) -> None:
+def end(tx: Tx, guard: Guard, outcome: GuardOutcome) -> None:
     """Store the outcome, and drop the guards that ended long ago."""
     tx.write(_update, {"b_id": guard.id, "outcome": outcome.model_dump_json(), "ended_at": tx.now})
     tx.write(_drop_old, {"before": tx.now - RETENTION_SECONDS})
@@ -102,5 +102,5 @@ def _text(guard: Guard) -> str:
 
 
 def _read(row: Any) -> Guard:
-    outcome = None if row.outcome is None else Outcome.model_validate_json(row.outcome)
+    outcome = None if row.outcome is None else GuardOutcome.model_validate_json(row.outcome)
     return Guard.model_validate_json(row.document).model_copy(update={"outcome": outcome})

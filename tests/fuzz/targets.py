@@ -23,8 +23,8 @@ from rmctl.api.proto.translate import MAX_HANDOVER_BYTES
 from rmctl.cli.compose.env_files import parse_env_file
 from rmctl.cli.compose.findings import Location
 from rmctl.cli.compose.interpolation import interpolate
-from rmctl.cli.compose.nodes import Origin, Part, Scalar, Variable
-from rmctl.cli.compose.report import Report
+from rmctl.cli.compose.nodes import Part, Scalar, Variable, VariableOrigin
+from rmctl.cli.compose.report import ConversionReport
 from rmctl.cli.compose.strings import literal
 from rmctl.resources import selectors, streams
 from rmctl.resources.canonical_json import MAX_DEPTH, canonical, depth
@@ -35,7 +35,7 @@ from rmctl.resources.substitution import reference_names, with_values
 REJECTED = object()
 VALUES = {"a": "1", "port": "${a}", "param.x": "$", "": "}"}
 CONFIDENTIAL = "§"
-COMPOSE_VARIABLES = {"S": (Part(f"{CONFIDENTIAL}$S", (Variable("S", Origin.SHELL),)),), "E": ()}
+COMPOSE_VARIABLES = {"S": (Part(f"{CONFIDENTIAL}$S", (Variable("S", VariableOrigin.SHELL),)),), "E": ()}
 MAX_READ_BYTES = 16 * 1024 * 1024
 """A buffered read allocates the full requested size, however few bytes arrive."""
 
@@ -56,9 +56,9 @@ def check_stream(data: bytes) -> None:
         try:
             for start in range(0, len(data), size):
                 buffer += data[start : start + size]
-                while frame := streams.take_frame(buffer, frozenset(streams.Channel)):
+                while frame := streams.take_frame(buffer, frozenset(streams.StreamChannel)):
                     parsed.append(frame)
-        except streams.Malformed as error:
+        except streams.MalformedStream as error:
             parsed.append(error.message)
         return parsed
 
@@ -67,13 +67,13 @@ def check_stream(data: bytes) -> None:
     frames = [frame for frame in parsed if isinstance(frame, streams.Frame)]
     assert data.startswith(b"".join(frame.encode() for frame in frames))
     for text in (data, *(frame.data for frame in frames)):
-        with suppress(streams.Malformed):
+        with suppress(streams.MalformedStream):
             streams.parse_status(text)
         try:
             document = json.loads(text)
         except (ValueError, RecursionError):
             continue
-        with suppress(streams.Malformed):
+        with suppress(streams.MalformedStream):
             streams.parse_request(document)
 
 
@@ -157,7 +157,7 @@ def _split_references(text: str) -> Iterator[tuple[str, str | None]]:
 def check_interpolation(data: bytes) -> None:
     """A string expands or is reported, `$$` protects any text, and a variable's value is always attributed to it."""
     text, location = data.decode(errors="replace").replace(CONFIDENTIAL, ""), Location("compose.yaml", 1)
-    report = Report()
+    report = ConversionReport()
     escaped = interpolate(literal(text.replace("$", "$$"), location), COMPOSE_VARIABLES, report)
     assert (escaped, report.findings) == (literal(text, location), ())
     expanded = interpolate(literal(text, location), COMPOSE_VARIABLES, report)
@@ -171,14 +171,14 @@ def check_interpolation(data: bytes) -> None:
 def check_env_file(data: bytes) -> None:
     """Findings have a line and quote no value, and every parsed value survives being written back in quotes."""
 
-    def parse(text: str, report: Report, *, is_raw: bool = False) -> dict[str, Scalar]:
+    def parse(text: str, report: ConversionReport, *, is_raw: bool = False) -> dict[str, Scalar]:
         with report.limits():
             return parse_env_file(text, ".env", report, outer=COMPOSE_VARIABLES, earlier={}, is_raw=is_raw)
         return {}
 
     text = data.decode(errors="surrogateescape")
     for is_raw in (True, False):
-        report = Report()
+        report = ConversionReport()
         assigned = parse(text, report, is_raw=is_raw)
         for finding in report.findings:
             assert 1 <= finding.location.line <= text.count("\n") + 1
@@ -187,7 +187,7 @@ def check_env_file(data: bytes) -> None:
     for scalar in assigned.values():
         if "\0" not in (value := str(scalar.value)) and len(value) < len(text):
             quoted = re.sub(r'[\\"$]', r"\\\g<0>", value)
-            assert parse(f'A="{quoted}"', Report())["A"].value == value
+            assert parse(f'A="{quoted}"', ConversionReport())["A"].value == value
 
 
 def check_selector(data: bytes) -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from rmctl.controllers.fleet.changes import Block
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.kinds.node.controller import NodeController
-from rmctl.controllers.kinds.node.view import NodeView
+from rmctl.controllers.kinds.node.view import ObservedNode
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus, NoSchedule
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
@@ -121,7 +121,7 @@ def test_a_node_is_lost_only_after_the_timeout_and_never_during_a_mass_outage(
         elif cut:
             connected = False
         facts = NodeFacts("n", "b", Inventory(4000, 4), last_heartbeat, connected=connected)
-        view = NodeView(facts=facts, pool=pool, silence=others, server_started_at=started, blocks=blocks)
+        view = ObservedNode(facts=facts, pool=pool, silence=others, server_started_at=started, blocks=blocks)
         decision = NodeController().decide(node, view, Facts(now=now))
         blocks = blocks_after(blocks, decision, now)
         view = replace(view, blocks=blocks)

@@ -13,7 +13,7 @@ from rmctl.cli.client import paths
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.resource import ManagedResource
-from rmctl.resources.status.health import Health, health_of
+from rmctl.resources.status.health import ResourceHealth, health_of
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import events
 from rmctl.store.db.transaction import Tx
@@ -60,7 +60,7 @@ class AdviceLaws(Laws):
         super().__init__(world)
         self._terminal = Terminal(world)
         self._unchecked: dict[str, ManagedResource[Any, Any]] = {}
-        self._explained: set[Health] = set()
+        self._explained: set[ResourceHealth] = set()
         self._accepted: set[tuple[str, ...]] = set()
         self._last_event = 0
         self._refused = Grace(world, RECONCILE_SECONDS)
@@ -96,7 +96,7 @@ class AdviceLaws(Laws):
                     self.world.fail(refusal)
         self._refused.observe(refusals)
 
-    def _needs_explaining(self, verdict: Health) -> bool:
+    def _needs_explaining(self, verdict: ResourceHealth) -> bool:
         is_routine = verdict.nature in ("healthy", "changing")
         return verdict not in self._explained and not (is_routine and self.world.seed % ROUTINE_EVERY)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rmctl.store.cluster.store import SharedStore
-from rmctl.store.db.writer import Request
+from rmctl.store.db.writer import WriteRequest
 
 if TYPE_CHECKING:
     from tests.simulation.scheduler import SimTask
@@ -37,7 +37,7 @@ class Cluster:
         store.on_out_of_step = lambda error: world.fail(str(error))
         publish = store.writer._publish
 
-        def committed(done: list[Request]) -> None:
+        def committed(done: list[WriteRequest]) -> None:
             publish(done)
             if server in self.servers:
                 world.server = server

@@ -17,7 +17,7 @@ from rmctl.store.cluster.store import SharedStore
 from rmctl.store.db.engine import READ, open_engine
 from rmctl.store.db.schema import prepare
 from rmctl.store.db.transaction import PinnedConnection, Tx
-from rmctl.store.db.writer import Request
+from rmctl.store.db.writer import WriteRequest
 from rmctl.store.store import Store
 from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler
@@ -87,7 +87,7 @@ class Preemptible(Store):
         self._maybe_yield()
         return super().write(fn, background=background)
 
-    def write_all(self, functions: Sequence[Callable[[Tx], Any]], *, background: bool = False) -> list[Request]:
+    def write_all(self, functions: Sequence[Callable[[Tx], Any]], *, background: bool = False) -> list[WriteRequest]:
         self._maybe_yield()
         return super().write_all(functions, background=background)
 

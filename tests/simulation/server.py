@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rmctl.api.agents.messages import Hello, parse_notice
-from rmctl.api.agents.reports import Report, SlotUpdate, Welcomed
+from rmctl.api.agents.reports import SequencedReport, SlotUpdate, Welcomed
 from rmctl.api.agents.service import follow_servers
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.manager import Manager
@@ -220,7 +220,7 @@ class SimServer:
                 return None
         return end.messages.popleft()
 
-    def _store(self, report: Report | SlotUpdate) -> object:
+    def _store(self, report: SequencedReport | SlotUpdate) -> object:
         (result,) = self.facts.report_all([report])
         if isinstance(result, Exception):
             raise result
@@ -244,7 +244,7 @@ class SimServer:
             case SlotProgress():
                 self._store(SlotUpdate(name, message))
             case (int(seq), instance, progress):
-                end = self._store(Report(name, seq, capped(instance, self.environment.now()), progress))
+                end = self._store(SequencedReport(name, seq, capped(instance, self.environment.now()), progress))
                 session.send_down(Ack(seq))
                 if end is not None:
                     session.deliver(end)

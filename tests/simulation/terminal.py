@@ -22,9 +22,9 @@ from rmctl.api.http import app
 from rmctl.api.http.services import ServerInfo, Services
 from rmctl.cli import flags, typer_app
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.transport.address import Address
+from rmctl.cli.client.transport.address import ServerAddress
 from rmctl.cli.client.transport.contexts import Context
-from rmctl.cli.client.transport.http import Client
+from rmctl.cli.client.transport.http import ApiClient
 from rmctl.cli.command_table import VERBS
 from rmctl.cli.commands import volume as volume_commands
 from rmctl.cli.errors import CliError, UsageError
@@ -42,7 +42,7 @@ from rmctl.store.draft import Draft
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-ADDRESS = Address("unix", "simulation")
+ADDRESS = ServerAddress("unix", "simulation")
 READING_VERBS = frozenset({"describe", "edit", "events", "explain", "get", "logs", "tasks", "top", "why"})
 """These have found their subject with the first response, after which they would print, follow or open an editor."""
 WRITING_VERBS = frozenset(
@@ -81,7 +81,7 @@ class Terminal:
     def get(self, tx: Tx, path: str) -> Any:
         self._threads.begin(tx)
         with self._connected(lambda: False):
-            return Client(ADDRESS).get(path)
+            return ApiClient(ADDRESS).get(path)
 
     def refusal(self, tx: Tx, *lines: str) -> str:
         """Run the commands in order, on one draft. Returns the first error, or an empty string."""
@@ -134,7 +134,7 @@ class Terminal:
     def _connected(self, is_accepted: Callable[[], bool]) -> AbstractContextManager[object]:
         """Connect every client to the API, including those that a command creates for itself."""
         connection = partial(Connection, self._app, is_accepted)
-        return mock.patch.multiple(Client, _connect=staticmethod(connection), stream_blocks=_accept, upgrade=_accept)
+        return mock.patch.multiple(ApiClient, _connect=staticmethod(connection), stream_blocks=_accept, upgrade=_accept)
 
 
 class InlineThreads:

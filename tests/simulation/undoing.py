@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from rmctl.api.http.operations.undo import UndoRequest, undo_all
-from rmctl.api.http.operations.undo_verdict import Wait, verdict_of
+from rmctl.api.http.operations.undo_verdict import GuardWait, verdict_of
 from rmctl.api.http.operations.undo_watcher import _record_rejection, settle
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
@@ -33,7 +33,7 @@ def watch_guards(world: World) -> None:
     while True:
         world.scheduler.sleep(POLL_SECONDS)
         with world.committed() as tx:
-            due = [guard.id for guard in undo_guards.list_open(tx) if not isinstance(verdict_of(tx, guard), Wait)]
+            due = [guard.id for guard in undo_guards.list_open(tx) if not isinstance(verdict_of(tx, guard), GuardWait)]
         for guard_id in due:
             if state := world.client.write(partial(_settle, guard_id)):
                 world.counts[f"undo guards {state if isinstance(state, str) else 'unanswered'}"] += 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.api.agents.hello import HelloResult
 from rmctl.api.agents.messages import Hello
-from rmctl.api.agents.reports import AgentFacts, Report
+from rmctl.api.agents.reports import AgentFacts, SequencedReport
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.records.agent_report import Instance
 
@@ -19,7 +19,7 @@ class UnbatchedFacts(AgentFacts):
         return greeting
 
     def report(self, node: str, seq: int, instance: Instance) -> StopJob | None:
-        (result,) = self.report_all([Report(node, seq, instance)])
+        (result,) = self.report_all([SequencedReport(node, seq, instance)])
         if isinstance(result, Exception):
             raise result
         return result

@@ -10,7 +10,7 @@ from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.kinds.alert import Alert, AlertSpec, AlertStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect, EffectRecord
-from rmctl.resources.records.problem import Problem
+from rmctl.resources.records.problem import ProblemCondition
 from rmctl.resources.validation import parse
 
 START = 1_000_000.0
@@ -24,7 +24,7 @@ class AlertStage:
     def __init__(self, *to: dict[str, Any], **spec: Any) -> None:
         self.now = START
         self.events: list[str] = []
-        self.problems: list[Problem] = []
+        self.problems: list[ProblemCondition] = []
         self.records: dict[str, EffectRecord] = {}
         document = {"to": list(to or (OPS,)), **spec}
         self.alert = Alert(
@@ -38,8 +38,8 @@ class AlertStage:
             created_at=START,
         )
 
-    def problem(self, name: str, condition: str = "Available", *, reason: str = "NoCopyRunning") -> Problem:
-        problem = Problem(
+    def problem(self, name: str, condition: str = "Available", *, reason: str = "NoCopyRunning") -> ProblemCondition:
+        problem = ProblemCondition(
             Ref("bundle", name, "default"), f"u-{name}", condition, reason, "no replica is fully running", self.now, {}
         )
         self.problems.append(problem)

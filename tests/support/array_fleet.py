@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from rmctl.api.agents.messages import Hello
-from rmctl.api.agents.reports import Report, SlotUpdate, Welcomed
+from rmctl.api.agents.reports import SequencedReport, SlotUpdate, Welcomed
 from rmctl.controllers.providers.agent_commands import Command, RunTasks, StartSlots
 from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.resources.instants import rfc3339
@@ -114,9 +114,9 @@ class SlotAgent(Agent):
     def _report_exit(self, progress: SlotProgress, **fields: Any) -> None:
         instance = replace(self.instances.pop(progress.instance), state="exited", at=self.fleet.clock.time, **fields)
         self.reports += 1
-        self._store(Report(self.name, self.reports, instance, progress))
+        self._store(SequencedReport(self.name, self.reports, instance, progress))
 
-    def _store(self, report: Report | SlotUpdate) -> None:
+    def _store(self, report: SequencedReport | SlotUpdate) -> None:
         assert self.fleet.facts.report_all([report]) == [None]
 
 

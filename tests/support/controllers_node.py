@@ -9,7 +9,7 @@ from rmctl.controllers.fleet.changes import Block
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.kinds.node.controller import NodeController
 from rmctl.controllers.kinds.node.health import HealthReport
-from rmctl.controllers.kinds.node.view import NodeView
+from rmctl.controllers.kinds.node.view import ObservedNode
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources import conditions
 from rmctl.resources.devices import Device
@@ -70,7 +70,7 @@ class NodeStage:
 
     def run(self) -> Decision:
         spec = PoolSpec.model_validate(a_pool(**self.pool))
-        view = NodeView(
+        view = ObservedNode(
             facts=self.facts,
             allocations=self.allocations,
             pool=Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus()),

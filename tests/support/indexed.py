@@ -7,13 +7,13 @@ from typing import Any
 
 from rmctl.api.http.metrics.endpoint import store_metrics
 from rmctl.controllers.fleet.status_index import StatusIndex, entry_of
-from rmctl.resources.records.problem import Problem
+from rmctl.resources.records.problem import ProblemCondition
 from rmctl.resources.resource import ManagedResource
 from rmctl.store.resource_rows import row_of, with_texts
 from rmctl.store.store import Store
 
 
-def problems_of(resource: ManagedResource[Any, Any]) -> tuple[Problem, ...]:
+def problems_of(resource: ManagedResource[Any, Any]) -> tuple[ProblemCondition, ...]:
     """The problems that an alert sees once the resource is stored."""
     identity = {"uid": resource.uid, "owner": resource.owner, "created_at": resource.created_at}
     return entry_of(SimpleNamespace(**row_of(with_texts(resource)), **resource.ref._asdict(), **identity)).alertable

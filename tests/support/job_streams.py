@@ -13,15 +13,15 @@ from typing import IO, Self
 
 import psutil
 
-from rmctl.cli.client.transport.address import Address
-from rmctl.cli.client.transport.http import Client
+from rmctl.cli.client.transport.address import ServerAddress
+from rmctl.cli.client.transport.http import ApiClient
 from tests.support.fleet import Fleet, Popen
 from tests.support.forks import start_rmctl
 from tests.support.waiting import TIMEOUT_SECONDS, gave_up
 
 
-def client_of(fleet: Fleet) -> Client:
-    return Client(Address("unix", str(fleet.directory / "rmctl.sock"), 0))
+def client_of(fleet: Fleet) -> ApiClient:
+    return ApiClient(ServerAddress("unix", str(fleet.directory / "rmctl.sock"), 0))
 
 
 def job_path(bundle: str, job: str = "main") -> str:

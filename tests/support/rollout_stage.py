@@ -6,10 +6,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rmctl.controllers.workloads.rollout.batches import (
-    Batch,
-    Failure,
-    Member,
+    JobCrash,
     Policy,
+    RolloutBatch,
+    RolloutMember,
     State,
     Version,
     next_batch,
@@ -22,19 +22,19 @@ DEFAULT_POLICY = Policy()
 
 @dataclass
 class RolloutStage:
-    members: dict[str, Member]
+    members: dict[str, RolloutMember]
     policy: Policy
     revisions: dict[str, int]
     """The current revision of each group."""
     now: float = 1000.0
     progress: RolloutProgress = field(default_factory=RolloutProgress)
-    batch: Batch = field(default_factory=lambda: Batch(RolloutProgress()))
+    batch: RolloutBatch = field(default_factory=lambda: RolloutBatch(RolloutProgress()))
 
     @classmethod
     def of(cls, names: str, policy: Policy = DEFAULT_POLICY, state: State = "ready") -> RolloutStage:
         """`names` is a space-separated list of `[GROUP/]JOB`."""
         parts = (word.rpartition("/") for word in names.split())
-        members = {name: Member(name, name, group, state, serving=state == "ready") for group, _, name in parts}
+        members = {name: RolloutMember(name, name, group, state, serving=state == "ready") for group, _, name in parts}
         return cls(members, policy, dict.fromkeys(sorted(member.group for member in members.values()), 1))
 
     @property
@@ -70,7 +70,7 @@ class RolloutStage:
 
     def crash(self, name: str) -> RolloutStage:
         earlier = self.members[name].failure
-        return self.down(name).set(name, failure=Failure(1 if earlier is None else earlier.at + 1, "exit 1"))
+        return self.down(name).set(name, failure=JobCrash(1 if earlier is None else earlier.at + 1, "exit 1"))
 
     def promote(self) -> RolloutStage:
         self.progress = promoted(self.progress)

@@ -8,7 +8,7 @@ from typing import Any
 
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import Denied
-from rmctl.api.http.queries import Listing
+from rmctl.api.http.queries import ListQuery
 from rmctl.api.http.services import Caller
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
@@ -110,7 +110,7 @@ def check_spec(caller: Caller, spec: Spec) -> None:
             pass
 
 
-def restrict(listing: Listing, caller: Caller, kind: Kind) -> Listing:
+def restrict(listing: ListQuery, caller: Caller, kind: Kind) -> ListQuery:
     """Restrict a list or watch to the resources that the caller can see."""
     if caller.projects is None or kind.name in SHARED_KINDS:
         return listing

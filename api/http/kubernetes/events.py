@@ -13,7 +13,7 @@ from rmctl.api.http.envelope import DEFAULT_PROJECT
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources import tables
 from rmctl.api.http.resources.endpoints import RouteGroup, included_objects, unchanged
-from rmctl.api.http.resources.records import RecordRoutes, Scope, event_document
+from rmctl.api.http.resources.records import RecordRoutes, RecordScope, event_document
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
@@ -81,7 +81,7 @@ class CoreEventRoutes(RouteGroup):
             lines = self._records.stream_events(
                 [],
                 position,
-                Scope(caller, ref, project=project),
+                RecordScope(caller, ref, project=project),
                 float(seconds) if seconds else None,
                 shape=lambda document: None if (event := select(document)) is None else shape(event),
             )

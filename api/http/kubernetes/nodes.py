@@ -125,7 +125,7 @@ class CoreNodeRoutes(RouteGroup):
     async def pods(self, _request: Request) -> Response:
         raise no_pods()
 
-    async def _watch(self, request: Request, listing: queries.Listing) -> Response:
+    async def _watch(self, request: Request, listing: queries.ListQuery) -> Response:
         now, include = self._services.now, included_objects(request)
         as_table = tables.accepts_table(request.headers.get("accept", ""))
 

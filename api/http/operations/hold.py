@@ -84,7 +84,7 @@ class HoldRoutes(RouteGroup):
             report["findings"] = [finding.document() for finding in mismatches]
         return messages.json_response(report)
 
-    def _capacity_audit(self, tx: Tx, machines: Sequence[capacity_audit.Finding]) -> Document:
+    def _capacity_audit(self, tx: Tx, machines: Sequence[capacity_audit.CapacityFinding]) -> Document:
         findings = (*capacity_audit.audit(tx, self._services.strays()), *restart_audit.audit(tx), *machines)
         return {
             "kind": "CapacityAudit",

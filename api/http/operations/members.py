@@ -22,7 +22,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.store import nodes
 from rmctl.store.cluster import roster, servers, streams
-from rmctl.store.cluster.roster import Member
+from rmctl.store.cluster.roster import ClusterMember
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import scheduled_backups
 
@@ -49,7 +49,7 @@ class MemberRoutes(RouteGroup):
 def member_documents(tx: Tx, own: ServerInfo) -> list[Document]:
     """Return the servers sorted by name."""
     if not tx.server:
-        standalone = Member("", socket.gethostname(), "", own.version, own.started_at, "".join(own.agents[-1:]))
+        standalone = ClusterMember("", socket.gethostname(), "", own.version, own.started_at, "".join(own.agents[-1:]))
         return [_document(standalone, [standalone], tx.now, sum(facts.connected for facts in nodes.all_facts(tx)))]
     counts, members = streams.count_by_server(tx), roster.list_all(tx)
     renewals = {server.id: server.renewed_at for server in servers.list_all(tx)}
@@ -59,7 +59,7 @@ def member_documents(tx: Tx, own: ServerInfo) -> list[Document]:
     ]
 
 
-def _document(member: Member, members: Sequence[Member], renewed_at: float, connected: int) -> Document:
+def _document(member: ClusterMember, members: Sequence[ClusterMember], renewed_at: float, connected: int) -> Document:
     is_running = member.state == "running"
     return {
         "name": member.name,
@@ -74,7 +74,7 @@ def _document(member: Member, members: Sequence[Member], renewed_at: float, conn
     }
 
 
-def _removal(member: Member) -> str:
+def _removal(member: ClusterMember) -> str:
     return command("delete server", member.name)
 
 
@@ -114,7 +114,7 @@ def describe_redundancy(tx: Tx) -> Document:
     }
 
 
-def _group_by_value(members: Sequence[Member], setting: str) -> list[Document]:
+def _group_by_value(members: Sequence[ClusterMember], setting: str) -> list[Document]:
     names: dict[str | None, list[str]] = defaultdict(list)
     for member in sorted(members, key=lambda member: member.name):
         names[member.settings.get(setting)].append(member.name)

@@ -40,7 +40,7 @@ from rmctl.store.db.transaction import Tx
 RESPONSE_TIMEOUT_SECONDS = 30.0
 
 
-class Source(NamedTuple):
+class PullSource(NamedTuple):
     """A pull on one node. `login` is the project, secret and key of the registry's credentials."""
 
     node: str
@@ -48,13 +48,13 @@ class Source(NamedTuple):
     login: tuple[str, str, str] | None
 
 
-class Entry(NamedTuple):
+class TaggedEntry(NamedTuple):
     """An entry whose image is a tag. `pin` is what it runs now, if it already has that image."""
 
     document: int
     spec: JobSpec
     pin: ImagePin | None
-    sources: tuple[Source, ...]
+    sources: tuple[PullSource, ...]
 
 
 class Resolved(NamedTuple):
@@ -74,7 +74,7 @@ class PullRoutes(RouteGroup):
         options, submissions, _, _ = await batch.read_request(request, self._services.secrets, planned=False)
         interval, by = keepalive.requested_interval(request), messages.caller(request).name
 
-        def list_entries(tx: Tx) -> list[Entry]:
+        def list_entries(tx: Tx) -> list[TaggedEntry]:
             """Only a batch that the caller could apply gets its images pulled."""
             written = batch.apply(tx, submissions, replace(options, dry_run=True), self._services.criteria)
             return [
@@ -94,7 +94,7 @@ class PullRoutes(RouteGroup):
         entries = await self._threads.write(list_entries, dry_run=True)
         return await keepalive.respond(self._resolve_all(entries, await self._threads.write(record)), interval)
 
-    async def _resolve_all(self, entries: Sequence[Entry], now: float) -> Response:
+    async def _resolve_all(self, entries: Sequence[TaggedEntry], now: float) -> Response:
         sources = dict.fromkeys(source for entry in entries for source in entry.sources)
         try:
             async with asyncio.timeout(MAX_PULL_SECONDS), asyncio.TaskGroup() as group:
@@ -107,14 +107,14 @@ class PullRoutes(RouteGroup):
         items = [_item(entry, tasks[entry.sources[0]].result(), pinned, now) for entry in pinned]
         return messages.json_response({"kind": "PullResult", "apiVersion": "rmctl/v1", "items": items})
 
-    async def _resolve(self, source: Source) -> Resolved:
+    async def _resolve(self, source: PullSource) -> Resolved:
         command = PullImage(f"pull:{self._services.token()}", "", source.image, await self._read_login(source))
         before = await self._pull(source, command)
         if not (after := await self._pull(source, replace(command, always=True))):
             raise _failure(source, "its agent is too old to report an image's digest; upgrade it")
         return Resolved(before, after)
 
-    async def _read_login(self, source: Source) -> str:
+    async def _read_login(self, source: PullSource) -> str:
         if source.login is None:
             return ""
         files, (_, secret, key) = self._services.secrets, source.login
@@ -123,7 +123,7 @@ class PullRoutes(RouteGroup):
             raise _failure(source, f'{source.image}: container.login: the secret "{secret}" has no key "{key}"')
         return login
 
-    async def _pull(self, source: Source, command: PullImage) -> Sequence[str]:
+    async def _pull(self, source: PullSource, command: PullImage) -> Sequence[str]:
         """Repeat the command, which reports the progress, until the node has the image. Raises Problem."""
         if (execute := self._services.execute) is None:
             raise Problem(503, "ServiceUnavailable", "this server cannot reach nodes")
@@ -139,7 +139,7 @@ class PullRoutes(RouteGroup):
                     raise _failure(source, reason)
 
 
-def _entries_of(tx: Tx, document: int, bundle: Bundle) -> Iterator[Entry]:
+def _entries_of(tx: Tx, document: int, bundle: Bundle) -> Iterator[TaggedEntry]:
     """Pull where an entry runs, or else on one node that it is likely to get. Raises Problem."""
     jobs = [job for job in list_jobs(tx, bundle.uid) if job.status.node]
     specs = {job.spec.entry: job.spec for job in expected_jobs(bundle.ref, bundle.spec, References(tx))}
@@ -151,13 +151,13 @@ def _entries_of(tx: Tx, document: int, bundle: Bundle) -> Iterator[Entry]:
         chosen = [node for node in own if _can_pull(tx, node)] or _find_other_node(tx, bundle)
         if own and not chosen:
             raise _failure(
-                Source(own[0], spec.image, None), f"it is not connected; see {quoted('why', f'node/{own[0]}')}"
+                PullSource(own[0], spec.image, None), f"it is not connected; see {quoted('why', f'node/{own[0]}')}"
             )
         key = None if spec.container is None else spec.container.login
         login = None if key is None else (bundle.project, key.secret, key.key)
         if chosen:  # otherwise the entry waits for a new node, which has no image yet
-            sources = tuple(Source(node, spec.image, login) for node in chosen)
-            yield Entry(document, spec, pins.get((name, spec.image)), sources)
+            sources = tuple(PullSource(node, spec.image, login) for node in chosen)
+            yield TaggedEntry(document, spec, pins.get((name, spec.image)), sources)
 
 
 def _find_other_node(tx: Tx, bundle: Bundle) -> list[str]:
@@ -172,7 +172,7 @@ def _can_pull(tx: Tx, node: str) -> bool:
     return facts is not None and facts.connected and any(driver.id == CONTAINER for driver in facts.inventory.drivers)
 
 
-def _item(entry: Entry, resolved: Resolved, entries: Sequence[Entry], now: float) -> Document:
+def _item(entry: TaggedEntry, resolved: Resolved, entries: Sequence[TaggedEntry], now: float) -> Document:
     image, digest = entry.spec.image, resolved.after[0]
     item: Document = {"document": entry.document, "entry": entry.spec.entry, "image": image, "digest": digest}
     if _find_current_digest(entry, resolved, entries) in resolved.after:
@@ -180,7 +180,7 @@ def _item(entry: Entry, resolved: Resolved, entries: Sequence[Entry], now: float
     return item | {"pulled": {"image": image, "digest": digest, "at": rfc3339(now)}}
 
 
-def _find_current_digest(entry: Entry, resolved: Resolved, entries: Sequence[Entry]) -> str | None:
+def _find_current_digest(entry: TaggedEntry, resolved: Resolved, entries: Sequence[TaggedEntry]) -> str | None:
     """A job that exits before it is ready reports no digest. It ran what its siblings run, or what the node had."""
     if entry.pin is None:
         return None
@@ -189,5 +189,5 @@ def _find_current_digest(entry: Entry, resolved: Resolved, entries: Sequence[Ent
     return next((pin.digest for pin in pins if pin.digest), next(iter(resolved.before), None))
 
 
-def _failure(source: Source, reason: str) -> Problem:
+def _failure(source: PullSource, reason: str) -> Problem:
     return Problem(409, "PullFailed", f"cannot pull on node {source.node}, so nothing was applied: {reason}")

@@ -42,7 +42,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.copy_requests import VolumeStream
 from rmctl.resources.records.effect import UNSUPPORTED, Deferred, Rejected, Unknown
-from rmctl.resources.streams import Connect, Exec, Malformed, Read, StreamError, StreamRequest, Write
+from rmctl.resources.streams import Connect, Exec, MalformedStream, Read, StreamError, StreamRequest, Write
 from rmctl.resources.validation import parse
 from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
@@ -203,7 +203,7 @@ class StreamRoutes(RouteGroup):
 def _find_job(tx: Tx, ref: Ref, caller: Caller, body: object) -> _Target:
     try:
         request = streams.parse_request(body)
-    except Malformed as error:
+    except MalformedStream as error:
         raise bad_request(error.message) from None
     job = resources.get(tx, ref)
     assert isinstance(job, Job)

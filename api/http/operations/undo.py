@@ -25,7 +25,7 @@ from rmctl.api.http.operations.undo_cause import (
 )
 from rmctl.api.http.operations.undo_end_times import find_later_end
 from rmctl.api.http.operations.undo_tiers import find_last_good_tiers
-from rmctl.api.http.operations.undo_verdict import Wait, verdict_of
+from rmctl.api.http.operations.undo_verdict import GuardWait, verdict_of
 from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflict, not_found
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch, field_ownership, request_refs, request_size, writes
@@ -45,7 +45,7 @@ from rmctl.controllers.workloads.rollout.cause import is_waiting_to_start
 from rmctl.controllers.workloads.rollout.spec_fields import (
     ALWAYS_KEPT_FIELDS,
     ONE_SHOT_FIELDS,
-    Field,
+    SpecField,
     changed_fields,
     reverted,
     with_current_values,
@@ -194,7 +194,7 @@ def _generations(step: UndoStep, written: writes.WriteResult) -> Document:
     return document | ({"undoesRestart": True} if step.restart is not None else {})
 
 
-def _kept_fields(step: UndoStep, written: Document) -> list[Field]:
+def _kept_fields(step: UndoStep, written: Document) -> list[SpecField]:
     """If the whole spec was reverted, a secret's new revision may differ from the target too, but was not kept."""
     fields = changed_fields(step.target.document, written)
     return [field for field in fields if step.fields is not None or field.name in ALWAYS_KEPT_FIELDS]
@@ -209,7 +209,7 @@ def guard_document(tx: Tx, guard_id: str, caller: Caller) -> Document:
     if guard.outcome is not None:
         return document | guard.outcome.model_dump(mode="json", exclude_defaults=True)
     verdict = verdict_of(tx, guard)
-    if not isinstance(verdict, Wait):
+    if not isinstance(verdict, GuardWait):
         return document | {"state": "settling"}
     state = "paused" if verdict.suspended == "Canary" else "watching"
     return document | {"state": state, "suspended": verdict.suspended is not None, "message": verdict.message}
@@ -224,7 +224,7 @@ def read_undo_requests(body: Any) -> tuple[list[UndoRequest], bool]:
     return requests, dry_run
 
 
-def _read_undo_request(entry: request_refs.Entry) -> UndoRequest:
+def _read_undo_request(entry: request_refs.RequestItem) -> UndoRequest:
     for key in GENERATION_KEYS:
         number = entry.fields.get(key)
         if number is not None and (not isinstance(number, int) or isinstance(number, bool) or number < 1):

@@ -19,12 +19,12 @@ from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import generations
-from rmctl.store.specs.undo_guards import Guard, Member, Outcome
+from rmctl.store.specs.undo_guards import Guard, GuardedResource, GuardOutcome
 
 
 @dataclass(frozen=True)
 class Observed:
-    member: Member
+    member: GuardedResource
     live: AnyResource | None
     """None if the resource has been deleted or is being deleted."""
     stale: bool = False
@@ -33,7 +33,7 @@ class Observed:
 
 
 @dataclass(frozen=True)
-class Wait:
+class GuardWait:
     message: str
     suspended: SuspensionReason | None = None
     """Set if every unready member is waiting for a permit, `minReadySeconds` or a promotion.
@@ -48,7 +48,7 @@ class Undo:
     culprit: str
 
 
-Verdict = Wait | Undo | Outcome
+Verdict = GuardWait | Undo | GuardOutcome
 
 
 def verdict_of(tx: Tx, guard: Guard) -> Verdict:
@@ -59,11 +59,11 @@ def verdict_of(tx: Tx, guard: Guard) -> Verdict:
         and resource.generation == guard.members[0].generation
         and generations.origin(tx, resource).guarded
     ):
-        return Wait("waiting for the outcome of the apply's undo guard")
+        return GuardWait("waiting for the outcome of the apply's undo guard")
     return judge(guard, observed, tx.now)
 
 
-def _observe(tx: Tx, member: Member) -> Observed:
+def _observe(tx: Tx, member: GuardedResource) -> Observed:
     live = resources.find(tx, member.ref)
     if live is None or live.uid != member.uid or live.deleting:
         return Observed(member, None)
@@ -108,7 +108,7 @@ def judge(guard: Guard, observed: Sequence[Observed], now: float) -> Verdict:
     """
     refusal = next(filter(None, map(_superseded, observed)), None)
     if refusal is not None:
-        return Outcome(state="superseded", refusal=refusal)
+        return GuardOutcome(state="superseded", refusal=refusal)
     existing = [(state.live, state) for state in observed if state.live is not None]
     for live, state in existing:
         stall = None if state.stale else _current_condition(live, "Stalled")
@@ -116,13 +116,13 @@ def judge(guard: Guard, observed: Sequence[Observed], now: float) -> Verdict:
             return Undo(_describe_stall(live, stall), _name(live))
     unready = [(live, state.suspension) for live, state in existing if state.stale or not _is_ready(live)]
     if not unready:
-        return Outcome(state="ready")
+        return GuardOutcome(state="ready")
     suspended = _common_suspension(suspension for _, suspension in unready)
     awaited = next(live for live, suspension in unready if suspension == suspended)
     if suspended is None and guard.deadline is not None and (guard.suspended_at or now) >= guard.deadline:
         timeout = format_duration(guard.timeout_seconds or 0)
         return Undo(f"{_name(awaited)} has not reached Ready after {timeout}{_ready_detail(awaited)}", _name(awaited))
-    return Wait(f"waiting for {_name(awaited)}{_ready_detail(awaited)}", suspended)
+    return GuardWait(f"waiting for {_name(awaited)}{_ready_detail(awaited)}", suspended)
 
 
 def _superseded(state: Observed) -> str | None:

@@ -16,7 +16,7 @@ import structlog
 
 from rmctl.api.http.operations.undo import UndoRequest, result_of, undo_all
 from rmctl.api.http.operations.undo_cause import describe_cause, list_halted
-from rmctl.api.http.operations.undo_verdict import Undo, Verdict, Wait, verdict_of
+from rmctl.api.http.operations.undo_verdict import GuardWait, Undo, Verdict, verdict_of
 from rmctl.api.http.problems import Problem, conflict
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.services import Caller, Services
@@ -28,7 +28,7 @@ from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
 from rmctl.store.specs import generations, undo_guards
-from rmctl.store.specs.undo_guards import Guard, Outcome
+from rmctl.store.specs.undo_guards import Guard, GuardOutcome
 
 log = structlog.get_logger("rmctl.undo")
 POLL_SECONDS = 0.25
@@ -74,7 +74,7 @@ class UndoWatcher:
         return delay if verdicts else None
 
     async def _settle(self, guard: Guard, verdict: Verdict) -> None:
-        if isinstance(verdict, Wait) and not _toggles_timeout(guard, verdict):
+        if isinstance(verdict, GuardWait) and not _toggles_timeout(guard, verdict):
             return
         write = partial(settle, guard_id=guard.id, options=WriteOptions("rmctl"), criteria=self._services.criteria)
         try:
@@ -104,7 +104,7 @@ def _open_verdicts(tx: Tx) -> list[tuple[Guard, Verdict]]:
     return [(guard, verdict_of(tx, guard)) for guard in undo_guards.list_open(tx)]
 
 
-def _toggles_timeout(guard: Guard, wait: Wait) -> bool:
+def _toggles_timeout(guard: Guard, wait: GuardWait) -> bool:
     return guard.deadline is not None and (wait.suspended is None) != (guard.suspended_at is None)
 
 
@@ -116,11 +116,11 @@ def settle(tx: Tx, guard_id: str, options: WriteOptions, criteria: Sequence[str]
     match verdict_of(tx, guard):
         case Undo() as undo:
             undo_guards.end(tx, guard, _undo(tx, guard, undo, options, criteria))
-        case Outcome() as outcome:
+        case GuardOutcome() as outcome:
             undo_guards.end(tx, guard, outcome)
-        case Wait() as wait if _toggles_timeout(guard, wait):
+        case GuardWait() as wait if _toggles_timeout(guard, wait):
             undo_guards.replace(tx, _toggled(guard, tx.now))
-        case Wait():
+        case GuardWait():
             pass
 
 
@@ -130,7 +130,7 @@ def _toggled(guard: Guard, now: float) -> Guard:
     return guard.model_copy(update={"suspended_at": None, "deadline": guard.deadline + now - guard.suspended_at})
 
 
-def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Sequence[str]) -> Outcome:
+def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Sequence[str]) -> GuardOutcome:
     """Revert the guarded change.
 
     An apply is reverted to the generations that it replaced, and a single rollout to its last good version.
@@ -147,7 +147,7 @@ def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Seq
     _add_events(tx, guard, Event("UndoTriggered", undo.failure, "Warning"))
     reverted = undo_all(tx, requests, replace(options, caller=caller), caller, criteria)
     items = tuple(without(result_of(step, written), "object") for step, written in reverted)
-    return Outcome(state="undone", failure=undo.failure, culprit=undo.culprit, items=items)
+    return GuardOutcome(state="undone", failure=undo.failure, culprit=undo.culprit, items=items)
 
 
 def _check_is_cause(tx: Tx, guard: Guard, undo: Undo) -> None:
@@ -173,7 +173,7 @@ def _record_rejection(tx: Tx, guard_id: str, refusal: str) -> None:
     undo = None if guard is None or guard.outcome is not None else verdict_of(tx, guard)
     if guard is not None and isinstance(undo, Undo):
         _add_events(tx, guard, Event("UndoRefused", f"nothing was undone: {refusal}", "Warning"))
-        outcome = Outcome(state="refused", failure=undo.failure, culprit=undo.culprit, refusal=refusal)
+        outcome = GuardOutcome(state="refused", failure=undo.failure, culprit=undo.culprit, refusal=refusal)
         undo_guards.end(tx, guard, outcome)
 
 

@@ -20,7 +20,7 @@ from rmctl.api.http.resources.volumes import warn_of_retired_copies
 from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.controllers.fleet.volumes.image_volumes import describe_move
-from rmctl.controllers.fleet.volumes.lookup import Group, Site, copy_ref, list_neighbors, list_users
+from rmctl.controllers.fleet.volumes.lookup import Site, VolumeGroup, copy_ref, list_neighbors, list_users
 from rmctl.controllers.providers.volume_commands import Secrets, with_secrets
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.disruption.policy import find_start_problem
@@ -165,7 +165,7 @@ def _restore(tx: Tx, bundle: Ref, caller: Caller, wanted: BundleRestoreRequest) 
 
 
 def _warn_of_left_behind(tx: Tx, ref: Ref) -> list[str]:
-    jobs = Group.of(_get(tx, ref), Reader(tx, 0.0)).jobs
+    jobs = VolumeGroup.of(_get(tx, ref), Reader(tx, 0.0)).jobs
     return [f"{job_display_name(job.name)} {text}" for job in jobs if (text := describe_move(job))]
 
 

@@ -12,10 +12,10 @@ from starlette.responses import RedirectResponse, Response
 from rmctl.api.http import messages
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages import forms, render
-from rmctl.api.http.pages.actions import Action, Confirmation, Field, Form
+from rmctl.api.http.pages.actions import Action, Confirmation, Form, FormField
 from rmctl.api.http.pages.forms import CHANGED, FormSigner, TokenBinding, viewer_id
 from rmctl.api.http.pages.frame import read_frame
-from rmctl.api.http.pages.target import Target
+from rmctl.api.http.pages.target import ActionTarget
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads, around_writes
@@ -51,7 +51,9 @@ class ActionHandler:
         self._threads = threads
         self.forms = FormSigner(threads, services.token)
 
-    async def handle(self, request: Request, read: Callable[[Tx], Target], actions: Mapping[str, Action]) -> Response:
+    async def handle(
+        self, request: Request, read: Callable[[Tx], ActionTarget], actions: Mapping[str, Action]
+    ) -> Response:
         """Show the confirmation page, or run the action on POST. Raises a problem if the action is unavailable."""
         action = actions.get(request.path_params["action"])
         target = await self._threads.read(read)
@@ -70,7 +72,7 @@ class ActionHandler:
         sealed = await self.forms.seal_message(viewer_id(request), message)
         return RedirectResponse(f"{target.page}{separator}done={sealed}", 303, HEADERS)
 
-    async def _check_form(self, request: Request, action: Action, target: Target, form: Form) -> None:
+    async def _check_form(self, request: Request, action: Action, target: ActionTarget, form: Form) -> None:
         """Spend the form's token, which proves that the preview was of this version. Raises a problem."""
         if rejection := await self.forms.consume(
             form.get("token", ""), _purpose(request, target), self._services.now()
@@ -81,7 +83,7 @@ class ActionHandler:
         if action.needs_name(target) and form.get("name") != target.display_name:
             raise bad_request(f'name: expected {target.display_name}, got "{printable(form.get("name", ""))}"')
 
-    async def _confirm(self, request: Request, action: Action, target: Target, rejection: str = "") -> Response:
+    async def _confirm(self, request: Request, action: Action, target: ActionTarget, rejection: str = "") -> Response:
         if action.applies_to(target):
             question = await _ask(request, action, target)
             token = await self.forms.issue(_purpose(request, target), self._services.now())
@@ -101,7 +103,7 @@ class ActionHandler:
 
 
 def _write_if_unchanged(
-    read: Callable[[Tx], Target], action: Action, previewed: Target, write: Callable[[Tx], object], tx: Tx
+    read: Callable[[Tx], ActionTarget], action: Action, previewed: ActionTarget, write: Callable[[Tx], object], tx: Tx
 ) -> object:
     """Check the target again in the action's own transaction, so that no other write can come between the two."""
     target = read(tx)
@@ -110,19 +112,19 @@ def _write_if_unchanged(
     return write(tx)
 
 
-async def _ask(request: Request, action: Action, target: Target) -> Confirmation:
+async def _ask(request: Request, action: Action, target: ActionTarget) -> Confirmation:
     question = await action.confirm(request, target)
     if not action.needs_name(target):
         return question
-    name = Field("name", f"Type {target.display_name} to confirm", required=True)
+    name = FormField("name", f"Type {target.display_name} to confirm", required=True)
     return question._replace(fields=(*question.fields, name))
 
 
-def _unavailable(target: Target) -> Problem:
+def _unavailable(target: ActionTarget) -> Problem:
     return Problem(404, "NotFound", f"{target.title}: this action is not currently available")
 
 
-def _purpose(request: Request, target: Target) -> TokenBinding:
+def _purpose(request: Request, target: ActionTarget) -> TokenBinding:
     return TokenBinding(viewer_id(request), _path_and_query(request), target.version)
 
 

@@ -16,7 +16,7 @@ from rmctl.api.http.access import roles
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.calls import MERGE_PATCH, call
 from rmctl.api.http.pages.forecast import JobFate, forecast
-from rmctl.api.http.pages.target import Target
+from rmctl.api.http.pages.target import ActionTarget
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.patches import STRATEGIC
@@ -55,7 +55,7 @@ class ActionButton(NamedTuple):
     href: str
 
 
-class Field(NamedTuple):
+class FormField(NamedTuple):
     """A confirmation form field. `sort` is "text", "number", "tick" (a checkbox), or comma-separated choices."""
 
     name: str
@@ -71,15 +71,15 @@ class Confirmation(NamedTuple):
     message: str
     rows: tuple[Row, ...] = ()
     warnings: tuple[str, ...] = ()
-    fields: tuple[Field, ...] = ()
+    fields: tuple[FormField, ...] = ()
     changes: tuple[tuple[str, str, str], ...] = ()
     """The spec fields that will change, as (field, before, after)."""
     is_query: bool = False
     """True if the fields are needed for the dry run, so that submitting them only leads to the real confirmation."""
 
 
-ConfirmFunction = Callable[[Request, Target], Awaitable[Confirmation]]
-RunFunction = Callable[[Request, Target, Form], Awaitable[str]]
+ConfirmFunction = Callable[[Request, ActionTarget], Awaitable[Confirmation]]
+RunFunction = Callable[[Request, ActionTarget, Form], Awaitable[str]]
 
 
 @dataclass(frozen=True)
@@ -88,17 +88,17 @@ class Action:
 
     title: str
     role: str
-    applies_to: Callable[[Target], bool]
+    applies_to: Callable[[ActionTarget], bool]
     confirm: ConfirmFunction
     run: RunFunction
     for_members: bool = True
     question: str = ""
     """The confirmation page's heading, with `{}` for the target. By default, the title precedes the target."""
-    needs_name: Callable[[Target], bool] = lambda _target: False
+    needs_name: Callable[[ActionTarget], bool] = lambda _target: False
     """Whether the user must type the target's name."""
 
 
-async def patch(request: Request, target: Target, body: Document, *, dry_run: bool = False) -> tuple[str, ...]:
+async def patch(request: Request, target: ActionTarget, body: Document, *, dry_run: bool = False) -> tuple[str, ...]:
     """Patch the resource the same way as the CLI, and return the warnings."""
     query = {"fieldManager": FIELD_MANAGER, **(DRY_RUN if dry_run else {})}
     response = await call(request, "PATCH", target.path, body, query=query, media=MERGE_PATCH)
@@ -123,7 +123,7 @@ def fate_rows(fates: Sequence[JobFate]) -> tuple[Row, ...]:
     return limited([(job_display_name(fate.before.name), fate.describe()) for fate in ordered])
 
 
-async def _confirm_restart(request: Request, target: Target) -> Confirmation:
+async def _confirm_restart(request: Request, target: ActionTarget) -> Confirmation:
     dry_run = partial(patch, request, target, _restart_patch(target), dry_run=True)
     if isinstance(job := target.resource, Job):
         warnings = await dry_run()
@@ -165,28 +165,28 @@ def _describe_restart(fate: JobFate, held: Sequence[str]) -> str:
     return "will wait for its turn in the rollout" if job_display_name(fate.before.name) in held else fate.describe()
 
 
-def _restart_patch(target: Target) -> Document:
+def _restart_patch(target: ActionTarget) -> Document:
     return {"spec": {"restartedAt": rfc3339(target.now)}}
 
 
-async def _restart(request: Request, target: Target, _form: Form) -> str:
+async def _restart(request: Request, target: ActionTarget, _form: Form) -> str:
     await patch(request, target, _restart_patch(target))
     return f"{target.title} is being restarted."
 
 
-async def _confirm_stop(request: Request, target: Target) -> Confirmation:
+async def _confirm_stop(request: Request, target: ActionTarget) -> Confirmation:
     warnings = await patch(request, target, {"spec": {"active": False}}, dry_run=True)
     if target.field("spec", "tasks"):
         message = "The array will start no more tasks until you start it. Its running tasks will finish."
-        return Confirmation(message, (), warnings, (Field("now", "Stop and requeue the running tasks", "tick"),))
+        return Confirmation(message, (), warnings, (FormField("now", "Stop and requeue the running tasks", "tick"),))
     message = "The job will not restart until you start it. Unless you end its process, that runs until it exits."
     despite = ", overriding its protection" if target.field("status", "protection") else ""
     is_service = not (_is_batch_work(target) or target.field("spec", "schedule"))  # a run would lose its work
-    now = Field("now", f"End the process now{despite}", "tick", is_ticked=is_service)
+    now = FormField("now", f"End the process now{despite}", "tick", is_ticked=is_service)
     return Confirmation(message, (), warnings, (now,))
 
 
-async def _stop(request: Request, target: Target, form: Form) -> str:
+async def _stop(request: Request, target: ActionTarget, form: Form) -> str:
     restart = _restart_patch(target)["spec"] if form.get("now") else {}
     await patch(request, target, {"spec": {"active": False, **restart}})
     if target.field("status", "phase") not in ("starting", "running", "stopping"):
@@ -200,36 +200,36 @@ async def _stop(request: Request, target: Target, form: Form) -> str:
     return f"{target.title} {result}. To undo: {quoted('start', Name(target.ref))}."
 
 
-async def _confirm_stop_now(request: Request, target: Target) -> Confirmation:
+async def _confirm_stop_now(request: Request, target: ActionTarget) -> Confirmation:
     warnings = await patch(request, target, _restart_patch(target), dry_run=True)
     if target.field("spec", "tasks"):
         return Confirmation("The running tasks will be stopped now, and requeued.", (), warnings)
     return Confirmation("The process will be stopped now. The job will not restart until you start it.", (), warnings)
 
 
-async def _stop_now(request: Request, target: Target, _form: Form) -> str:
+async def _stop_now(request: Request, target: ActionTarget, _form: Form) -> str:
     return await _stop(request, target, {"now": "1"})
 
 
-async def _confirm_start(request: Request, target: Target) -> Confirmation:
+async def _confirm_start(request: Request, target: ActionTarget) -> Confirmation:
     warnings = await patch(request, target, {"spec": {"active": True}}, dry_run=True)
     return Confirmation("The job will be scheduled and started, and restarted whenever it exits.", (), warnings)
 
 
-async def _start(request: Request, target: Target, _form: Form) -> str:
+async def _start(request: Request, target: ActionTarget, _form: Form) -> str:
     await patch(request, target, {"spec": {"active": True}})
     return f"{target.title} is starting. To undo: {quoted('stop', Name(target.ref), '--now')}."
 
 
-def _control_action(action: str, done: str, question: str, applies_to: Callable[[Target], bool]) -> Action:
+def _control_action(action: str, done: str, question: str, applies_to: Callable[[ActionTarget], bool]) -> Action:
     """Build the action that cancels or requeues a job, its gang or one task."""
 
-    async def confirm(_request: Request, target: Target) -> Confirmation:
-        task = Field("task", "Only the task with this index", required=action == "requeue")
+    async def confirm(_request: Request, target: ActionTarget) -> Confirmation:
+        task = FormField("task", "Only the task with this index", required=action == "requeue")
         gang = " This applies to its whole gang." if target.field("spec", "gangSize") else ""
         return Confirmation(question + gang, fields=(task,) if target.field("spec", "tasks") else ())
 
-    async def run(request: Request, target: Target, form: Form) -> str:
+    async def run(request: Request, target: ActionTarget, form: Form) -> str:
         task = queries.number(form, "task")
         response = await call(request, "POST", f"{target.path}/control", {"action": action, "task": task})
         subject = target.title if task is None else f"Task {task} of {target.title}"
@@ -238,12 +238,12 @@ def _control_action(action: str, done: str, question: str, applies_to: Callable[
     return Action(action.title(), "operator", applies_to, confirm, run)
 
 
-async def _confirm_extend(_request: Request, _target: Target) -> Confirmation:
+async def _confirm_extend(_request: Request, _target: ActionTarget) -> Confirmation:
     message = "The time limit will be raised in the job's bundle. The job keeps running."
-    return Confirmation(message, fields=(Field("minutes", "Minutes to add", "number", required=True),))
+    return Confirmation(message, fields=(FormField("minutes", "Minutes to add", "number", required=True),))
 
 
-async def _extend(request: Request, target: Target, form: Form) -> str:
+async def _extend(request: Request, target: ActionTarget, form: Form) -> str:
     spec, status = target.document["spec"], target.document["status"]
     if not (minutes := queries.number(form, "minutes")):
         raise bad_request("minutes: must be at least 1")
@@ -255,37 +255,37 @@ async def _extend(request: Request, target: Target, form: Form) -> str:
     return f"The time limit of {target.title} is being changed to {format_duration(seconds)}."
 
 
-async def _confirm_cordon(request: Request, target: Target) -> Confirmation:
+async def _confirm_cordon(request: Request, target: ActionTarget) -> Confirmation:
     warnings = await patch(request, target, {"spec": {"cordoned": True}}, dry_run=True)
     message = f"The node will stop accepting jobs. {counted(target.hosted, 'job', 'jobs')} will stay on it."
-    return Confirmation(message, (), warnings, (Field("reason", "Reason (visible to others)"),))
+    return Confirmation(message, (), warnings, (FormField("reason", "Reason (visible to others)"),))
 
 
-async def _cordon(request: Request, target: Target, form: Form) -> str:
+async def _cordon(request: Request, target: ActionTarget, form: Form) -> str:
     await patch(request, target, {"spec": {"cordoned": True, "cordonReason": form.get("reason") or None}})
     return f"{target.title} is cordoned. To undo: {quoted('uncordon', target.name)}."
 
 
-async def _confirm_uncordon(request: Request, target: Target) -> Confirmation:
+async def _confirm_uncordon(request: Request, target: ActionTarget) -> Confirmation:
     response = await call(request, "POST", f"{ROOT}/nodes/uncordon", {"nodes": [target.name]}, query=DRY_RUN)
     rows = tuple((str(job["job"]), str(job["message"])) for item in response.body["items"] for job in item["jobs"])
     return Confirmation("The node will accept new jobs again. Any drain will be cancelled.", rows, response.warnings)
 
 
-async def _uncordon(request: Request, target: Target, _form: Form) -> str:
+async def _uncordon(request: Request, target: ActionTarget, _form: Form) -> str:
     await call(request, "POST", f"{ROOT}/nodes/uncordon", {"nodes": [target.name]})
     return f"{target.title} is schedulable again. To undo: {quoted('cordon', target.name)}."
 
 
-async def _confirm_drain(request: Request, target: Target) -> Confirmation:
+async def _confirm_drain(request: Request, target: ActionTarget) -> Confirmation:
     response = await call(request, "POST", f"{ROOT}/nodes/drain", {"nodes": [target.name]}, query=DRY_RUN)
     jobs = response.body["jobs"]
     message = _summarize_drain(jobs)
     if target.field("spec", "provider") not in (None, "agent"):
         message += " The instance will be terminated once it is empty."
     fields = (
-        Field("reason", "Reason (visible to others)"),
-        Field("timeout", "Timeout", "30 minutes,1 hour,4 hours"),
+        FormField("reason", "Reason (visible to others)"),
+        FormField("timeout", "Timeout", "30 minutes,1 hour,4 hours"),
     )
     return Confirmation(message, tuple(map(_drain_row, jobs[:MAX_LISTED])), response.warnings, fields)
 
@@ -314,7 +314,7 @@ def _drain_row(job: Document) -> tuple[str, str]:
 DRAIN_TIMEOUT_MINUTES = {"30 minutes": 30, "1 hour": 60, "4 hours": 240}
 
 
-async def _drain(request: Request, target: Target, form: Form) -> str:
+async def _drain(request: Request, target: ActionTarget, form: Form) -> str:
     minutes = choose(form, "timeout", DRAIN_TIMEOUT_MINUTES)
     body: Document = {"nodes": [target.name], "timeoutMs": minutes * 60_000}
     if form.get("reason"):
@@ -323,43 +323,43 @@ async def _drain(request: Request, target: Target, form: Form) -> str:
     return f"{target.title} is being drained. To undo: {quoted('uncordon', target.name)}."
 
 
-async def _confirm_pause(request: Request, target: Target) -> Confirmation:
+async def _confirm_pause(request: Request, target: ActionTarget) -> Confirmation:
     warnings = await patch(request, target, _pause_patch("x"), dry_run=True)
     message = "Reconciliation stops until you resume it. Jobs keep running, but are not restarted if they exit."
-    return Confirmation(message, (), warnings, (Field("reason", "Reason (visible to others)", required=True),))
+    return Confirmation(message, (), warnings, (FormField("reason", "Reason (visible to others)", required=True),))
 
 
 def _pause_patch(reason: str | None) -> Document:
     return {"metadata": {"annotations": {PAUSED: reason}}}
 
 
-async def _pause(request: Request, target: Target, form: Form) -> str:
+async def _pause(request: Request, target: ActionTarget, form: Form) -> str:
     await patch(request, target, _pause_patch(form.get("reason", "")))
     return f"{target.title} is paused. To undo: {quoted('resume', target.ref)}."
 
 
-async def _confirm_resume(request: Request, target: Target) -> Confirmation:
+async def _confirm_resume(request: Request, target: ActionTarget) -> Confirmation:
     warnings = await patch(request, target, _pause_patch(None), dry_run=True)
     return Confirmation("Reconciliation will resume from the current state.", (), warnings)
 
 
-async def _resume(request: Request, target: Target, _form: Form) -> str:
+async def _resume(request: Request, target: ActionTarget, _form: Form) -> str:
     await patch(request, target, _pause_patch(None))
     return f"{target.title} has been resumed."
 
 
-async def _confirm_reconcile(_request: Request, _target: Target) -> Confirmation:
+async def _confirm_reconcile(_request: Request, _target: ActionTarget) -> Confirmation:
     return Confirmation(
         "The resource will be reconciled now. This only skips the wait for the next automatic reconcile."
     )
 
 
-async def _reconcile(request: Request, target: Target, _form: Form) -> str:
+async def _reconcile(request: Request, target: ActionTarget, _form: Form) -> str:
     await call(request, "POST", f"{target.path}/reconcile", {})
     return f"{target.title} is being reconciled."
 
 
-async def _confirm_delete(request: Request, target: Target) -> Confirmation:
+async def _confirm_delete(request: Request, target: ActionTarget) -> Confirmation:
     response = await call(request, "DELETE", target.path, query=DRY_RUN)
     jobs = len(target.jobs)
     message = f"{counted(jobs, 'job', 'jobs')} will also be deleted." if jobs else "Nothing else will be deleted."
@@ -367,27 +367,29 @@ async def _confirm_delete(request: Request, target: Target) -> Confirmation:
     return Confirmation(message, limited(rows), response.warnings)
 
 
-async def _delete(request: Request, target: Target, _form: Form) -> str:
+async def _delete(request: Request, target: ActionTarget, _form: Form) -> str:
     await call(request, "DELETE", target.path)
     return f"{target.title} is being deleted. To undo within one day: {quoted('undo', target.ref)}."
 
 
-async def _confirm_migrate(request: Request, target: Target) -> Confirmation:
+async def _confirm_migrate(request: Request, target: ActionTarget) -> Confirmation:
     warnings = await _create_migration(request, target, {}, DRY_RUN)
     message = f"The job will move off {target.field('status', 'node')} if another node has enough capacity."
     fields = (
-        Field("node", "Target node (leave empty for the best fit)"),
-        Field("reason", "Reason (visible to others)"),
+        FormField("node", "Target node (leave empty for the best fit)"),
+        FormField("reason", "Reason (visible to others)"),
     )
     return Confirmation(message, (), warnings, fields)
 
 
-async def _migrate(request: Request, target: Target, form: Form) -> str:
+async def _migrate(request: Request, target: ActionTarget, form: Form) -> str:
     await _create_migration(request, target, form, {})
     return f"{target.title} is being moved. To undo: {quoted('migration abort', Name(target.ref), '--reason', 'WHY')}."
 
 
-async def _create_migration(request: Request, target: Target, form: Form, query: Mapping[str, str]) -> tuple[str, ...]:
+async def _create_migration(
+    request: Request, target: ActionTarget, form: Form, query: Mapping[str, str]
+) -> tuple[str, ...]:
     requested = {"job": job_display_name(target.name), "targetNodeId": form.get("node"), "reason": form.get("reason")}
     spec = {name: value for name, value in requested.items() if value}
     body = {"apiVersion": "rmctl/v1", "kind": "migration", "metadata": {"name": secrets.token_hex(4)}, "spec": spec}
@@ -395,53 +397,53 @@ async def _create_migration(request: Request, target: Target, form: Form, query:
     return (await call(request, "POST", path, body, query={"fieldManager": FIELD_MANAGER, **query})).warnings
 
 
-async def _confirm_abort(_request: Request, target: Target) -> Confirmation:
+async def _confirm_abort(_request: Request, target: ActionTarget) -> Confirmation:
     message = f"The migration will be aborted, and job/{target.field('spec', 'job')} will stay on its node."
-    return Confirmation(message, fields=(Field("reason", "Reason (visible to others)", required=True),))
+    return Confirmation(message, fields=(FormField("reason", "Reason (visible to others)", required=True),))
 
 
-async def _abort(request: Request, target: Target, form: Form) -> str:
+async def _abort(request: Request, target: ActionTarget, form: Form) -> str:
     await patch(request, target, {"spec": {"abort": {"reason": form.get("reason")}}})
     return f"{target.title} is being aborted."
 
 
-def _is_movable(target: Target) -> bool:
+def _is_movable(target: ActionTarget) -> bool:
     is_running = target.kind == "job" and _is_active(target) and target.field("status", "phase") == "running"
     is_pinned = target.field("spec", "nodeService") or target.field("spec", "tasks")
     return is_running and not target.field("status", "migration") and not is_pinned
 
 
-def _is_batch_work(target: Target) -> bool:
+def _is_batch_work(target: ActionTarget) -> bool:
     """Return True for a job that runs to completion, and is neither a cron job nor cancelled."""
     is_finite = any(target.field("spec", name) for name in ("runToCompletion", "timeLimitSeconds", "tasks", "gangSize"))
     is_excluded = target.field("spec", "schedule") or target.field("status", "cancellation")
     return target.kind == "job" and is_finite and not is_excluded
 
 
-def _is_cancellable(target: Target) -> bool:
+def _is_cancellable(target: ActionTarget) -> bool:
     return _is_batch_work(target) and ending_of(target.document) is None
 
 
-def _is_abortable(target: Target) -> bool:
+def _is_abortable(target: ActionTarget) -> bool:
     return target.kind == "migration" and condition(target.document, "Abortable").get("status") == "True"
 
 
-def _is_active(target: Target) -> bool:
+def _is_active(target: ActionTarget) -> bool:
     active = target.field("spec", "active")
     return target.field("spec", "startMode") != "manual" if active is None else bool(active)
 
 
-def _is_restartable(target: Target) -> bool:
+def _is_restartable(target: ActionTarget) -> bool:
     if isinstance(job := target.resource, Job):
         return _is_active(target) and job.spec.tasks is None and not is_running_to_completion(job)
     return target.kind == "bundle"
 
 
-def _is_paused(target: Target) -> bool:
+def _is_paused(target: ActionTarget) -> bool:
     return PAUSED in (target.document["metadata"].get("annotations") or {})
 
 
-def _is_cordoned(target: Target) -> bool:
+def _is_cordoned(target: ActionTarget) -> bool:
     blocks = target.field("status", "noSchedule")
     reasons = {str(block.get("reason", "")).lower() for block in blocks} if isinstance(blocks, list) else set()
     return bool(target.field("spec", "cordoned")) or DRAINING in reasons
@@ -510,7 +512,7 @@ ACTIONS: Mapping[str, Action] = {
 }
 
 
-def available_actions(caller: Caller, target: Target, actions: Mapping[str, Action]) -> tuple[ActionButton, ...]:
+def available_actions(caller: Caller, target: ActionTarget, actions: Mapping[str, Action]) -> tuple[ActionButton, ...]:
     """Return the actions that the caller's role permits on a resource in its current state."""
     if (target.document["metadata"].get("deletionTimestamp")) is not None:
         return ()

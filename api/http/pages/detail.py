@@ -9,16 +9,23 @@ from typing import NamedTuple
 from rmctl.api.http.explain.incidents import with_root_cause
 from rmctl.api.http.explain.visibility import for_limited_caller
 from rmctl.api.http.explain.why import build_report
-from rmctl.api.http.pages.parts.attempts import Attempt, last_output, list_attempts
+from rmctl.api.http.pages.parts.attempts import AttemptRow, last_output, list_attempts
 from rmctl.api.http.pages.parts.charts import RestartChart, restart_chart
 from rmctl.api.http.pages.parts.columns import CustomColumn
 from rmctl.api.http.pages.parts.devices import NodeDevice, list_devices
-from rmctl.api.http.pages.parts.entries import Entry, EventRow, NodeCapacityRow, entries, events_of, node_capacities
+from rmctl.api.http.pages.parts.entries import (
+    EventRow,
+    NodeCapacityRow,
+    ResourceEntry,
+    entries,
+    events_of,
+    node_capacities,
+)
 from rmctl.api.http.pages.parts.funnel import Stage, funnel
 from rmctl.api.http.pages.parts.tasks import ArrayProgress, array_progress
 from rmctl.api.http.pages.parts.trends import DAY, MONTH, Trend, read_trends
 from rmctl.api.http.pages.parts.usage_graphs import UsageGraph
-from rmctl.api.http.pages.parts.versions import Change, JobVersion, describe_halt, job_versions, list_changes
+from rmctl.api.http.pages.parts.versions import JobVersion, VersionRow, describe_halt, job_versions, list_changes
 from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.base import Sources
@@ -76,7 +83,7 @@ class Condition(NamedTuple):
     message: str
 
 
-class Effect(NamedTuple):
+class EffectRow(NamedTuple):
     kind: str
     state: str
     key: str
@@ -104,15 +111,15 @@ class Detail(NamedTuple):
     command: str
     sentence: str
     since: float
-    line: Entry
+    line: ResourceEntry
     closed_reasons: Sequence[str]
     owner: tuple[str, str]
     facts: tuple[Fact, ...]
     output: str
-    attempts: tuple[Attempt, ...]
-    changes: tuple[Change, ...]
+    attempts: tuple[AttemptRow, ...]
+    changes: tuple[VersionRow, ...]
     owned_title: str
-    owned: tuple[Entry, ...]
+    owned: tuple[ResourceEntry, ...]
     route_hrefs: tuple[str, ...]
     """The URLs of the routes in `owned`, which the page lists once, in a table of their own."""
     more_owned: int
@@ -121,7 +128,7 @@ class Detail(NamedTuple):
     conditions: tuple[Condition, ...]
     rooms: tuple[NodeCapacityRow, ...]
     restarts: RestartChart | None
-    effects: tuple[Effect, ...]
+    effects: tuple[EffectRow, ...]
     events: tuple[EventRow, ...]
     document: Document
     funnel: tuple[Stage, ...]
@@ -253,14 +260,16 @@ def _conditions(resource: AnyResource, now: float) -> tuple[Condition, ...]:
     )
 
 
-def _effects(tx: Tx, uid: str) -> tuple[Effect, ...]:
+def _effects(tx: Tx, uid: str) -> tuple[EffectRow, ...]:
     """Return the resource's most recent effects, newest first."""
     rows = []
     for record in effects.list_of(tx, uid)[::-1][:MAX_EFFECTS]:
         end, start = record.completed_at, record.started_at
         took = format_duration(round(end - start, 3)) if end is not None and start is not None else "-"
         error = str(effect_document(record).get("error", ""))
-        rows.append(Effect(record.kind, record.state, record.key, record.target or "-", record.attempts, took, error))
+        rows.append(
+            EffectRow(record.kind, record.state, record.key, record.target or "-", record.attempts, took, error)
+        )
     return tuple(rows)
 
 

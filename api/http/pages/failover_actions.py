@@ -7,10 +7,10 @@ from functools import partial
 
 from starlette.requests import Request
 
-from rmctl.api.http.pages.actions import DRY_RUN, Action, Confirmation, Field, Form, fate_rows, patch
+from rmctl.api.http.pages.actions import DRY_RUN, Action, Confirmation, Form, FormField, fate_rows, patch
 from rmctl.api.http.pages.calls import call
-from rmctl.api.http.pages.forecast import Forecast, forecast
-from rmctl.api.http.pages.target import Target
+from rmctl.api.http.pages.forecast import ActionForecast, forecast
+from rmctl.api.http.pages.target import ActionTarget
 from rmctl.api.http.pages.volume_actions import describe_lost_writes
 from rmctl.api.http.presenters.machines import UNREACHABLE_PHASES
 from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION, LOST_REASON
@@ -32,14 +32,14 @@ MAX_NAMED = 8
 def _switch_action(role: Role) -> Action:
     """Each direction is an action of its own, so that a repeated confirmation cannot switch back."""
 
-    def applies_to(target: Target) -> bool:
+    def applies_to(target: ActionTarget) -> bool:
         bundle = target.resource
         if not isinstance(bundle, Bundle) or bundle.spec.replica_count == 1 or PAUSED in bundle.annotations:
             return False
         active = bundle.status.active
         return active is not None and active.role != role and not active.standby_problem and active.request is None
 
-    async def confirm(request: Request, target: Target) -> Confirmation:
+    async def confirm(request: Request, target: ActionTarget) -> Confirmation:
         dry_run = partial(call, request, "POST", f"{target.path}/switch", {"to": role}, query=DRY_RUN)
         response, outcome = await forecast(request, target, dry_run)
         message = (
@@ -49,7 +49,7 @@ def _switch_action(role: Role) -> Action:
         rows = (*_route_rows(outcome), *fate_rows(outcome.jobs))
         return Confirmation(message, rows, (*response.warnings, *outcome.warnings))
 
-    async def run(request: Request, target: Target, _form: Form) -> str:
+    async def run(request: Request, target: ActionTarget, _form: Form) -> str:
         await call(request, "POST", f"{target.path}/switch", {"to": role})
         undo = quoted("switch", target.ref, "--to", other_role(role))
         return f"{target.title} is switching to its {role} replica. To undo: {undo}."
@@ -57,14 +57,14 @@ def _switch_action(role: Role) -> Action:
     return Action(f"Switch to {role}", "operator", applies_to, confirm, run, question=f"Switch {{}} to {role}?")
 
 
-def _route_rows(outcome: Forecast) -> Iterator[tuple[str, str]]:
+def _route_rows(outcome: ActionForecast) -> Iterator[tuple[str, str]]:
     for route in outcome.after.values():
         if isinstance(route, Route):
             backends = abridged([backend.job for backend in route.spec.backends], MAX_NAMED)
             yield str(route.ref), f"will send traffic to {backends}" if backends else "will have no backend"
 
 
-def _may_be_declared_lost(target: Target) -> bool:
+def _may_be_declared_lost(target: ActionTarget) -> bool:
     """An instance that is shutting down may still be running its jobs, and its provider will report when it is not."""
     node = target.resource
     if not isinstance(node, Node):
@@ -72,11 +72,11 @@ def _may_be_declared_lost(target: Target) -> bool:
     return node.status.phase in UNREACHABLE_PHASES and not node.status.given_up and not node.status.is_shutting_down
 
 
-def _lost_patch(target: Target, form: Form) -> Document:
+def _lost_patch(target: ActionTarget, form: Form) -> Document:
     return {"metadata": {"annotations": {LOST_ANNOTATION: rfc3339(target.now), LOST_REASON: form.get("reason")}}}
 
 
-async def _confirm_lost(request: Request, target: Target) -> Confirmation:
+async def _confirm_lost(request: Request, target: ActionTarget) -> Confirmation:
     dry_run = partial(patch, request, target, _lost_patch(target, {}), dry_run=True)
     warnings, outcome = await forecast(request, target, dry_run)
     message = (
@@ -89,16 +89,16 @@ async def _confirm_lost(request: Request, target: Target) -> Confirmation:
         *_warn_of_lost_data(outcome, target.now),
         *outcome.warnings,
     )
-    return Confirmation(message, fate_rows(outcome.jobs), risks, (Field("reason", "Reason (visible to others)"),))
+    return Confirmation(message, fate_rows(outcome.jobs), risks, (FormField("reason", "Reason (visible to others)"),))
 
 
-def _warn_of_duplicates(target: Target, outcome: Forecast) -> Iterator[str]:
+def _warn_of_duplicates(target: ActionTarget, outcome: ActionForecast) -> Iterator[str]:
     jobs = (fate.before for fate in outcome.jobs if not fate.is_address_user and fate.before.status.ever_ran)
     if names := [job_display_name(job.name) for job in jobs]:
         yield f"If {target.title} is in fact still running, these jobs may run twice: {abridged(names, MAX_NAMED)}."
 
 
-def _warn_of_lost_data(outcome: Forecast, now: float) -> Iterator[str]:
+def _warn_of_lost_data(outcome: ActionForecast, now: float) -> Iterator[str]:
     for volume in outcome.before:
         if isinstance(volume, Volume) and volume.status.last_backup is None:
             yield f"{volume.ref} has no backup, so all of its data will be lost."
@@ -106,7 +106,7 @@ def _warn_of_lost_data(outcome: Forecast, now: float) -> Iterator[str]:
             yield describe_lost_writes(volume, now)
 
 
-async def _declare_lost(request: Request, target: Target, form: Form) -> str:
+async def _declare_lost(request: Request, target: ActionTarget, form: Form) -> str:
     await patch(request, target, _lost_patch(target, form))
     return f"{target.title} has been declared lost."
 

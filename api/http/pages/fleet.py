@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.parts.devices import DeviceModelCount, count_models
-from rmctl.api.http.pages.parts.entries import Row, read_rows
+from rmctl.api.http.pages.parts.entries import ListRow, read_rows
 from rmctl.api.http.pages.parts.losses import Losses, read_losses
 from rmctl.api.http.pages.render import format_vcpu, page_url
 from rmctl.api.http.presentation import read_tiers
@@ -63,10 +63,10 @@ class PoolTiers(NamedTuple):
     tiers: tuple[TierCapacity, ...]
 
 
-class Fleet(NamedTuple):
+class FleetSummary(NamedTuple):
     sentence: str
     shown: str
-    odd: tuple[Row, ...]
+    odd: tuple[ListRow, ...]
     more_odd: int
     pools: tuple[PoolTiers, ...]
     pool: str
@@ -109,7 +109,7 @@ def fleet(
     pool: str = "",
     copy: FleetState | None = None,
     forecaster: Forecaster | None = None,
-) -> Fleet:
+) -> FleetSummary:
     """Build the fleet page. Raises a 400 problem if `shown` or `pool` is invalid."""
     if shown not in MAP_RESOURCES:
         raise bad_request(f'show: expected one of {", ".join(MAP_RESOURCES)}, got "{printable(shown)}"')
@@ -131,7 +131,7 @@ def fleet(
     needing_attention = sorted(
         (node for node in nodes if view.needs_attention(node)), key=lambda node: (node.ready, node.name)
     )
-    return Fleet(
+    return FleetSummary(
         _headline(nodes),
         shown,
         tuple(_with_blocks(tx, row) for row in read_rows(tx, needing_attention[:MAX_ATTENTION_NODES])),
@@ -144,13 +144,13 @@ def fleet(
     )
 
 
-def _with_blocks(tx: Tx, row: Row) -> Row:
+def _with_blocks(tx: Tx, row: ListRow) -> ListRow:
     """Mark a ready node as unschedulable if it is not accepting new jobs, and show when that began."""
     blocks = ledger.block_rows(tx, row.line.stored_name)
     if row.look != "good" or not blocks:
         return row
     since = min(block.since for block in blocks)
-    return Row(row.entry._replace(reason="Unschedulable"), row.line._replace(since=since), "unsure")
+    return ListRow(row.entry._replace(reason="Unschedulable"), row.line._replace(since=since), "unsure")
 
 
 def _headline(nodes: Sequence[StatusEntry]) -> str:

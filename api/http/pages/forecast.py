@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar
 from starlette.requests import Request
 
 from rmctl.api.http import messages
-from rmctl.api.http.pages.target import Target
+from rmctl.api.http.pages.target import ActionTarget
 from rmctl.api.http.sandboxes import copy_fleet, open_sandbox
 from rmctl.api.http.services import Caller
 from rmctl.api.http.threads import around_writes
@@ -71,7 +71,7 @@ class JobFate(NamedTuple):
         return f"will not be ready: it {health_of(self.after).message}"
 
 
-class Forecast(NamedTuple):
+class ActionForecast(NamedTuple):
     """An action's consequences. It is empty on a server that runs no controllers."""
 
     jobs: tuple[JobFate, ...] = ()
@@ -82,9 +82,11 @@ class Forecast(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-async def forecast(request: Request, target: Target, dry_run: Callable[[], Awaitable[T]]) -> tuple[T, Forecast]:
+async def forecast(
+    request: Request, target: ActionTarget, dry_run: Callable[[], Awaitable[T]]
+) -> tuple[T, ActionForecast]:
     """Make an API call that must be a dry run, and return its result with its consequences."""
-    result = Forecast()
+    result = ActionForecast()
 
     def predict(write: Callable[[Tx], object], tx: Tx) -> object:
         nonlocal result
@@ -99,7 +101,7 @@ async def forecast(request: Request, target: Target, dry_run: Callable[[], Await
             with open_sandbox(tx, fleet) as sandbox:
                 result = _settle(sandbox, subjects, messages.caller(request))
         except Corrupt:  # a damaged row must not prevent recovery from an incident
-            result = Forecast(warnings=(INCOMPLETE.format("a job or volume is unreadable"),))
+            result = ActionForecast(warnings=(INCOMPLETE.format("a job or volume is unreadable"),))
         return written
 
     with around_writes(predict):
@@ -121,7 +123,7 @@ def _list_subjects(tx: Tx, resource: AnyResource) -> list[AnyResource]:
     return [*subjects, *filter(None, (resources.find(tx, ref) for ref in sorted(refs)))]
 
 
-def _settle(sandbox: Sandbox, subjects: Sequence[AnyResource], caller: Caller) -> Forecast:
+def _settle(sandbox: Sandbox, subjects: Sequence[AnyResource], caller: Caller) -> ActionForecast:
     first_seen: dict[Ref, AnyResource] = {}
     sandbox.on_reconcile.append(lambda reconcile: _note(first_seen, reconcile.resource))
     nodes = sorted({job.status.node for job in subjects if isinstance(job, Job) and job.status.node})
@@ -146,12 +148,12 @@ def _note(first_seen: dict[Ref, AnyResource], resource: AnyResource) -> None:
     first_seen.setdefault(resource.ref, resource)
 
 
-def _read(subjects: Sequence[AnyResource], others: Sequence[Job], reader: FleetReader) -> Forecast:
+def _read(subjects: Sequence[AnyResource], others: Sequence[Job], reader: FleetReader) -> ActionForecast:
     jobs = [subject for subject in subjects if isinstance(subject, Job)]
     fates = (*(_fate(job, reader) for job in jobs), *_address_users(jobs, others, reader))
     before = tuple(subject for subject in subjects if not isinstance(subject, Job))
     after = {subject.ref: settled for subject in before if (settled := reader.find(subject.ref)) is not None}
-    return Forecast(fates, before, after)
+    return ActionForecast(fates, before, after)
 
 
 def _fate(job: Job, reader: FleetReader) -> JobFate:

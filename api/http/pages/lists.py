@@ -13,7 +13,7 @@ from rmctl.api.http import queries
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages import search
 from rmctl.api.http.pages.parts.columns import CustomColumn
-from rmctl.api.http.pages.parts.entries import Row, read_rows
+from rmctl.api.http.pages.parts.entries import ListRow, read_rows
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.presenters.registry import presenter_class
 from rmctl.api.http.problems import bad_request
@@ -71,7 +71,7 @@ class ListPage(NamedTuple):
     columns: tuple[Column, ...]
     named: tuple[str, ...]
     """Titles of the extra columns that a custom kind defines."""
-    rows: tuple[Row, ...]
+    rows: tuple[ListRow, ...]
     matching: int
     start: int
     first: str

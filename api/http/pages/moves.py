@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from rmctl.api.http.notices import pause_notice
 from rmctl.api.http.pages.parts.charts import Bar, Span, Timeline, bar, timeline
-from rmctl.api.http.pages.parts.entries import Entry, entries, read_resources
+from rmctl.api.http.pages.parts.entries import ResourceEntry, entries, read_resources
 from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presenters.drain import JOB_ORDER
 from rmctl.api.http.summary import counted
@@ -55,7 +55,7 @@ class DrainJobRow(NamedTuple):
 class DrainRow(NamedTuple):
     """A drain that has not yet succeeded. `line` is its `rmctl get` row; `more` is the number of jobs omitted."""
 
-    line: Entry
+    line: ResourceEntry
     node: str
     reason: str
     moved: Bar
@@ -73,10 +73,10 @@ class Moves(NamedTuple):
     pause: str
     step: str
     drains: tuple[DrainRow, ...]
-    interruptions: tuple[Entry, ...]
+    interruptions: tuple[ResourceEntry, ...]
     moving: tuple[MigrationRow, ...]
     ended: tuple[MigrationRow, ...]
-    over: tuple[Entry, ...]
+    over: tuple[ResourceEntry, ...]
     more: int
 
 

@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from rmctl.api.http.explain.visibility import permitted_step
 from rmctl.api.http.notices import RESUME, pause_notice
-from rmctl.api.http.pages.parts.causes import MAX_CAUSES, Cause, causes, headline, lost_servers
+from rmctl.api.http.pages.parts.causes import MAX_CAUSES, IncidentCard, causes, headline, lost_servers
 from rmctl.api.http.pages.parts.entries import (
-    Entry,
     EventRow,
     NodeCapacityRow,
+    ResourceEntry,
     entries,
     events_of,
     node_capacities,
@@ -74,7 +74,7 @@ class Overview(NamedTuple):
     lead: str
     pause: str
     step: str
-    causes: tuple[Cause, ...]
+    causes: tuple[IncidentCard, ...]
     more_causes: int
     figures: tuple[Metric, ...]
     pools: tuple[PoolCapacity, ...]
@@ -88,7 +88,7 @@ class Resources(NamedTuple):
 
     project: str
     projects: tuple[str, ...]
-    entries: tuple[Entry, ...]
+    entries: tuple[ResourceEntry, ...]
     more: int
     rooms: tuple[NodeCapacityRow, ...]
 
@@ -132,7 +132,7 @@ def _recent_events(tx: Tx, projects: frozenset[str] | None) -> tuple[EventRow, .
     return events_of(tx, recent[:MAX_EVENTS])
 
 
-def _summary(lines: StatusSnapshot, ranked: Sequence[Cause]) -> tuple[str, str, str]:
+def _summary(lines: StatusSnapshot, ranked: Sequence[IncidentCard]) -> tuple[str, str, str]:
     """Return the headline, the subheading and the suggested command."""
     if lines.corrupt:
         names = ", ".join(map(str, list(lines.corrupt.values())[:MAX_NAMED_CORRUPT_ROWS]))

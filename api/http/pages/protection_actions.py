@@ -7,9 +7,9 @@ from functools import partial
 
 from starlette.requests import Request
 
-from rmctl.api.http.pages.actions import Action, Confirmation, Field, Form, choose, limited, patch
+from rmctl.api.http.pages.actions import Action, Confirmation, Form, FormField, choose, limited, patch
 from rmctl.api.http.pages.forecast import JobFate, forecast
-from rmctl.api.http.pages.target import Target
+from rmctl.api.http.pages.target import ActionTarget
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted
@@ -28,23 +28,23 @@ def _protection_patch(until: float | None) -> Document:
     return {"metadata": {"annotations": {PROTECTED_UNTIL: None if until is None else rfc3339(round(until))}}}
 
 
-def _own_protection_ends(target: Target) -> str:
+def _own_protection_ends(target: ActionTarget) -> str:
     """Return an empty string unless the resource itself is protected. A job may be protected by its bundle instead."""
     protection = target.resource and protection_of(target.resource)
     return rfc3339(protection.until) if protection and protection.until > target.now else ""
 
 
-def _covered_jobs(target: Target) -> tuple[Job, ...]:
+def _covered_jobs(target: ActionTarget) -> tuple[Job, ...]:
     if isinstance(target.resource, Job):
         return (target.resource,)
     return target.jobs if isinstance(target.resource, Bundle) else ()
 
 
-def _is_protectable(target: Target) -> bool:
+def _is_protectable(target: ActionTarget) -> bool:
     return any(job.spec.active and ending_of(job) is None for job in _covered_jobs(target))
 
 
-async def _confirm_protect(request: Request, target: Target) -> Confirmation:
+async def _confirm_protect(request: Request, target: ActionTarget) -> Confirmation:
     warnings = await patch(request, target, _protection_patch(target.now + HOUR), dry_run=True)
     if end := _own_protection_ends(target):
         warnings += (f"{target.title} is already protected until {end}. This replaces that time, even if it is later.",)
@@ -53,7 +53,7 @@ async def _confirm_protect(request: Request, target: Target) -> Confirmation:
         "Forced drains, interruptions, restores, deletion, and stopping or restarting a single job still go ahead."
     )
     rows = limited([(job_display_name(job.name), _describe_cover(job)) for job in _covered_jobs(target)])
-    return Confirmation(message, rows, warnings, (Field("duration", "Duration", ",".join(DURATION_HOURS)),))
+    return Confirmation(message, rows, warnings, (FormField("duration", "Duration", ",".join(DURATION_HOURS)),))
 
 
 def _describe_cover(job: Job) -> str:
@@ -62,13 +62,13 @@ def _describe_cover(job: Job) -> str:
     return "will be protected" if is_serving(job) else "will be protected only while it is ready, which it is not now"
 
 
-async def _protect(request: Request, target: Target, form: Form) -> str:
+async def _protect(request: Request, target: ActionTarget, form: Form) -> str:
     until = round(target.now + choose(form, "duration", DURATION_HOURS) * HOUR)
     await patch(request, target, _protection_patch(until))
     return f"{target.title} is protected until {rfc3339(until)}. To undo: {quoted('protect', target.ref, '--clear')}."
 
 
-async def _confirm_unprotect(request: Request, target: Target) -> Confirmation:
+async def _confirm_unprotect(request: Request, target: ActionTarget) -> Confirmation:
     dry_run = partial(patch, request, target, _protection_patch(None), dry_run=True)
     warnings, outcome = await forecast(request, target, dry_run)
     message = (
@@ -85,7 +85,7 @@ def _describe_release(fate: JobFate) -> str:
     return fate.describe()
 
 
-async def _unprotect(request: Request, target: Target, _form: Form) -> str:
+async def _unprotect(request: Request, target: ActionTarget, _form: Form) -> str:
     await patch(request, target, _protection_patch(None))
     return f"The protection of {target.title} has been removed."
 

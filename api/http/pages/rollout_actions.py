@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from starlette.requests import Request
 
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.pages.actions import DRY_RUN, Action, Confirmation, Field, Form, limited
+from rmctl.api.http.pages.actions import DRY_RUN, Action, Confirmation, Form, FormField, limited
 from rmctl.api.http.pages.calls import ApiResponse, call
 from rmctl.api.http.pages.parts.versions import changed_fields
-from rmctl.api.http.pages.target import Target
+from rmctl.api.http.pages.target import ActionTarget
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.resources.canonical_json import Document
@@ -30,24 +30,24 @@ def _preview(message: str, plan: ApiResponse, *warnings: str) -> Confirmation:
     return Confirmation(message, limited(rows), (*warnings, *sent, *planned))
 
 
-async def _request_undo(request: Request, target: Target, *, dry_run: bool) -> ApiResponse:
+async def _request_undo(request: Request, target: ActionTarget, *, dry_run: bool) -> ApiResponse:
     entry = {"kind": target.kind, "name": target.name, "project": target.project}
     numbers = {"from": target.field("metadata", "generation"), "to": _number(request, "to")}
     resource = {key: value for key, value in (entry | numbers).items() if value}
     return await call(request, "POST", f"{ROOT}/undo", {"resources": [resource], "dryRun": dry_run})
 
 
-async def _confirm_undo(request: Request, target: Target) -> Confirmation:
+async def _confirm_undo(request: Request, target: ActionTarget) -> Confirmation:
     """The plan may revert a template, instead of the target or along with it."""
     plan, changes = await _request_undo(request, target, dry_run=True), list[tuple[str, str, str]]()
     for item in plan.body["items"]:
         if item["outcome"] != "created":
-            live = await call(request, "GET", Target(item["object"], target.now).path)
+            live = await call(request, "GET", ActionTarget(item["object"], target.now).path)
             changes += changed_fields(live.body["spec"], item["object"]["spec"])
     return _preview(_describe_undo(plan, "will return"), plan)._replace(changes=tuple(changes))
 
 
-async def _undo(request: Request, target: Target, _form: Form) -> str:
+async def _undo(request: Request, target: ActionTarget, _form: Form) -> str:
     return _describe_undo(await _request_undo(request, target, dry_run=False), "is returning")
 
 
@@ -59,30 +59,30 @@ def _describe_undo(response: ApiResponse, verb: str) -> str:
     )
 
 
-async def _confirm_promote(request: Request, target: Target) -> Confirmation:
+async def _confirm_promote(request: Request, target: ActionTarget) -> Confirmation:
     plan = await call(request, "POST", f"{target.path}/promote", {}, query=DRY_RUN)
     halt = _rollout(target).get("halt")
     warnings = [f"The remaining jobs will get the version that has failed: {halt['message']}"] if halt else []
     return _preview("The rollout will continue with the remaining jobs.", plan, *warnings)
 
 
-async def _promote(request: Request, target: Target, _form: Form) -> str:
+async def _promote(request: Request, target: ActionTarget, _form: Form) -> str:
     await call(request, "POST", f"{target.path}/promote", {})
     return f"{target.title} has been promoted."
 
 
-async def _request_scale(request: Request, target: Target, form: Form, query: Mapping[str, str]) -> ApiResponse:
+async def _request_scale(request: Request, target: ActionTarget, form: Form, query: Mapping[str, str]) -> ApiResponse:
     body = {"job": request.query_params.get("job", ""), "count": _number(request, "count")}
     return await call(
         request, "POST", f"{target.path}/scale", {**body, "deleteVolumes": "volumes" in form}, query=query
     )
 
 
-async def _confirm_scale(request: Request, target: Target) -> Confirmation:
+async def _confirm_scale(request: Request, target: ActionTarget) -> Confirmation:
     """Ask for the entry and its count, and then show the preview for them."""
     counts = {entry["jobName"]: entry.get("count", 1) for entry in target.document["spec"]["jobs"]}
     if "count" not in request.query_params:
-        fields = (Field("job", "Entry", ",".join(counts)), Field("count", "New count", "number", required=True))
+        fields = (FormField("job", "Entry", ",".join(counts)), FormField("count", "New count", "number", required=True))
         current = ", ".join(f"{name} has count {count}" for name, count in counts.items())
         return Confirmation(f"Currently, {current}.", fields=fields, is_query=True)
     plan = await _request_scale(request, target, {}, DRY_RUN)
@@ -90,10 +90,14 @@ async def _confirm_scale(request: Request, target: Target) -> Confirmation:
     message = f"The count of {entry} will change from {counts[entry]} to {_number(request, 'count')}"
     preview = _preview(f"{message}, until a manifest that sets a count is applied.", plan)
     loses_data = plan.body["items"][0].get("deletesVolumes")
-    return preview._replace(fields=(Field("volumes", "Delete these volumes", "tick", True),)) if loses_data else preview
+    return (
+        preview._replace(fields=(FormField("volumes", "Delete these volumes", "tick", True),))
+        if loses_data
+        else preview
+    )
 
 
-async def _scale(request: Request, target: Target, form: Form) -> str:
+async def _scale(request: Request, target: ActionTarget, form: Form) -> str:
     await _request_scale(request, target, form, {})
     return f"{target.title} is being scaled. To undo: {quoted('undo', target.ref)}."
 
@@ -105,17 +109,17 @@ def _number(request: Request, name: str) -> int | None:
     return None if text is None else int(text.lstrip("0"))
 
 
-def _rollout(target: Target) -> Document:
+def _rollout(target: ActionTarget) -> Document:
     rollout = target.field("status", "rollout")
     return rollout if isinstance(rollout, dict) else {}
 
 
-def _is_undoable(target: Target) -> bool:
+def _is_undoable(target: ActionTarget) -> bool:
     has_changed = target.field("metadata", "generation") != 1 or bool(_rollout(target).get("groups"))
     return target.kind in (*ROLLED_OUT_KINDS, "template") and has_changed
 
 
-def _is_promotable(target: Target) -> bool:
+def _is_promotable(target: ActionTarget) -> bool:
     rollout = _rollout(target)
     is_paused = (rollout.get("suspended") or {}).get("reason") == "Canary" and not rollout.get("promoted")
     return target.kind in ROLLED_OUT_KINDS and bool(rollout.get("halt") or is_paused)

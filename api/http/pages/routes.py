@@ -36,7 +36,7 @@ from rmctl.api.http.pages.run_actions import RUN_ACTIONS, SERVER_ACTIONS, read_r
 from rmctl.api.http.pages.runs import RunDetail, run_detail, runs
 from rmctl.api.http.pages.search import BadSearch
 from rmctl.api.http.pages.session import READ_ONLY_ROLE
-from rmctl.api.http.pages.target import Target, read_target
+from rmctl.api.http.pages.target import ActionTarget, read_target
 from rmctl.api.http.pages.volume_actions import VOLUME_ACTIONS
 from rmctl.api.http.presenters.registry import presenter_class
 from rmctl.api.http.problems import Problem, bad_request
@@ -201,7 +201,9 @@ class Pages:
     async def act_on_server(self, request: Request) -> Response:
         return await self._act(request, read_server, SERVER_ACTIONS)
 
-    async def _act(self, request: Request, read: Callable[[Tx], Target], actions: Mapping[str, Action]) -> Response:
+    async def _act(
+        self, request: Request, read: Callable[[Tx], ActionTarget], actions: Mapping[str, Action]
+    ) -> Response:
         try:
             return await self._actions.handle(request, read, actions)
         except (Problem, StoreError) as error:
@@ -295,7 +297,7 @@ class Pages:
             frame = {**read_frame(tx, statuses), "place": nav_entry, "caller": caller, "done": done}
             match data:
                 case Detail() if caller.role != READ_ONLY_ROLE:
-                    target = read_target(tx, Target(data.document, tx.now).ref)
+                    target = read_target(tx, ActionTarget(data.document, tx.now).ref)
                     frame["offered"] = available_actions(caller, target, RESOURCE_ACTIONS)
                 case RunDetail():
                     frame["offered"] = available_actions(

@@ -9,9 +9,9 @@ from typing import Any
 from starlette.requests import Request
 
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.pages.actions import Action, Confirmation, Field, Form
+from rmctl.api.http.pages.actions import Action, Confirmation, Form, FormField
 from rmctl.api.http.pages.calls import call
-from rmctl.api.http.pages.target import Target
+from rmctl.api.http.pages.target import ActionTarget
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.records import get_run
@@ -20,31 +20,31 @@ from rmctl.resources.records.workflow_run import ACTIVE
 from rmctl.store import pauses, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
 
-REASON = Field("reason", "Reason (for the audit log)", required=True)
-VALUE = Field("value", "Step result (JSON)", required=True)
+REASON = FormField("reason", "Reason (for the audit log)", required=True)
+VALUE = FormField("value", "Step result (JSON)", required=True)
 
 
-def read_run(tx: Tx, run_id: str, caller: Caller) -> Target:
+def read_run(tx: Tx, run_id: str, caller: Caller) -> ActionTarget:
     """Load a run as an action target. Raises a 404 problem if it does not exist."""
     run = get_run(tx, run_id, caller)
     step = workflow_steps.find(tx, run_id, run.waits_for) if run.waits_for else None
     version = f"{run.state} {run.epoch} {run.waits_for}"
     status = {"state": run.state, "waitsFor": run.waits_for, "checkpoint": step is not None and step.checkpoint}
     status["retriable"] = workflow_runs.is_retriable(tx, run)
-    return Target({"kind": "run", "metadata": {"name": run_id}, "status": status}, tx.now, version)
+    return ActionTarget({"kind": "run", "metadata": {"name": run_id}, "status": status}, tx.now, version)
 
 
-def read_server(tx: Tx) -> Target:
+def read_server(tx: Tx) -> ActionTarget:
     hold = pauses.find_hold(tx)
     document = {"kind": "server", "metadata": {"name": "server"}, "status": {"paused": hold is not None}}
-    return Target(document, tx.now, "" if hold is None else str(hold.since))
+    return ActionTarget(document, tx.now, "" if hold is None else str(hold.since))
 
 
-def _state(target: Target) -> object:
+def _state(target: ActionTarget) -> object:
     return target.field("status", "state")
 
 
-async def _confirm_approve(_request: Request, target: Target) -> Confirmation:
+async def _confirm_approve(_request: Request, target: ActionTarget) -> Confirmation:
     step = target.field("status", "waitsFor")
     if target.field("status", "checkpoint"):
         return Confirmation(f"Step {step} will be approved, and the run will continue.", fields=(REASON,))
@@ -53,7 +53,7 @@ async def _confirm_approve(_request: Request, target: Target) -> Confirmation:
     )
 
 
-async def _approve(request: Request, target: Target, form: Form) -> str:
+async def _approve(request: Request, target: ActionTarget, form: Form) -> str:
     body: dict[str, Any] = {"do": "resume"}
     if not target.field("status", "checkpoint"):
         try:
@@ -63,43 +63,43 @@ async def _approve(request: Request, target: Target, form: Form) -> str:
     return await _control(request, target, form, body, "has been resumed")
 
 
-async def _confirm_cancel(_request: Request, _target: Target) -> Confirmation:
+async def _confirm_cancel(_request: Request, _target: ActionTarget) -> Confirmation:
     return Confirmation("The run will stop now. Completed steps are not rolled back.", fields=(REASON,))
 
 
-async def _cancel(request: Request, target: Target, form: Form) -> str:
+async def _cancel(request: Request, target: ActionTarget, form: Form) -> str:
     return await _control(request, target, form, {"do": "cancel"}, "has been cancelled")
 
 
-async def _confirm_fork(_request: Request, _target: Target) -> Confirmation:
+async def _confirm_fork(_request: Request, _target: ActionTarget) -> Confirmation:
     return Confirmation("A new run will continue from the last completed step.", fields=(REASON,))
 
 
-async def _fork(request: Request, target: Target, form: Form) -> str:
+async def _fork(request: Request, target: ActionTarget, form: Form) -> str:
     return await _control(request, target, form, {"do": "fork"}, "is being retried")
 
 
-async def _control(request: Request, target: Target, form: Form, body: dict[str, Any], outcome: str) -> str:
+async def _control(request: Request, target: ActionTarget, form: Form, body: dict[str, Any], outcome: str) -> str:
     await call(request, "POST", f"{ROOT}/runs/control", {"run": target.name, "reason": form.get("reason"), **body})
     return f"The run {outcome}."
 
 
-async def _confirm_resume(_request: Request, _target: Target) -> Confirmation:
+async def _confirm_resume(_request: Request, _target: ActionTarget) -> Confirmation:
     return Confirmation("The server will start and stop jobs again, and immediately process any pending work.")
 
 
-async def _resume(request: Request, _target: Target, _form: Form) -> str:
+async def _resume(request: Request, _target: ActionTarget, _form: Form) -> str:
     await call(request, "POST", f"{ROOT}/server/resume", {})
     return "The server has been resumed. To undo: `rmctl pause server --reason WHY`."
 
 
-async def _confirm_pause(_request: Request, _target: Target) -> Confirmation:
+async def _confirm_pause(_request: Request, _target: ActionTarget) -> Confirmation:
     return Confirmation(
         "The server will not start or stop anything until you resume it. Running jobs keep running.", fields=(REASON,)
     )
 
 
-async def _pause(request: Request, _target: Target, form: Form) -> str:
+async def _pause(request: Request, _target: ActionTarget, form: Form) -> str:
     await call(request, "POST", f"{ROOT}/server/hold", {"reason": form.get("reason")})
     return "The server is paused. To undo: `rmctl resume server`."
 

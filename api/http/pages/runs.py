@@ -21,7 +21,7 @@ LOOKS = {"failed": "bad", "waiting": "unsure", "succeeded": "good", "done": "goo
 MIN_BAR_WIDTH = 2.0
 
 
-class Run(NamedTuple):
+class RunRow(NamedTuple):
     """A row in the run list. `note` is the error, or names the step that is waiting for user input."""
 
     workflow: str
@@ -36,7 +36,7 @@ class Run(NamedTuple):
     href: str
 
 
-class Step(NamedTuple):
+class StepRow(NamedTuple):
     """A workflow step. `bar` positions it on the run's timeline."""
 
     name: str
@@ -49,7 +49,7 @@ class Step(NamedTuple):
 
 class Runs(NamedTuple):
     sentence: str
-    runs: tuple[Run, ...]
+    runs: tuple[RunRow, ...]
     more: int
 
 
@@ -57,8 +57,8 @@ class RunDetail(NamedTuple):
     """The run page's data. `commands` are the CLI commands that apply in the run's current state."""
 
     sentence: str
-    run: Run
-    steps: tuple[Step, ...]
+    run: RunRow
+    steps: tuple[StepRow, ...]
     more: int
     commands: tuple[str, ...]
 
@@ -77,10 +77,10 @@ def runs(tx: Tx, projects: frozenset[str] | None = None) -> Runs:
     return Runs(headline, tuple(_run(tx, run) for run in records), more)
 
 
-def _run(tx: Tx, run: RunRecord) -> Run:
+def _run(tx: Tx, run: RunRecord) -> RunRow:
     key = resources.keys_of(tx, [run.owner]).get(run.owner, run.owner.name)
     waiting_note = f"waiting for user input at step {run.waits_for}" if run.state == "waiting" and run.waits_for else ""
-    return Run(
+    return RunRow(
         run.workflow,
         run.key,
         display_ref(run.owner.kind, key),
@@ -107,14 +107,14 @@ def run_detail(tx: Tx, run: RunRecord) -> RunDetail:
     )
 
 
-def _step(step: StepRecord, start: float, end: float, now: float) -> Step:
+def _step(step: StepRecord, start: float, end: float, now: float) -> StepRow:
     duration, ended = max(end - start, 0.001), step.ended_at or now
     x = min(max(step.started_at - start, 0.0) / duration, 1.0) * WIDTH
     width = min(max((ended - step.started_at) / duration * WIDTH, MIN_BAR_WIDTH), WIDTH)
     kind = "failed" if step.state == "failed" else "claimed"
     bar = Segment(kind, round(min(x, WIDTH - width), 1), round(width, 1))
     took = format_duration(ended - step.started_at)
-    return Step(step.name, step.state, LOOKS.get(step.state, "idle"), took, shortened(step.error or ""), bar)
+    return StepRow(step.name, step.state, LOOKS.get(step.state, "idle"), took, shortened(step.error or ""), bar)
 
 
 def _commands(tx: Tx, run: RunRecord, steps: tuple[StepRecord, ...]) -> tuple[str, ...]:

@@ -25,7 +25,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 
 
-class Target(NamedTuple):
+class ActionTarget(NamedTuple):
     """The current state of what an action applies to. Runs and the server have a `document`, but no `resource`."""
 
     document: Document
@@ -82,11 +82,11 @@ class Target(NamedTuple):
         return (self.document.get(part) or {}).get(name)
 
 
-def read_target(tx: Tx, ref: Ref) -> Target:
+def read_target(tx: Tx, ref: Ref) -> ActionTarget:
     """Load a resource as an action's target. Raises NotFound."""
     resource = resources.get(tx, ref)
     jobs = tuple(child for child in resources.children(tx, resource.uid) if isinstance(child, Job))
-    target = Target(show(tx, resource), tx.now, _version(tx, resource, jobs), resource, jobs)
+    target = ActionTarget(show(tx, resource), tx.now, _version(tx, resource, jobs), resource, jobs)
     match resource:
         case Node():
             owners = {allocation.owner for allocation in ledger.list_allocations(tx, node=ref.name)}

@@ -9,8 +9,8 @@ from starlette.requests import Request
 
 from rmctl.api.http.pages.actions import DRY_RUN, Action, Confirmation, Form, fate_rows
 from rmctl.api.http.pages.calls import call
-from rmctl.api.http.pages.forecast import Forecast, forecast
-from rmctl.api.http.pages.target import Target
+from rmctl.api.http.pages.forecast import ActionForecast, forecast
+from rmctl.api.http.pages.target import ActionTarget
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.durations import format_age
@@ -30,7 +30,7 @@ def describe_lost_writes(volume: Volume, now: float) -> str:
     return f"Writes to {volume.ref} since its last backup, {when}, will be lost."
 
 
-def _volume(target: Target) -> Volume:
+def _volume(target: ActionTarget) -> Volume:
     assert isinstance(target.resource, Volume)
     return target.resource
 
@@ -40,7 +40,7 @@ def _last_backup(volume: Volume) -> Backup:
     return volume.status.last_backup
 
 
-async def _preview(request: Request, target: Target, body: Document) -> tuple[Operation | None, Forecast]:
+async def _preview(request: Request, target: ActionTarget, body: Document) -> tuple[Operation | None, ActionForecast]:
     """Return the operation as it will end up, with a warning in the forecast unless it will simply succeed."""
     dry_run = partial(call, request, "POST", f"{target.path}/operation", body, query=DRY_RUN)
     response, outcome = await forecast(request, target, dry_run)
@@ -55,7 +55,7 @@ async def _preview(request: Request, target: Target, body: Document) -> tuple[Op
     return operation, outcome._replace(warnings=(*filter(None, [problem]), *outcome.warnings))
 
 
-async def _confirm_backup(request: Request, target: Target) -> Confirmation:
+async def _confirm_backup(request: Request, target: ActionTarget) -> Confirmation:
     operation, outcome = await _preview(request, target, BACK_UP)
     message = f"The volume will be backed up to {_volume(target).repository}."
     if operation is not None and operation.stops_users:
@@ -63,12 +63,12 @@ async def _confirm_backup(request: Request, target: Target) -> Confirmation:
     return Confirmation(message, fate_rows(outcome.jobs), outcome.warnings)
 
 
-async def _back_up(request: Request, target: Target, _form: Form) -> str:
+async def _back_up(request: Request, target: ActionTarget, _form: Form) -> str:
     await call(request, "POST", f"{target.path}/operation", BACK_UP)
     return f"The backup of {target.title} has begun. To cancel it: {quoted('volume abort', Name(target.ref))}."
 
 
-def _is_restorable(target: Target) -> bool:
+def _is_restorable(target: ActionTarget) -> bool:
     """Only its own program can load a plain dump."""
     if "restore" not in target.operations:
         return False
@@ -76,12 +76,12 @@ def _is_restorable(target: Target) -> bool:
     return backup is not None and backup.kind != "dump"
 
 
-def _restore_request(target: Target) -> Document:
+def _restore_request(target: ActionTarget) -> Document:
     """Name the backup, because the repository's latest may be another than the one in the preview."""
     return {"action": "restore", "snapshot": _last_backup(_volume(target)).id}
 
 
-async def _confirm_restore(request: Request, target: Target) -> Confirmation:
+async def _confirm_restore(request: Request, target: ActionTarget) -> Confirmation:
     operation, outcome = await _preview(request, target, _restore_request(target))
     volume = _volume(target)
     backup = _last_backup(volume)
@@ -94,7 +94,7 @@ async def _confirm_restore(request: Request, target: Target) -> Confirmation:
     return Confirmation(message, fate_rows(outcome.jobs), warnings)
 
 
-def _warn_of_current_copy(volume: Volume, outcome: Forecast) -> Iterator[str]:
+def _warn_of_current_copy(volume: Volume, outcome: ActionForecast) -> Iterator[str]:
     if volume.node is None:
         return
     adopt = quoted("volume adopt", Name(volume.ref))
@@ -108,7 +108,7 @@ def _warn_of_current_copy(volume: Volume, outcome: Forecast) -> Iterator[str]:
         )
 
 
-async def _restore(request: Request, target: Target, _form: Form) -> str:
+async def _restore(request: Request, target: ActionTarget, _form: Form) -> str:
     await call(request, "POST", f"{target.path}/operation", _restore_request(target))
     return f"The restore of {target.title} has begun. To cancel it: {quoted('volume abort', Name(target.ref))}."
 

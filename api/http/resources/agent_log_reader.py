@@ -21,7 +21,7 @@ RECONNECT_READS = 60
 
 
 @dataclass(frozen=True)
-class Source:
+class LogSource:
     """The output of one instance on one node. Times are in Unix seconds."""
 
     node: str
@@ -54,7 +54,7 @@ class NodeOutput:
         self._services = services
         self._executor = ThreadPoolExecutor(MAX_CONCURRENT_READS, "http-output")
 
-    async def find(self, job: ReadOutput, nodes: Sequence[str]) -> tuple[list[Source], list[str]]:
+    async def find(self, job: ReadOutput, nodes: Sequence[str]) -> tuple[list[LogSource], list[str]]:
         """Return the instances with output on these nodes, oldest first, and the nodes that did not respond."""
         responses = await asyncio.gather(*(self.read(node, job) for node in nodes), return_exceptions=True)
         sources, missing = [], []
@@ -64,7 +64,7 @@ class NodeOutput:
             elif isinstance(response, BaseException):
                 raise response
             else:
-                sources += [Source(node, *fields) for fields in response["instances"]]
+                sources += [LogSource(node, *fields) for fields in response["instances"]]
         return sorted(sources, key=lambda source: source.began), missing
 
     async def read(self, node: str, command: ReadOutput) -> Document:
@@ -87,7 +87,7 @@ class OutputReader:
     Output that was discarded before it could be read is replaced by a notice, or by the client's `gap_mark`.
     """
 
-    def __init__(self, output: NodeOutput, source: Source, command: ReadOutput, gap_mark: str = "") -> None:
+    def __init__(self, output: NodeOutput, source: LogSource, command: ReadOutput, gap_mark: str = "") -> None:
         self.source = source
         self.has_read = False
         """True once the node has returned any output."""

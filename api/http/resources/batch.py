@@ -16,7 +16,16 @@ from rmctl.api.http import envelope, messages, queries
 from rmctl.api.http.access import audit, personal, projects, roles
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.notices import pause_warnings
-from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_request, combine, has_enough, translate
+from rmctl.api.http.problems import (
+    Denied,
+    Problem,
+    RequestCause,
+    RequestTimedOut,
+    bad_request,
+    combine,
+    has_enough,
+    translate,
+)
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import attached_secrets, generated_names, pruning, request_size, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
@@ -47,7 +56,7 @@ SET_SECRETS = roles.permission_for(f"{roles.SECRETS}/{{name}}/{{key}}", "PUT")
 DocumentProblems = list[tuple[int, Problem]]
 
 
-class Batch(NamedTuple):
+class ApplyBatch(NamedTuple):
     options: WriteOptions
     submissions: list[Submission]
     rehearse: bool
@@ -145,18 +154,18 @@ def _response(
     return messages.json_response(body | pruned, warnings=warnings)
 
 
-async def read_request(request: Request, files: SecretFiles | None, *, planned: bool) -> Batch:
+async def read_request(request: Request, files: SecretFiles | None, *, planned: bool) -> ApplyBatch:
     """Parse the batch in a request, and check the caller's access and the size limits. Raises Problem."""
     defaults, media = write_options(request), messages.document_media(request)
 
-    def read(data: bytes) -> tuple[Batch, Any]:
+    def read(data: bytes) -> tuple[ApplyBatch, Any]:
         body = messages.load(data, media)
         options, documents, project = read_batch(body, defaults)
         submissions = read_submissions(documents, project)
         specs = {submission.ref: submission.spec for submission in submissions}
         projects.check_refs(messages.caller(request), specs)
         rehearse = request_size.needs_rehearsal(specs, request_size.check(specs, planned=planned), len(data))
-        return Batch(options, submissions, rehearse, pruning.read(body, submissions)), body.get("secrets")
+        return ApplyBatch(options, submissions, rehearse, pruning.read(body, submissions)), body.get("secrets")
 
     batch, entries = await messages.parse_with(read, await messages.body(request))
     if entries is None:
@@ -288,7 +297,7 @@ def write_all(calls: Iterable[tuple[Ref, Callable[[], T]]]) -> list[T]:
             written.append(write())
         except Unresolved as error:
             unresolved.append(error)
-        except (Denied, TimedOut):  # these abort the whole request
+        except (Denied, RequestTimedOut):  # these abort the whole request
             raise
         except (Problem, Invalid, Undefined, StoreError) as error:
             problem = translate(error, ref)
@@ -358,7 +367,9 @@ def _find_duplicates(submissions: Sequence[Submission]) -> DocumentProblems:
         if earlier != index:
             text = f"defined twice (documents {earlier + 1} and {index + 1})"
             message = f"{submission.ref}: {text}"
-            problems.append((index, Problem(422, "Invalid", message, ref=submission.ref, causes=[Cause(message)])))
+            problems.append(
+                (index, Problem(422, "Invalid", message, ref=submission.ref, causes=[RequestCause(message)]))
+            )
             if has_enough(problems):
                 break
     return problems

@@ -60,7 +60,7 @@ class BatchDeleteRoutes(RouteGroup):
         return messages.json_response(result, warnings=warnings)
 
 
-def _read_preconditions(entry: request_refs.Entry) -> DeletionRequest:
+def _read_preconditions(entry: request_refs.RequestItem) -> DeletionRequest:
     uid, version = (entry.fields.get(key) for key in PRECONDITIONS)
     if uid is not None and not isinstance(uid, str):
         raise bad_request(f"{entry.path}.uid: expected a string, got {envelope.quoted(uid)}")

@@ -228,7 +228,7 @@ class ResourceRoutes(RouteGroup):
         document, warnings = await self._threads.write(delete_and_audit, dry_run=dry_run)
         return messages.json_response(document, warnings=warnings)
 
-    async def _watch(self, request: Request, kind: Kind, project: str | None, listing: queries.Listing) -> Response:
+    async def _watch(self, request: Request, kind: Kind, project: str | None, listing: queries.ListQuery) -> Response:
         now, include, as_table = (
             self._services.now,
             included_objects(request),
@@ -287,7 +287,7 @@ def _read_delete_options(body: bytes) -> tuple[Document, int | None]:
 
 
 def read_watch(
-    query: queries.Query, kind: Kind, project: str | None, listing: queries.Listing, shape: watches.Shape
+    query: queries.Query, kind: Kind, project: str | None, listing: queries.ListQuery, shape: watches.Shape
 ) -> watches.Watch:
     """Parse the options of a watch request. Raises a 400 problem."""
     revision = queries.revision(query)

@@ -20,7 +20,7 @@ from rmctl.api.http.access import projects
 from rmctl.api.http.notices import unreachable_server_warnings
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources import log_cursors
-from rmctl.api.http.resources.agent_log_reader import NodeOutput, OutputReader, OutputUnavailable, Source, gap
+from rmctl.api.http.resources.agent_log_reader import LogSource, NodeOutput, OutputReader, OutputUnavailable, gap
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.log_cursors import Cursor, Part
 from rmctl.api.http.resources.task_logs import TaskOutput, find_task_log
@@ -176,7 +176,7 @@ class LogRoutes:
         return self._task_output.read(log._replace(attempts=attempts), command, options.gap_mark)
 
     async def _stream(
-        self, command: ReadOutput, job_info: JobLogInfo, sources: list[Source], options: LogOptions
+        self, command: ReadOutput, job_info: JobLogInfo, sources: list[LogSource], options: LogOptions
     ) -> AsyncGenerator[Part, None]:
         command = replace(command, last_lines=options.last_lines, last_bytes=options.last_bytes)
         reader: OutputReader | None = None
@@ -210,7 +210,7 @@ class LogRoutes:
         else:
             reader = None
             if cursor.instance:
-                source = Source(cursor.node, cursor.instance, cursor.attempt, cursor.began, 0.0, 0)
+                source = LogSource(cursor.node, cursor.instance, cursor.attempt, cursor.began, 0.0, 0)
                 reader = OutputReader(self._output, source, command, options.gap_mark)
                 reader.resume(cursor)
             parts = self._follow(command, job_info, reader, options)
@@ -267,7 +267,7 @@ class LogRoutes:
 
     async def _find_successor(
         self, command: ReadOutput, latest: LatestInstance, reader: OutputReader | None
-    ) -> tuple[Source | None, list[str]]:
+    ) -> tuple[LogSource | None, list[str]]:
         """Return the next instance with output, and the nodes that did not respond."""
         if reader is not None and latest.instance == reader.source.instance:
             return None, []
@@ -279,7 +279,7 @@ class LogRoutes:
         return min(sources, key=lambda source: source.began, default=None), missing
 
     async def _finish(
-        self, reader: OutputReader, successor: Source, job_info: JobLogInfo, options: LogOptions
+        self, reader: OutputReader, successor: LogSource, job_info: JobLogInfo, options: LogOptions
     ) -> AsyncGenerator[Part, None]:
         """Yield what an instance wrote between the last read and its end, and the heading of its successor."""
         try:
@@ -364,7 +364,7 @@ def _check_same_job(ref: Ref, uid: str, cursor: Cursor | None) -> None:
         raise Problem(404, "NotFound", f"{ref} was deleted and created again")
 
 
-def _incomplete_notice(source: Source) -> bytes:
+def _incomplete_notice(source: LogSource) -> bytes:
     return f"[rmctl: {source.node} is not responding; its output is incomplete]\n".encode()
 
 
@@ -372,7 +372,7 @@ def _stored_gap(options: LogOptions) -> bytes:
     return gap(0, options.gap_mark, line_open=False) if options.gap_mark else GAP_NOTICE
 
 
-def select_sources(sources: list[Source], attempt: int | str | None, running: str | None) -> list[Source]:
+def select_sources(sources: list[LogSource], attempt: int | str | None, running: str | None) -> list[LogSource]:
     """Return the requested instances, oldest first. "previous" selects the latest instance that is not running."""
     match attempt:
         case "all":
@@ -385,12 +385,12 @@ def select_sources(sources: list[Source], attempt: int | str | None, running: st
             return [source for source in sources if source.attempt == attempt][-1:]
 
 
-def has_earlier(sources: list[Source], nodes: tuple[str, ...], since: float) -> bool:
+def has_earlier(sources: list[LogSource], nodes: tuple[str, ...], since: float) -> bool:
     """Return True if an earlier attempt may have output after `since`, given that only the latest node was queried."""
     return len(nodes) > 1 or any(source.changed >= since for source in sources[:-1])
 
 
-def _title(source: Source, job_info: JobLogInfo, options: LogOptions) -> bytes:
+def _title(source: LogSource, job_info: JobLogInfo, options: LogOptions) -> bytes:
     """Return an attempt's heading. Its timestamp is within the requested period, so that it is merged like a line."""
     stamp = f"{rfc3339_milliseconds(max(source.began, options.since))} " if options.timestamps else ""
     generation, image = generation_of(source.instance), job_info.images.get(source.instance)
@@ -406,7 +406,7 @@ def _current_header(job_info: JobLogInfo, shown: str | None, options: LogOptions
     return {"Rmctl-Log-Current": str(job_info.current)}
 
 
-def _source_headers(selected: list[Source], options: LogOptions) -> dict[str, str]:
+def _source_headers(selected: list[LogSource], options: LogOptions) -> dict[str, str]:
     """Return the response headers. If only the tail is sent, they mark it as truncated and give the full size."""
     if len(selected) != 1:
         return {}

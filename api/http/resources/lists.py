@@ -10,7 +10,7 @@ from typing import Any
 from rmctl.api.http import messages
 from rmctl.api.http.presentation import add_agent_facts, doubted, read_unheard
 from rmctl.api.http.problems import expired
-from rmctl.api.http.queries import MAX_LIMIT, NODE_FIELD, Listing, continue_token
+from rmctl.api.http.queries import MAX_LIMIT, NODE_FIELD, ListQuery, continue_token
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
 from rmctl.resources.names import Ref, to_wire_name
@@ -40,7 +40,7 @@ class Page:
         return [json.loads(item) for item in self.items]
 
 
-def page(tx: Tx, kind: Kind, project: str | None, query: Listing) -> Page:
+def page(tx: Tx, kind: Kind, project: str | None, query: ListQuery) -> Page:
     """Return one page, ordered by project and name in code point order."""
     revision = query.revision if query.revision is not None else changes.head(tx)
     if not query.limit and query.after is None:
@@ -53,7 +53,7 @@ def page(tx: Tx, kind: Kind, project: str | None, query: Listing) -> Page:
     return Page(_to_json(tx, kind, rows), revision, continue_token(query, *last, revision), remaining)
 
 
-def _rows_after(tx: Tx, kind: Kind, project: str | None, query: Listing) -> tuple[list[Any], bool]:
+def _rows_after(tx: Tx, kind: Kind, project: str | None, query: ListQuery) -> tuple[list[Any], bool]:
     """Return the next page's rows and whether more remain, reading only as many rows as needed."""
     limit = query.limit or MAX_LIMIT
     after = query.after
@@ -71,22 +71,22 @@ def _rows_after(tx: Tx, kind: Kind, project: str | None, query: Listing) -> tupl
     return matches[:limit], len(matches) > limit
 
 
-def _select(rows: Iterable[Any], query: Listing) -> list[Any]:
+def _select(rows: Iterable[Any], query: ListQuery) -> list[Any]:
     if not _has_selectors(query):
         return list(rows)
     return [row for row in rows if is_selected(row, query.labels, query.fields)]
 
 
-def _uses_index(query: Listing) -> bool:
+def _uses_index(query: ListQuery) -> bool:
     """Return True if an index can narrow the query to a few candidates."""
     return any(expression.exact for expression in (*query.labels.expressions, *query.fields.expressions))
 
 
-def _has_selectors(query: Listing) -> bool:
+def _has_selectors(query: ListQuery) -> bool:
     return bool(query.labels.expressions or query.fields.expressions)
 
 
-def candidates(tx: Tx, kind: Kind, project: str | None, query: Listing) -> tuple[Any, ...]:
+def candidates(tx: Tx, kind: Kind, project: str | None, query: ListQuery) -> tuple[Any, ...]:
     """Return the rows that might match: the result of a name or label index lookup, or else all rows of the kind."""
     by_name = next((e for e in query.fields.expressions if e.key in NAME_FIELDS and e.exact), None)
     if by_name is not None and (project is not None or not kind.namespaced):

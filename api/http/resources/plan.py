@@ -94,7 +94,7 @@ class PlanRoutes(RouteGroup):
         options, submissions, _, prune = (
             await batch.read_request(request, self._services.secrets, planned=True)
             if has_documents
-            else batch.Batch(write_options(request), [], rehearse=False, prune=None)
+            else batch.ApplyBatch(write_options(request), [], rehearse=False, prune=None)
         )
         options = replace(options, dry_run=True)
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from rmctl.api.http.envelope import Submission, printable
-from rmctl.api.http.problems import Cause, Problem, bad_request, combine
+from rmctl.api.http.problems import Problem, RequestCause, bad_request, combine
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import writes
 from rmctl.api.http.resources.references import References
@@ -85,7 +85,7 @@ def _read_selector(text: str) -> selectors.Selector:
 
 
 def _not_selected(ref: Ref, selector: str) -> Problem:
-    cause = Cause(f'{ref} does not match the prune selector "{printable(selector)}"', "metadata.labels")
+    cause = RequestCause(f'{ref} does not match the prune selector "{printable(selector)}"', "metadata.labels")
     hint = "add the label to every document, or correct the selector"
     return Problem(422, "Invalid", cause.message, ref=ref, causes=[cause], hint=hint)
 

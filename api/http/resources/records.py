@@ -33,7 +33,7 @@ FAILURE_EVENTS = ("ReconcileFailed", "ReconcileConflict")
 
 
 @dataclass(frozen=True)
-class Scope:
+class RecordScope:
     """Selects records by resource or by project. A project's scope also includes the cluster-scoped kinds.
 
     If neither is set, all records are selected. Records that the caller cannot see are always excluded.
@@ -84,7 +84,7 @@ class RecordRoutes:
             first, head = ([], after) if after else await self._threads.read(read)
             timeout = queries.number(query, "timeoutSeconds")
             lines = self.stream_events(
-                first[::-1], head, Scope(caller, ref, uid, project), float(timeout) if timeout else None
+                first[::-1], head, RecordScope(caller, ref, uid, project), float(timeout) if timeout else None
             )
             return StreamingResponse(lines, media_type="application/json;stream=watch")
         items, head = await self._threads.read(read)
@@ -93,7 +93,7 @@ class RecordRoutes:
     async def effects(self, request: Request) -> Response:
         """List effects, newest first. If the query has a `uid`, list only that resource's effects, oldest first."""
         uid = request.query_params.get("uid")
-        scope = Scope(messages.caller(request), project=request.query_params.get("project") or None)
+        scope = RecordScope(messages.caller(request), project=request.query_params.get("project") or None)
 
         def read(tx: Tx) -> tuple[list[Document], int]:
             stored = effects.list_of(tx, uid) if uid else effects.list_all(tx)
@@ -106,7 +106,7 @@ class RecordRoutes:
 
     async def queue(self, request: Request) -> Response:
         """List the work queue, ordered by due time."""
-        scope = Scope(messages.caller(request), project=request.query_params.get("project") or None)
+        scope = RecordScope(messages.caller(request), project=request.query_params.get("project") or None)
 
         def read(tx: Tx) -> tuple[list[Document], int]:
             rows = {Ref(row.kind, row.name, row.project): row._mapping for row in queue.list_all(tx)}
@@ -125,7 +125,7 @@ class RecordRoutes:
         self,
         first: list[Document],
         position: int,
-        scope: Scope,
+        scope: RecordScope,
         seconds: float | None,
         *,
         shape: Callable[[Document], Document | None] = lambda document: document,
@@ -134,7 +134,7 @@ class RecordRoutes:
         loop = asyncio.get_running_loop()
         deadline = None if seconds is None else loop.time() + seconds
 
-        def read(tx: Tx) -> tuple[tuple[changes.Change, ...], dict[Ref, str], int]:
+        def read(tx: Tx) -> tuple[tuple[changes.ResourceChange, ...], dict[Ref, str], int]:
             check_log(tx, position)
             project = scope.ref.project if scope.ref else None
             batch = changes.since(tx, position, kind="event", project=project, limit=CHANGE_BATCH_SIZE)
@@ -168,7 +168,7 @@ class RecordRoutes:
                     await changed_within(changed, wait)
 
 
-def _subject(change: changes.Change) -> Ref:
+def _subject(change: changes.ResourceChange) -> Ref:
     """Return the resource that an event refers to."""
     return Ref(change.document["kind"], change.document["name"], change.ref.project)
 

@@ -16,7 +16,7 @@ REF_KEYS = ("kind", "name", "project")
 MAX_NAME_LENGTH = 253
 
 
-class Entry(NamedTuple):
+class RequestItem(NamedTuple):
     """One item of the list. `path` locates it in error messages, as in `resources[0]`."""
 
     ref: Ref
@@ -26,7 +26,7 @@ class Entry(NamedTuple):
 
 def read(
     body: Any, extra_keys: Sequence[str], limit: int, resolve_kind: Callable[[str], str] = str
-) -> tuple[list[Entry], bool]:
+) -> tuple[list[RequestItem], bool]:
     """Return (entries, dry-run flag). The caller validates the values of `extra_keys`. Raises a 400 problem."""
     _check_keys(body, KEYS, "")
     items = body.get("resources")
@@ -39,7 +39,7 @@ def read(
     return [_read_entry(item, f"resources[{index}]", keys, resolve_kind) for index, item in enumerate(items)], dry_run
 
 
-def _read_entry(item: Any, path: str, keys: Sequence[str], resolve_kind: Callable[[str], str]) -> Entry:
+def _read_entry(item: Any, path: str, keys: Sequence[str], resolve_kind: Callable[[str], str]) -> RequestItem:
     _check_keys(item, keys, f"{path}: ")
     for key in ("kind", "name"):
         if not isinstance(item.get(key), str) or not item[key]:
@@ -53,7 +53,7 @@ def _read_entry(item: Any, path: str, keys: Sequence[str], resolve_kind: Callabl
     if problem := label_problem(project):
         raise bad_request(f"{path}.project: {quoted(project)} is invalid: {problem}")
     ref = Ref(kind.name, printable(item["name"], MAX_NAME_LENGTH), project if kind.namespaced else "")
-    return Entry(ref, item, path)
+    return RequestItem(ref, item, path)
 
 
 def _check_keys(body: Any, allowed: Sequence[str], path: str) -> None:

@@ -15,7 +15,7 @@ from starlette.routing import Route
 from rmctl.api.http import keepalive
 from rmctl.api.http.envelope import DEFAULT_PROJECT
 from rmctl.api.http.problems import bad_request
-from rmctl.api.http.resources.agent_log_reader import NodeOutput, OutputReader, OutputUnavailable, Source
+from rmctl.api.http.resources.agent_log_reader import LogSource, NodeOutput, OutputReader, OutputUnavailable
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.job_logs import POLL_SECONDS, TEXT, LogOptions, read_query
 from rmctl.api.http.services import Services
@@ -88,7 +88,7 @@ class RouteReader:
         self._output = output
         self._uid = uid
         self._readers: dict[str, OutputReader] = {}
-        self._finished: set[Source] = set()
+        self._finished: set[LogSource] = set()
         """The instances that have been read to their end, each with its size at that time."""
         self._missing: set[str] = set()
 
@@ -109,7 +109,7 @@ class RouteReader:
         for node in sorted(self._missing - reported):
             yield f"[rmctl: {node} is not responding; its requests are missing]\n".encode()
 
-    async def _read(self, source: Source) -> AsyncIterator[Line]:
+    async def _read(self, source: LogSource) -> AsyncIterator[Line]:
         """Filter the lines again, because an older agent returns those of every route."""
         reader = self._readers[source.instance]
         try:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.resources.agent_log_reader import NodeOutput, OutputReader, OutputUnavailable, Source
+from rmctl.api.http.resources.agent_log_reader import LogSource, NodeOutput, OutputReader, OutputUnavailable
 from rmctl.api.http.resources.log_cursors import Cursor, Part
 from rmctl.api.http.resources.tasks import get_array
 from rmctl.api.http.threads import Hub, Threads, changed_within
@@ -132,8 +132,8 @@ def _find_attempts(tx: Tx, log: TaskLog) -> list[TaskRow] | None:
     return None if resources.by_uid(tx, log.uid) is None else tasks.list_attempts(tx, log.uid, log.task)
 
 
-def _source(uid: str, row: TaskRow) -> Source:
-    return Source(row.node or "", slot_instance(uid, row.generation or 0, row.slot or 0), row.attempt, 0.0, 0.0, 0)
+def _source(uid: str, row: TaskRow) -> LogSource:
+    return LogSource(row.node or "", slot_instance(uid, row.generation or 0, row.slot or 0), row.attempt, 0.0, 0.0, 0)
 
 
 def _title(row: TaskRow) -> bytes:

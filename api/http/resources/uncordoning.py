@@ -33,7 +33,7 @@ Every uncordon writes it, which forces a conflict with any concurrent reconcile 
 """
 
 
-class Outcome(NamedTuple):
+class UncordonOutcome(NamedTuple):
     """The effect of an uncordon on one job. `aborts` is the migration to abort, if any."""
 
     job: Ref
@@ -76,7 +76,7 @@ def _write_node(tx: Tx, node: Node, options: WriteOptions) -> None:
     writes.change(tx, node.ref, patches.read_patch(patches.MERGE, change, BY_NAME["node"]), options, References(tx))
 
 
-def _outcomes(tx: Tx, drain: Drain, *, abort_moves: bool) -> Iterator[Outcome]:
+def _outcomes(tx: Tx, drain: Drain, *, abort_moves: bool) -> Iterator[UncordonOutcome]:
     """Yield an outcome for each job that is part of the drain or is on the node, sorted by name.
 
     Once the drain has finished, include only the jobs that are still migrating.
@@ -88,7 +88,7 @@ def _outcomes(tx: Tx, drain: Drain, *, abort_moves: bool) -> Iterator[Outcome]:
         job = resources.find(tx, ref)
         if not isinstance(job, Job):
             if drain.is_active:
-                yield Outcome(ref, "was deleted")
+                yield UncordonOutcome(ref, "was deleted")
             continue
         labelled = resources.labelled(tx, "migration", JOB_UID_LABEL, job.uid, job.project)
         move = next(
@@ -104,20 +104,20 @@ def _outcomes(tx: Tx, drain: Drain, *, abort_moves: bool) -> Iterator[Outcome]:
         if move is not None:
             yield _migration_outcome(drain, ref, move, abort_moves=abort_moves)
         elif ref in on_node:
-            yield Outcome(ref, f"stays on {node}")
+            yield UncordonOutcome(ref, f"stays on {node}")
         else:
-            yield Outcome(ref, f"has left the node: {drain_jobs[ref].reason}")
+            yield UncordonOutcome(ref, f"has left the node: {drain_jobs[ref].reason}")
 
 
-def _migration_outcome(drain: Drain, job: Ref, move: Migration, *, abort_moves: bool) -> Outcome:
+def _migration_outcome(drain: Drain, job: Ref, move: Migration, *, abort_moves: bool) -> UncordonOutcome:
     node, status = drain.spec.node, move.status
     from_drain = move.labels.get(DRAIN_LABEL) == drain.uid
     if not has_had_turn(status.phase):
         if from_drain or abort_moves:
-            return Outcome(job, f"stays on {node}: its move had not started", move)
-        return Outcome(job, f"will still move, as requested by {move.ref}")
+            return UncordonOutcome(job, f"stays on {node}: its move had not started", move)
+        return UncordonOutcome(job, f"will still move, as requested by {move.ref}")
     past_return = is_irreversible(status)
     if abort_moves and not past_return:
-        return Outcome(job, f"stays on {node}: its move to {status.target_node} was aborted", move)
+        return UncordonOutcome(job, f"stays on {node}: its move to {status.target_node} was aborted", move)
     abort = "" if past_return else f"; to abort it, run {quoted('migration abort', Name(move.ref), '--reason', 'TEXT')}"
-    return Outcome(job, f"is still moving to {status.target_node}: its move has already started{abort}")
+    return UncordonOutcome(job, f"is still moving to {status.target_node}: its move has already started{abort}")

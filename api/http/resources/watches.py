@@ -12,7 +12,7 @@ import orjson
 from rmctl.api.http.messages import dumps
 from rmctl.api.http.presentation import doubted, read_unheard, with_agent_facts
 from rmctl.api.http.problems import Problem, expired
-from rmctl.api.http.queries import NODE_FIELD, Listing
+from rmctl.api.http.queries import NODE_FIELD, ListQuery
 from rmctl.api.http.resources.lists import candidates, check_not_future, documents, is_document_selected, is_selected
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.resources.canonical_json import Document
@@ -22,7 +22,7 @@ from rmctl.resources.selectors import Selector
 from rmctl.resources.wire import API_VERSION
 from rmctl.store import changes
 from rmctl.store.capacity import unheard
-from rmctl.store.changes import Change
+from rmctl.store.changes import ResourceChange
 from rmctl.store.db.transaction import Tx
 
 CHANGE_BATCH_SIZE = 500
@@ -44,7 +44,7 @@ class Watch:
 
     kind: Kind
     project: str | None
-    listing: Listing
+    listing: ListQuery
     snapshot: bool
     revision: int | None = None
     bookmarks: bool = False
@@ -55,7 +55,7 @@ class Watch:
 
 
 @dataclass
-class Position:
+class WatchPosition:
     """A stream's position. `revision` is the last revision sent.
 
     `known` holds the (project, name) pairs that the client believes match its selectors. If the client resumed from an
@@ -79,7 +79,7 @@ async def stream(watch: Watch, threads: Threads, hub: Hub) -> AsyncIterator[byte
 
 
 async def _lines(
-    watch: Watch, threads: Threads, hub: Hub, position: Position, first: list[Document]
+    watch: Watch, threads: Threads, hub: Hub, position: WatchPosition, first: list[Document]
 ) -> AsyncIterator[bytes]:
     loop = asyncio.get_running_loop()
     deadline = None if watch.timeout is None else loop.time() + watch.timeout
@@ -116,7 +116,7 @@ def _chunks(watch: Watch, events: Iterable[tuple[str, Document]]) -> Iterator[by
         yield chunk
 
 
-def start(tx: Tx, watch: Watch) -> tuple[Position, list[Document]]:
+def start(tx: Tx, watch: Watch) -> tuple[WatchPosition, list[Document]]:
     """Return the starting position and the snapshot's resources. Raises Problem."""
     head = changes.head(tx)
     if watch.revision is not None:
@@ -131,15 +131,15 @@ def start(tx: Tx, watch: Watch) -> tuple[Position, list[Document]]:
     known = {(row.project, row.name) for row in rows}
     unknown = frozenset(read_unheard(tx, watch.kind.name))
     if watch.snapshot:
-        return Position(head, known, unknown=unknown), list(documents(tx, watch.kind, rows))
+        return WatchPosition(head, known, unknown=unknown), list(documents(tx, watch.kind, rows))
     if watch.revision is None:
-        return Position(head, known, unknown=unknown), []
+        return WatchPosition(head, known, unknown=unknown), []
     check_log(tx, watch.revision)
     missed = unheard.changed_since(tx, watch.revision) if watch.kind.name in unheard.WORKLOAD_KINDS else {}
-    return Position(watch.revision, known, head, unknown, frozenset(missed)), []
+    return WatchPosition(watch.revision, known, head, unknown, frozenset(missed)), []
 
 
-def next_events(tx: Tx, watch: Watch, position: Position) -> tuple[list[tuple[str, Document]], bool]:
+def next_events(tx: Tx, watch: Watch, position: WatchPosition) -> tuple[list[tuple[str, Document]], bool]:
     """Return (events, caught up). The position advances only after all reads have succeeded."""
     check_log(tx, position.revision)
     batch = changes.since(tx, position.revision, kind=watch.kind.name, project=watch.project, limit=CHANGE_BATCH_SIZE)
@@ -177,7 +177,7 @@ def check_log(tx: Tx, revision: int) -> None:
         raise expired()
 
 
-def _event_type(watch: Watch, position: Position, change: Change) -> str | None:
+def _event_type(watch: Watch, position: WatchPosition, change: ResourceChange) -> str | None:
     """Return the type of a change's watch event, or None if the watch does not report the change.
 
     A resource that starts matching the selectors is reported as ADDED, and one that stops matching as DELETED.
@@ -199,7 +199,7 @@ def _event_type(watch: Watch, position: Position, change: Change) -> str | None:
     return None
 
 
-def _may_have_matched(change: Change, labels: Selector) -> bool:
+def _may_have_matched(change: ResourceChange, labels: Selector) -> bool:
     """Return True if the previous revision may have matched. A job's deletion can change its node, but no label."""
     if change.type == "DELETED":
         return is_document_selected(change.document, labels, Selector())

@@ -12,8 +12,8 @@ from typing import Any, Literal, NamedTuple
 from rmctl.api.http.access import audit, personal, projects
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import (
-    Cause,
     Problem,
+    RequestCause,
     already_exists,
     conflict,
     forbidden,
@@ -467,7 +467,7 @@ def _check_size(ref: Ref, spec: Document) -> None:
     size = canonical_json.size(spec)
     if size > MAX_SPEC_BYTES:
         message = f"spec is {size} bytes, limit is {MAX_SPEC_BYTES} (1 MiB)"
-        raise Problem(422, "Invalid", message, ref=ref, causes=[Cause(message, "spec")])
+        raise Problem(422, "Invalid", message, ref=ref, causes=[RequestCause(message, "spec")])
 
 
 def _result(
@@ -525,7 +525,7 @@ def _hint_for_unchanged(live: AnyResource) -> str:
 
 def _ownership_conflict(ref: Ref, conflicts: tuple[merge.FieldConflict, ...]) -> Problem:
     causes = [
-        Cause(
+        RequestCause(
             f"set by {field_conflict.manager}",
             field_ownership.manifest_path(field_conflict.path),
             "FieldManagerConflict",

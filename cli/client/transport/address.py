@@ -15,7 +15,7 @@ LOOPBACK = ("localhost", "127.0.0.1", "[::1]", "::1")
 HOST_PORT = r"(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9][-A-Za-z0-9.]*):([0-9]{1,5})/?"
 
 
-class Address(NamedTuple):
+class ServerAddress(NamedTuple):
     """A server address. `scheme` is unix, http or https; for unix, `host` is the socket path."""
 
     scheme: str
@@ -30,7 +30,7 @@ class Address(NamedTuple):
         return self.scheme == "unix" or self.host in LOOPBACK or self.host.startswith("127.")
 
 
-def parse_address(text: str) -> Address:
+def parse_address(text: str) -> ServerAddress:
     """Parse `unix:PATH`, an absolute path, an HTTP(S) URL, or `HOST:PORT`, which implies TLS except on loopback."""
     if text.startswith(("unix:", "/")):
         path = text.removeprefix("unix:")
@@ -41,7 +41,7 @@ def parse_address(text: str) -> Address:
         size = len(os.fsencode(path))
         if size > MAX_SOCKET_PATH_BYTES:
             raise UsageError(messages.SOCKET_PATH.format(size=size))
-        return Address("unix", path)
+        return ServerAddress("unix", path)
     scheme, separator, rest = text.partition("://")
     if not separator:
         scheme, rest = "", text
@@ -51,10 +51,10 @@ def parse_address(text: str) -> Address:
     host = match[1]
     if not scheme:
         scheme = "http" if host in LOOPBACK or host.startswith("127.") else "https"
-    return Address(scheme, host, int(match[2]))
+    return ServerAddress(scheme, host, int(match[2]))
 
 
-def parse_addresses(text: str) -> list[Address]:
+def parse_addresses(text: str) -> list[ServerAddress]:
     """Parse the comma-separated addresses of servers that share a database. A socket path may contain commas."""
     separator = r",\s*(?=unix:|https?://)" if text.startswith(("unix:", "/")) else r"\s*,\s*"
     return list(dict.fromkeys(map(parse_address, re.split(separator, text))))
@@ -69,5 +69,5 @@ def data_directory() -> Path:
     return (Path(state_home) if state_home else Path.home() / ".local" / "state") / "rmctl"
 
 
-def default_address() -> Address:
+def default_address() -> ServerAddress:
     return parse_address(f"unix:{(data_directory() / 'rmctl.sock').absolute()}")

@@ -22,8 +22,8 @@ from typing import IO, Any, BinaryIO, NamedTuple
 from urllib.parse import urlencode
 
 from rmctl.cli import messages
-from rmctl.cli.client.transport.address import Address, data_directory
-from rmctl.cli.errors import ApiStatusError, Cause, Unreachable, UsageError
+from rmctl.cli.client.transport.address import ServerAddress, data_directory
+from rmctl.cli.errors import ApiStatusError, RejectedField, Unreachable, UsageError
 from rmctl.cli.output.terminal import safe, warn
 from rmctl.resources.names import STORED_NAMES_HEADER
 from rmctl.resources.version import VERSION, is_older
@@ -106,7 +106,7 @@ class ServerFacts:
         return bool(self.version) and is_older(self.version, release)
 
 
-class Client:
+class ApiClient:
     """A client for one server, or for several that share a database.
 
     Requests share a connection; each stream opens its own. A new connection goes to the first server that is ready.
@@ -114,7 +114,7 @@ class Client:
 
     def __init__(
         self,
-        address: Address | list[Address],
+        address: ServerAddress | list[ServerAddress],
         access: ClientCredentials = ClientCredentials(),
         keepalive_seconds: float = KEEPALIVE_SECONDS,
         now: Callable[[], float] = time.time,
@@ -137,7 +137,7 @@ class Client:
         """How long the first request waits for a server that is not accepting connections."""
 
     @property
-    def address(self) -> Address:
+    def address(self) -> ServerAddress:
         return self.addresses[0]
 
     def get(self, path: str, query: Mapping[str, str] | None = None) -> Document:
@@ -405,10 +405,10 @@ class Client:
         self._prefer(unready[0])
         return self._connect_to(unready[0])
 
-    def _prefer(self, address: Address) -> None:
+    def _prefer(self, address: ServerAddress) -> None:
         self.addresses[:] = sorted(self.addresses, key=lambda other: other != address)
 
-    def _connect_to(self, address: Address) -> HTTPConnection:
+    def _connect_to(self, address: ServerAddress) -> HTTPConnection:
         scheme, host, port = address
         connection: HTTPConnection
         if scheme == "unix":
@@ -539,7 +539,7 @@ class _ConnectionClosed(Unreachable):
     """The server closed the connection without responding. This is normal for a reused connection."""
 
 
-def _check_readiness(connection: HTTPConnection, address: Address) -> bool:
+def _check_readiness(connection: HTTPConnection, address: ServerAddress) -> bool:
     """Ask before sending a request that cannot be repeated: a hung server accepts connections. Raises Unreachable."""
     try:
         connection.sock.settimeout(CONNECT_TIMEOUT_SECONDS)
@@ -573,21 +573,21 @@ def error_from_status(code: int, status: dict[str, Any]) -> ApiStatusError:
     """Convert a Status object to an exception."""
     details = status.get("details") or {}
     causes = [
-        Cause(str(c.get("field") or ""), str(c.get("message") or ""), c.get("document"), c.get("reason", ""))
+        RejectedField(str(c.get("field") or ""), str(c.get("message") or ""), c.get("document"), c.get("reason", ""))
         for c in details.get("causes") or ()
     ]
     message = str(status.get("message") or f"the server returned HTTP {code}")
     return ApiStatusError(code, str(status.get("reason") or ""), message, causes, hint=str(details.get("hint") or ""))
 
 
-def _may_be_restarting(address: Address, error: OSError) -> bool:
+def _may_be_restarting(address: ServerAddress, error: OSError) -> bool:
     """A server removes its socket when it stops, but leaves its lock file."""
     if isinstance(error, PermissionError | socket.gaierror):
         return False
     return address.scheme != "unix" or os.access(Path(address.host).parent / "lock", os.F_OK)
 
 
-def _connection_hint(address: Address, error: OSError) -> str:
+def _connection_hint(address: ServerAddress, error: OSError) -> str:
     if address.scheme == "unix":
         if pid := _starting_server_pid(address.host):
             return messages.STARTING_HINT.format(pid=pid)

@@ -14,12 +14,12 @@ from threading import Condition, Thread
 from typing import Self
 
 from rmctl.cli import messages
-from rmctl.cli.client.transport.http import Client, Document, describe_connection_error
+from rmctl.cli.client.transport.http import ApiClient, Document, describe_connection_error
 from rmctl.cli.client.version_skew import UNSUPPORTED_PREFIXES
 from rmctl.cli.errors import ApiStatusError, BadEnvironment, CliError, Unreachable
 from rmctl.cli.output.terminal import print_info
 from rmctl.resources import streams
-from rmctl.resources.streams import Channel, Exit, Frame, Malformed, StreamRequest
+from rmctl.resources.streams import Exit, Frame, MalformedStream, StreamChannel, StreamRequest
 
 MAX_QUEUED_FRAMES = 16
 WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -32,7 +32,7 @@ class StreamsUnsupported(ApiStatusError):
         super().__init__(409, reason, message, hint=hint)
 
 
-def open_stream(client: Client, path: str, request: StreamRequest | Document) -> Stream:
+def open_stream(client: ApiClient, path: str, request: StreamRequest | Document) -> ClientStream:
     """Open a stream on a connection of its own. Raises ApiStatusError, StreamsUnsupported or Unreachable."""
     body = request if isinstance(request, dict) else streams.request_document(request)
     try:
@@ -44,7 +44,7 @@ def open_stream(client: Client, path: str, request: StreamRequest | Document) ->
             message = f"the server at {client.address} is too old for this request"
             raise StreamsUnsupported("ServerTooOld", message, "upgrade the server") from None
         raise
-    return Stream(connection, str(client.address), float(headers.get(streams.PING_HEADER, streams.PING_SECONDS)))
+    return ClientStream(connection, str(client.address), float(headers.get(streams.PING_HEADER, streams.PING_SECONDS)))
 
 
 def print_warning(data: bytes) -> None:
@@ -52,7 +52,7 @@ def print_warning(data: bytes) -> None:
     print_info(data.decode(errors="backslashreplace").removesuffix("\n"))
 
 
-class Stream:
+class ClientStream:
     """Every method is thread-safe. One thread owns the socket, as TLS requires, and pings while the caller is busy."""
 
     def __init__(self, connection: socket.socket, address: str, ping_seconds: float) -> None:
@@ -93,11 +93,11 @@ class Stream:
 
     def send(self, chunks: Iterable[bytes]) -> None:
         """Send the whole input, unless the stream ends first. Blocks while the job is not reading."""
-        if all(self._put(frame) for data in chunks for frame in streams.split(Channel.INPUT, data)):
-            self._put(Frame(Channel.CLOSE))
+        if all(self._put(frame) for data in chunks for frame in streams.split(StreamChannel.INPUT, data)):
+            self._put(Frame(StreamChannel.CLOSE))
 
     def resize(self, rows: int, columns: int) -> None:
-        self._put(Frame(Channel.RESIZE, streams.TERMINAL_SIZE.pack(rows, columns)))
+        self._put(Frame(StreamChannel.RESIZE, streams.TERMINAL_SIZE.pack(rows, columns)))
 
     def receive(self) -> Frame | None:
         """Return the next output, stderr or half-close frame, or None after the last. Raises CliError on failure."""
@@ -137,7 +137,7 @@ class Stream:
         why = "the stream ended without a status"
         try:
             self._exchange()
-        except (OSError, Malformed) as error:
+        except (OSError, MalformedStream) as error:
             why = describe_connection_error(error)
         finally:
             self._finish(Unreachable(messages.LOST.format(address=self._address, why=why)))
@@ -153,7 +153,7 @@ class Stream:
             with self._changed:
                 if time.monotonic() >= pinged_at + self._ping_seconds:
                     pinged_at = time.monotonic()
-                    unsent = unsent or memoryview(Frame(Channel.PING).encode())
+                    unsent = unsent or memoryview(Frame(StreamChannel.PING).encode())
                 if not unsent and self._outgoing:
                     unsent = memoryview(self._outgoing.popleft())
                     self._changed.notify_all()
@@ -189,12 +189,12 @@ class Stream:
         data = self._socket.recv(streams.MAX_FRAME_BYTES)
         received += data
         while frame := streams.take_frame(received, streams.FROM_AGENT):
-            if frame.channel is Channel.STATUS:
+            if frame.channel is StreamChannel.STATUS:
                 end = streams.parse_status(frame.data)
                 self._finish(
                     end if isinstance(end, Exit) else ApiStatusError(end.code, end.reason, end.message, hint=end.hint)
                 )
-            elif frame.channel is not Channel.PING:
+            elif frame.channel is not StreamChannel.PING:
                 with self._changed:
                     self._incoming.append(frame)
                     self._changed.notify_all()

@@ -21,8 +21,16 @@ from rmctl.cli.client.patching import MANAGER, UNCHANGED, patch_checked, patch_r
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, targets
 from rmctl.cli.client.transport.http import MERGE_PATCH, STRATEGIC_PATCH
-from rmctl.cli.errors import ApiStatusError, BadEnvironment, BadManifest, CliError, NameRequired, Problem, UsageError
-from rmctl.cli.manifests.files import Source, sources
+from rmctl.cli.errors import (
+    ApiStatusError,
+    BadEnvironment,
+    BadManifest,
+    CliError,
+    ManifestProblem,
+    NameRequired,
+    UsageError,
+)
+from rmctl.cli.manifests.files import ManifestSource, sources
 from rmctl.cli.output.terminal import out, print_info, safe
 from rmctl.cli.views.editable import as_yaml, editable, merge_patch
 from rmctl.cli.views.wire import Document, metadata, uid_of
@@ -155,7 +163,7 @@ def _without_comments(text: str) -> str:
 def _parse_document(text: str) -> Document:
     lines = Lines(text)
     try:
-        document = _parse(Source("edited.yaml", text))
+        document = _parse(ManifestSource("edited.yaml", text))
     except Malformed as error:
         line, column = lines.at(error.offset)
         raise UsageError(f"{line}:{column}: {error.text}") from None
@@ -230,16 +238,16 @@ def patch(
 def _read_patch(text: str, file: str) -> Any:
     if bool(text) == bool(file):
         raise UsageError("a patch is required: --patch TEXT or --patch-file FILE")
-    source = Source("--patch", text) if text else next(iter(sources([file])))
+    source = ManifestSource("--patch", text) if text else next(iter(sources([file])))
     lines = Lines(source.text)
     try:
         return _parse(source)
     except Malformed as error:
         line, column = lines.at(error.offset)
-        raise BadManifest([Problem(f"{safe(source.name)}:{line}:{column}", error.text)]) from None
+        raise BadManifest([ManifestProblem(f"{safe(source.name)}:{line}:{column}", error.text)]) from None
 
 
-def _parse(source: Source) -> Any:
+def _parse(source: ManifestSource) -> Any:
     """Parse a single JSON or YAML document. Raises Malformed."""
     if source.is_json:
         return json_value(source.text)

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from rmctl.cli.compose.findings import Finding, warning
+from rmctl.cli.compose.findings import ComposeFinding, warning
 from rmctl.cli.compose.local_files import LocalFiles
 from rmctl.cli.compose.project import Project
 from rmctl.cli.compose.result import NamedVolume
 from rmctl.cli.compose.translation import names
-from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.resources.canonical_json import Document
 
 MAX_SECRET_BYTES = 64 * 1024
@@ -75,7 +75,7 @@ class BundleDraft:
     secret_values: dict[str, str] = field(default_factory=dict)
     text_bytes: int = 0
     """The total size of the files that are stored in the bundle as text."""
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[ComposeFinding] = field(default_factory=list)
 
     @property
     def document(self) -> Setting:
@@ -94,19 +94,19 @@ class BundleDraft:
         """Record a rejection and continue after the block, so that one run reports every error."""
         try:
             yield
-        except Rejected as rejected:
+        except SettingRejected as rejected:
             self.findings.append(rejected.finding)
 
     def store_secret(self, name: str, value: str, origin: Setting) -> Document:
         """Add a value to the project's secret, and return a reference to it."""
         if "\0" in value:
-            raise Rejected(origin, "a secret must not contain a null character")
+            raise SettingRejected(origin, "a secret must not contain a null character")
         try:
             size = len(value.encode())
         except UnicodeEncodeError:
-            raise Rejected(origin, "a secret must be UTF-8 text") from None
+            raise SettingRejected(origin, "a secret must be UTF-8 text") from None
         if size > MAX_SECRET_BYTES:
-            raise Rejected(origin, f"is {size} bytes, but the limit for a secret is {MAX_SECRET_BYTES}")
+            raise SettingRejected(origin, f"is {size} bytes, but the limit for a secret is {MAX_SECRET_BYTES}")
         key = names.secret_key(name)
         if self.secret_values.get(key, value) != value:  # such as a secret and a config with the same name
             key = names.with_hash(key, repr(origin.path))

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from rmctl.cli.compose.findings import Finding, error, warning
+from rmctl.cli.compose.findings import ComposeFinding, error, warning
 from rmctl.cli.compose.nodes import Mapping, Scalar, plain
 from rmctl.cli.compose.translation.devices import explain_devices, request_lines
 from rmctl.cli.compose.translation.setting import Setting
@@ -197,7 +197,7 @@ TOP_LEVEL: Table = {
 }
 
 
-def check_keys(parent: Setting, table: Table = TOP_LEVEL) -> Iterator[Finding]:
+def check_keys(parent: Setting, table: Table = TOP_LEVEL) -> Iterator[ComposeFinding]:
     """Yield a finding for each key, at any depth, that is ignored, unsupported or unknown."""
     for setting in parent.children if isinstance(parent.node, Mapping) else ():
         where = (setting.node.location, setting.path)

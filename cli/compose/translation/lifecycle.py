@@ -5,7 +5,7 @@ from __future__ import annotations
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.keys import BACKOFF
 from rmctl.cli.compose.translation.process import has_healthcheck
-from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 
 COMPLETED = "service_completed_successfully"
 HEALTHY = "service_healthy"
@@ -80,7 +80,7 @@ def translate_restart(bundle: BundleDraft, job: JobDraft) -> None:
             job.set("requirements.onRuntimeFailure", FINAL_LIMIT, policy)
             bundle.warn(policy, f"the number of retries is ignored: {BACKOFF.reason}")
         case _:
-            raise Rejected(policy, f"expected always, unless-stopped, on-failure or no, got {policy.quoted}")
+            raise SettingRejected(policy, f"expected always, unless-stopped, on-failure or no, got {policy.quoted}")
 
 
 def translate_stop_grace(_bundle: BundleDraft, job: JobDraft) -> None:

@@ -11,7 +11,7 @@ from rmctl.cli.compose.result import NamedVolume
 from rmctl.cli.compose.translation import names
 from rmctl.cli.compose.translation.draft import MAX_SECRET_BYTES, BundleDraft, JobDraft
 from rmctl.cli.compose.translation.passwords import find_passwords, is_confidential_file
-from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job_fields.files import MAX_BUNDLE_BYTES
 from rmctl.resources.records.container_options import mount_point
@@ -73,7 +73,9 @@ def translate_volumes(bundle: BundleDraft, job: JobDraft) -> None:
                 case "tmpfs":
                     _mount_tmpfs(job, mount)
                 case _:
-                    raise Rejected(mount["type"], f"{mount['type'].quoted} is not supported; use volume, bind or tmpfs")
+                    raise SettingRejected(
+                        mount["type"], f"{mount['type'].quoted} is not supported; use volume, bind or tmpfs"
+                    )
     for mount in job.service["tmpfs"].children:
         with bundle.reporting():
             path, _, options = mount.text.partition(":")
@@ -103,7 +105,9 @@ def _bundle_volume(bundle: BundleDraft, source: str, mount: Setting) -> str:
     name = names.volume_name(source)
     first, _ = bundle.volumes.setdefault(name, (source, mount))
     if first != source:
-        raise Rejected(mount, f'"{source}" and "{first}" would both become the volume "{name}"; rename one of them')
+        raise SettingRejected(
+            mount, f'"{source}" and "{first}" would both become the volume "{name}"; rename one of them'
+        )
     return name
 
 
@@ -135,9 +139,11 @@ def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
     remedy = "use an absolute path on the node, which its agent shares with --share, or a named volume"
     local = _inspect_in_project(bundle, source, mount["source"], remedy)
     if local.kind is PathKind.MISSING and mount["bind"]["create_host_path"].is_false:
-        raise Rejected(mount, f"{shown} does not exist")
+        raise SettingRejected(mount, f"{shown} does not exist")
     if local.kind is PathKind.MISSING and mount["read_only"].flag and not _has_writer(bundle, source):
-        raise Rejected(mount, f"{shown} does not exist, and is only mounted read-only; correct the path, or create it")
+        raise SettingRejected(
+            mount, f"{shown} does not exist, and is only mounted read-only; correct the path, or create it"
+        )
     if local.kind in (PathKind.MISSING, PathKind.EMPTY_DIRECTORY):
         name = _bundle_volume(bundle, source, mount)
         state = "does not exist" if local.kind is PathKind.MISSING else "is empty"
@@ -185,7 +191,7 @@ def _expand_home(bundle: BundleDraft, source: Setting) -> str:
         problem = "HOME is not set to an absolute path"
     else:
         return mount_point(f"{bundle.project.home}/{rest}")
-    raise Rejected(source, f"cannot expand {source.quoted}: {problem}; use an absolute path on the node")
+    raise SettingRejected(source, f"cannot expand {source.quoted}: {problem}; use an absolute path on the node")
 
 
 def _check_upload(bundle: BundleDraft, directory: LocalPath, source: Setting) -> None:
@@ -195,15 +201,15 @@ def _check_upload(bundle: BundleDraft, directory: LocalPath, source: Setting) ->
     for path in private:
         if _inspect(bundle, str(path), source).kind is not PathKind.MISSING:
             name = path.relative_to(directory.resolved)
-            raise Rejected(source, f'uploading {source.quoted} would expose the secrets in "{name}"; {remedy}')
+            raise SettingRejected(source, f'uploading {source.quoted} would expose the secrets in "{name}"; {remedy}')
     if bundle.passwords and directory.resolved == _inspect(bundle, ".", source).resolved:
-        raise Rejected(source, f"uploading {source.quoted} would expose the compose file's passwords; {remedy}")
+        raise SettingRejected(source, f"uploading {source.quoted} would expose the compose file's passwords; {remedy}")
 
 
 def _file_entry(bundle: BundleDraft, path: str, local: LocalPath, origin: Setting, *, is_read_only: bool) -> Document:
     """Return the `files` entry for a local file, which is a secret if it is known to contain one."""
     if local.kind is not PathKind.FILE:
-        raise Rejected(origin, f"{origin.quoted} {_not_a_file(local)}")
+        raise SettingRejected(origin, f"{origin.quoted} {_not_a_file(local)}")
     is_private = local.resolved in bundle.private_files
     text = _read(bundle, local, origin) if is_private or local.size_bytes <= MAX_SECRET_BYTES else ""
     is_confidential = not local.is_executable and is_confidential_file(posixpath.basename(path), text, bundle.passwords)
@@ -243,7 +249,7 @@ def _content(bundle: BundleDraft, declaration: Setting) -> str:
     if file.is_set:
         local = _inspect(bundle, file.text, file)
         if local.kind is not PathKind.FILE:
-            raise Rejected(file, f"{file.quoted} {_not_a_file(local)}")
+            raise SettingRejected(file, f"{file.quoted} {_not_a_file(local)}")
         return _read(bundle, local, file)
     return str(content.scalar.value) if content.is_set else ""
 
@@ -257,7 +263,7 @@ def check_nested_mounts(bundle: BundleDraft, job: JobDraft) -> None:
                 with bundle.reporting():
                     if _inspect(bundle, str(inner), mount).kind is PathKind.MISSING:
                         problem = f'"{target}" does not exist in the read-only directory at "{parent}"'
-                        raise Rejected(mount, f"{problem}; create it in the local directory")
+                        raise SettingRejected(mount, f"{problem}; create it in the local directory")
 
 
 def check_nested_volumes(bundle: BundleDraft) -> None:
@@ -270,11 +276,11 @@ def check_nested_volumes(bundle: BundleDraft) -> None:
 def _claim(job: JobDraft, path: str, mount: Setting) -> str:
     """Return the normalized path in the container, which nothing else may be mounted at."""
     if not path.startswith("/"):
-        raise Rejected(mount, "the path in the container must be absolute")
+        raise SettingRejected(mount, "the path in the container must be absolute")
     target = mount_point(path)
     first = job.mounts.setdefault(target, mount)
     if first is not mount:
-        raise Rejected(mount, f'"{target}" is already mounted at {first.node.location}')
+        raise SettingRejected(mount, f'"{target}" is already mounted at {first.node.location}')
     return target
 
 
@@ -287,7 +293,7 @@ def _inspect_in_project(bundle: BundleDraft, path: str, origin: Setting, remedy:
         local = _inspect(bundle, path, origin)
         if _is_in_project(bundle, local, origin):
             return local
-    raise Rejected(origin, f"{origin.quoted} is outside the project directory; {remedy}")
+    raise SettingRejected(origin, f"{origin.quoted} is outside the project directory; {remedy}")
 
 
 def _is_in_project(bundle: BundleDraft, local: LocalPath, origin: Setting) -> bool:
@@ -296,7 +302,7 @@ def _is_in_project(bundle: BundleDraft, local: LocalPath, origin: Setting) -> bo
 
 def _inspect(bundle: BundleDraft, path: str, origin: Setting) -> LocalPath:
     if "\0" in path:
-        raise Rejected(origin, "a path must not contain a null character")
+        raise SettingRejected(origin, "a path must not contain a null character")
     try:
         return bundle.files.inspect(Path(path) if path.startswith("~") else bundle.project.directory / path)
     except OSError as error:
@@ -306,15 +312,15 @@ def _inspect(bundle: BundleDraft, path: str, origin: Setting) -> LocalPath:
 def _read(bundle: BundleDraft, file: LocalPath, origin: Setting) -> str:
     """Return a secret's text. Invalid bytes are preserved, for `store_secret` to reject."""
     if file.size_bytes > MAX_SECRET_BYTES:
-        raise Rejected(origin, f"is {file.size_bytes} bytes, but the limit for a secret is {MAX_SECRET_BYTES}")
+        raise SettingRejected(origin, f"is {file.size_bytes} bytes, but the limit for a secret is {MAX_SECRET_BYTES}")
     try:
         return bundle.files.read(file.resolved).decode(errors="surrogateescape")
     except OSError as error:
         raise _unreadable(origin, error) from None
 
 
-def _unreadable(origin: Setting, error: OSError) -> Rejected:
-    return Rejected(origin, f"cannot read the local path: {(error.strerror or 'unknown error').lower()}")
+def _unreadable(origin: Setting, error: OSError) -> SettingRejected:
+    return SettingRejected(origin, f"cannot read the local path: {(error.strerror or 'unknown error').lower()}")
 
 
 def _not_a_file(local: LocalPath) -> str:

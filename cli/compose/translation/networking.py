@@ -9,7 +9,7 @@ from itertools import groupby
 from rmctl.cli.compose.nodes import value_of
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.keys import USE_PUBLISHED_PORTS
-from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 
 LOOPBACK = "127.0.0.1"
 ALL_ADDRESSES = ("", "0.0.0.0", "::")  # noqa: S104
@@ -21,13 +21,15 @@ MAX_LISTED_PORTS = 32
 def translate_network_mode(_bundle: BundleDraft, job: JobDraft) -> None:
     mode = job.service["network_mode"]
     if mode.text.startswith(("service:", "container:")):
-        raise Rejected(
+        raise SettingRejected(
             mode,
             f"{mode.quoted} is not supported; remove it and use service names. To share localhost or a VPN, run both "
             "programs in one container, or give both services network_mode: host, which shares it with the whole node",
         )
     if mode.text not in ("", "host", "bridge"):
-        raise Rejected(mode, f"{mode.quoted} is not supported; use host or bridge, or remove it and use service names")
+        raise SettingRejected(
+            mode, f"{mode.quoted} is not supported; use host or bridge, or remove it and use service names"
+        )
     job.set("container.network", mode.text, mode)
 
 
@@ -55,7 +57,7 @@ def translate_ports(bundle: BundleDraft) -> None:
                     first, first_mapping = publishers.setdefault(key, (job, mapping))
                     if first is not job or first_mapping != mapping:
                         number = port["published"].quoted
-                        raise Rejected(port, f'port {number} is already published by "{first.service.key}"')
+                        raise SettingRejected(port, f'port {number} is already published by "{first.service.key}"')
                 if len(mappings) == len(ports) > MAX_LISTED_PORTS:
                     mappings = [_mapping(job, ports[0], ports[-1])]
                 for mapping in mappings:
@@ -80,11 +82,15 @@ def _mapping(job: JobDraft, first: Setting, last: Setting) -> str:
     """Return the entry of `requiredHostPorts` for the ports from `first` to `last`."""
     published, address = first["published"].text, first["host_ip"].text
     if not published.isdigit() or not published.strip("0"):
-        raise Rejected(first, 'rmctl does not choose host ports; name one, as in "8080:80"')
+        raise SettingRejected(first, 'rmctl does not choose host ports; name one, as in "8080:80"')
     if address not in (*ALL_ADDRESSES, LOOPBACK):
-        raise Rejected(first, f"cannot publish on {first['host_ip'].quoted}; remove the address, or use {LOOPBACK}")
+        raise SettingRejected(
+            first, f"cannot publish on {first['host_ip'].quoted}; remove the address, or use {LOOPBACK}"
+        )
     if job.entry.get("count", 1) > 1:
-        raise Rejected(first, "several replicas cannot share a host port; publish the port of a proxy service instead")
+        raise SettingRejected(
+            first, "several replicas cannot share a host port; publish the port of a proxy service instead"
+        )
     sides = [first[key].text + ("" if last is first else f"-{last[key].text}") for key in ("published", "target")]
     return f"{':'.join([LOOPBACK, *sides] if address == LOOPBACK else sides)}/{_protocol(first)}"
 
@@ -106,7 +112,9 @@ def translate_aliases(bundle: BundleDraft) -> None:
             elif origin.key == "hostname":
                 bundle.warn(origin, f'other services resolve this name to "{owner.service.key}"')
             else:
-                raise Rejected(origin, f'"{name}" already resolves to "{owner.service.key}"; use a different name')
+                raise SettingRejected(
+                    origin, f'"{name}" already resolves to "{owner.service.key}"; use a different name'
+                )
 
 
 def _aliases(bundle: BundleDraft) -> Iterator[tuple[JobDraft, str, Setting]]:

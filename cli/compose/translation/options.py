@@ -7,7 +7,7 @@ import re
 
 from rmctl.cli.compose.nodes import Mapping
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
-from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 
 MIB = 1024 * 1024
 DEFAULT_VCPUS = 0.1
@@ -26,8 +26,10 @@ def translate_image(bundle: BundleDraft, job: JobDraft) -> None:
     image, build, policy = (job.service[key] for key in ("image", "build", "pull_policy"))
     if not image.text:
         if build.is_set:
-            raise Rejected(build, "rmctl does not build images; push the image to a registry, and name it with image")
-        raise Rejected(job.service, "has no image")
+            raise SettingRejected(
+                build, "rmctl does not build images; push the image to a registry, and name it with image"
+            )
+        raise SettingRejected(job.service, "has no image")
     job.set("image", image.text, image)
     if build.is_set:
         bundle.warn(build, f"ignored: rmctl does not build images, so the node must be able to pull {image.quoted}")
@@ -40,7 +42,7 @@ def translate_image(bundle: BundleDraft, job: JobDraft) -> None:
 def translate_working_directory(_bundle: BundleDraft, job: JobDraft) -> None:
     directory = job.service["working_dir"]
     if directory.text and not directory.text.startswith("/"):
-        raise Rejected(directory, f"expected an absolute path, got {directory.quoted}")
+        raise SettingRejected(directory, f"expected an absolute path, got {directory.quoted}")
     job.set("workingDir", directory.text, directory)
 
 
@@ -91,7 +93,9 @@ def translate_security_options(bundle: BundleDraft, job: JobDraft) -> None:
             elif UNCONFINED.fullmatch(option.text):
                 bundle.warn(option, f"{option.quoted} is ignored: the engine's default profile applies")
             else:
-                raise Rejected(option, f"{option.quoted} is not supported; remove it to use the engine's default")
+                raise SettingRejected(
+                    option, f"{option.quoted} is not supported; remove it to use the engine's default"
+                )
 
 
 def translate_resources(_bundle: BundleDraft, job: JobDraft) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.cli.compose.nodes import Mapping, Scalar, plain
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
-from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.cli.compose.translation.unknown_overrides import UnknownKey, split_unknown_keys
 from rmctl.resources.canonical_json import Document
 
@@ -21,9 +21,11 @@ def apply_overrides(bundle: BundleDraft) -> None:
             continue
         with bundle.reporting():
             if not isinstance(overrides.node, Mapping):
-                raise Rejected(overrides, "expected a mapping of job fields, such as {requirements: {priority: 10}}")
+                raise SettingRejected(
+                    overrides, "expected a mapping of job fields, such as {requirements: {priority: 10}}"
+                )
             if "jobName" in (field.key for field in overrides.children):
-                raise Rejected(overrides["jobName"], "cannot be set; rename the service instead")
+                raise SettingRejected(overrides["jobName"], "cannot be set; rename the service instead")
             known, ignored = split_unknown_keys(overrides)
             unknown += ignored
             _reject_passwords(known)

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from rmctl.cli.compose.nodes import Scalar
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.passwords import Span, find_passwords, is_password_name
-from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.resources.kinds.job_entry import ENV_NAME
 from rmctl.resources.substitution import ESCAPE
 
@@ -54,12 +54,12 @@ def translate_command(bundle: BundleDraft, job: JobDraft) -> None:
     split = len(program)
     if entrypoint.is_set and not program:
         if not words:
-            raise Rejected(entrypoint, "an empty entry point requires a command")
+            raise SettingRejected(entrypoint, "an empty entry point requires a command")
         split = 1
     elif command.is_set and not words:
         bundle.warn(command, "ignored: the image's command runs instead of an empty one; set entrypoint to replace it")
     if split and spans[0]:
-        raise Rejected(words[0], "the program's name contains a password; pass the password as an argument")
+        raise SettingRejected(words[0], "the program's name contains a password; pass the password as an argument")
     split = next((index for index in range(split) if spans[index]), split)  # entry points cannot have references
     job.set("container.entrypoint", [_string(word) for word in words[:split]], entrypoint)
     arguments = [_with_references(bundle, job, *pair) for pair in zip(words[split:], spans[split:], strict=True)]
@@ -79,7 +79,7 @@ def translate_healthcheck(bundle: BundleDraft, job: JobDraft) -> None:
         return
     form, *words = check["test"].children
     if _string(form) not in ("CMD", "CMD-SHELL") or not words:
-        raise Rejected(check["test"], "expected CMD or CMD-SHELL followed by a command, or NONE")
+        raise SettingRejected(check["test"], "expected CMD or CMD-SHELL followed by a command, or NONE")
     shell = ["/bin/sh", "-c"] if _string(form) == "CMD-SHELL" else []
     pairs = zip(words, _find_in_words(bundle, words, has_program=not shell), strict=True)
     interval, timeout = (check[key].number or DEFAULT_CHECK_SECONDS for key in ("interval", "timeout"))
@@ -137,7 +137,7 @@ def _string(setting: Setting) -> str:
             return text
         case Scalar(value=None):
             return ""
-    raise Rejected(setting, "expected a string; put the value in quotes")
+    raise SettingRejected(setting, "expected a string; put the value in quotes")
 
 
 def _escape(text: str) -> str:

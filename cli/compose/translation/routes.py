@@ -6,11 +6,11 @@ import zlib
 from collections.abc import Collection, Iterator
 from itertools import chain
 
-from rmctl.cli.compose.findings import Finding
+from rmctl.cli.compose.findings import ComposeFinding
 from rmctl.cli.compose.translation import traefik
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.keys import LABELS, check_keys
-from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.cli.compose.translation.traefik import Router
 from rmctl.cli.compose.translation.traefik_rules import Match
 from rmctl.resources.kinds.job_entry import LOOPBACK, MAX_JOBS_PER_BUNDLE, container_port, host_port
@@ -26,7 +26,7 @@ DERIVED_PORTS = range(20_000, 29_000)
 """Below the ports of gangs and the kernel's ephemeral ports. A change would restart existing jobs."""
 
 
-def key_findings(document: Setting) -> list[Finding]:
+def key_findings(document: Setting) -> list[ComposeFinding]:
     """Check the keys, except for those of Traefik's network, which `translate_routes` ignores."""
     proxies = {network.path for network in traefik.proxy_networks(document)}
     return [finding for finding in check_keys(document) if finding.path[:2] not in proxies]
@@ -49,7 +49,7 @@ def translate_routes(bundle: BundleDraft) -> None:
                     service, port = backends.setdefault(match, (job.service.key, target))
                     if (service, port) != (job.service.key, target):
                         problem = f'"{match.host}{match.path}" already leads to port {port} of "{service}"'
-                        raise Rejected(router.rule, f"{problem}; use another host")
+                        raise SettingRejected(router.rule, f"{problem}; use another host")
                     route = {"host": match.host} | ({"path": match.path} if match.path else {})
                     job.add("routes", {**route, "port": _publish(bundle, job, target, router.rule)}, router.rule)
 
@@ -93,14 +93,14 @@ def _matches(router: Router) -> list[Match]:
     try:
         return [Match(check_host(host.strip()), check_path(path or "/").rstrip("/")) for host, path in router.matches]
     except ValueError as problem:
-        raise Rejected(router.rule, str(problem)) from None
+        raise SettingRejected(router.rule, str(problem)) from None
 
 
 def _target_port(job: JobDraft, router: Router) -> int:
     """Return the container port. Only `rmctl.host` defaults to the first of several, as a route does."""
     if text := router.port.text:
         if not _is_port(text):
-            raise Rejected(router.port, f"expected a port from 1 to {MAX_PORT}, got {router.port.quoted}")
+            raise SettingRejected(router.port, f"expected a port from 1 to {MAX_PORT}, got {router.port.quoted}")
         return int(text)
     published = sorted(job.service["ports"].children, key=lambda port: f"{port['host_ip'].text}:" == LOOPBACK)
     declared = [port["target"].text for port in published if port["protocol"].text == "tcp"]
@@ -108,7 +108,9 @@ def _target_port(job: JobDraft, router: Router) -> int:
     ports = list(dict.fromkeys(map(int, filter(_is_port, declared))))
     if not ports or (len(ports) > 1 and router.port.key != PORT_LABEL):
         count = "several TCP ports" if ports else "no TCP port"
-        raise Rejected(router.rule, f"the service has {count} in ports or expose; set the label {router.port.key}")
+        raise SettingRejected(
+            router.rule, f"the service has {count} in ports or expose; set the label {router.port.key}"
+        )
     return ports[0]
 
 
@@ -125,7 +127,7 @@ def _publish(bundle: BundleDraft, job: JobDraft, target: int, origin: Setting) -
             return _numbers(port)[0]
     if mappings and not reachable:
         problem = f"port {target} is published only on 127.0.0.1, where the edge cannot reach it"
-        raise Rejected(origin, f"{problem}; remove the address from its entry in ports")
+        raise SettingRejected(origin, f"{problem}; remove the address from its entry in ports")
     if job.service["network_mode"].text == "host":
         job.add("requirements.requiredHostPorts", f"{target}/tcp", origin)
         return target
@@ -144,7 +146,9 @@ def _derive_port(bundle: BundleDraft, job: JobDraft, origin: Setting) -> int:
     for number in chain(DERIVED_PORTS[start:], DERIVED_PORTS[:start]):
         if taken.isdisjoint(range(number, number + _replicas(job))):
             return number
-    raise Rejected(origin, f"no port from {DERIVED_PORTS[0]} to {DERIVED_PORTS[-1]} is free; publish one in ports")
+    raise SettingRejected(
+        origin, f"no port from {DERIVED_PORTS[0]} to {DERIVED_PORTS[-1]} is free; publish one in ports"
+    )
 
 
 def _tcp_ports(job: JobDraft) -> list[str]:

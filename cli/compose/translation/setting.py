@@ -10,7 +10,7 @@ from rmctl.cli.compose.nodes import Mapping, Node, Scalar, Sequence
 from rmctl.cli.compose.translation.passwords import from_variables
 
 
-class Rejected(Exception):
+class SettingRejected(Exception):
     """A setting cannot be converted."""
 
     def __init__(self, setting: Setting, message: str) -> None:
@@ -20,7 +20,7 @@ class Rejected(Exception):
 
 @dataclass(frozen=True)
 class Setting:
-    """A missing key reads as null, and null reads as the empty value of each type. The accessors raise Rejected.
+    """A missing key reads as null, and null reads as the empty value of each type. The accessors raise SettingRejected.
 
     `text` and `number` reject a password, so a password can reach the bundle only through `scalar`.
     """
@@ -54,12 +54,12 @@ class Setting:
                 return [self[key] for key in entries]
             case Scalar(value=None):
                 return []
-        raise Rejected(self, "expected a list or a mapping")
+        raise SettingRejected(self, "expected a list or a mapping")
 
     @property
     def scalar(self) -> Scalar:
         if not isinstance(self.node, Scalar):
-            raise Rejected(self, "expected a single value")
+            raise SettingRejected(self, "expected a single value")
         return self.node
 
     @property
@@ -78,13 +78,13 @@ class Setting:
         except ValueError:
             number = math.nan
         if not math.isfinite(number):
-            raise Rejected(self, f"expected a number, got {self.quoted}")
+            raise SettingRejected(self, f"expected a number, got {self.quoted}")
         return int(number) if number.is_integer() else number
 
     @property
     def flag(self) -> bool:
         if not isinstance(self.scalar.value, bool | None):
-            raise Rejected(self, f"expected true or false, got {self.quoted}")
+            raise SettingRejected(self, f"expected true or false, got {self.quoted}")
         return bool(self.scalar.value)
 
     @property
@@ -94,7 +94,7 @@ class Setting:
 
     def reject_password(self) -> None:
         for span in from_variables(self.scalar):
-            raise Rejected(
+            raise SettingRejected(
                 self,
                 f"${{{span.variable}}} looks like a password, and this value is stored in the bundle; "
                 "rename the variable if it is not secret",

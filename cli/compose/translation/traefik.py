@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from rmctl.cli.compose.nodes import entries_of, value_of
-from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.cli.compose.translation.traefik_rules import Match, UnsupportedRule, parse_rule
 
 Labels = dict[str, Setting]
@@ -110,18 +110,25 @@ def unusual_entry_points(labels: Labels, router: str) -> Iterator[Setting]:
 
 
 def read_router(service: Setting, labels: Labels, name: str, redirects: Collection[str]) -> Router | None:
-    """Return None for a router that only redirects. Raises Rejected unless the edge can do all that the router does."""
+    """Return None for a router that only redirects.
+
+    Raises SettingRejected unless the edge can do all that the router does.
+    """
     first = next(label for key, label in labels.items() if key.startswith(f"{name}."))
     if name.endswith(".frontend") and ".routers." not in name:
-        raise Rejected(first, "Traefik 1 rules are not supported; replace the traefik labels with rmctl.host")
+        raise SettingRejected(first, "Traefik 1 rules are not supported; replace the traefik labels with rmctl.host")
     if not name.startswith("traefik.http."):
-        raise Rejected(first, "TCP and UDP routers are not supported; remove the router, and list its port in ports")
+        raise SettingRejected(
+            first, "TCP and UDP routers are not supported; remove the router, and list its port in ports"
+        )
     if (rule := labels.get(f"{name}.rule")) is None:
-        raise Rejected(first, f"the router has no rule; add the label {name}.rule=Host(`NAME`), or remove the router")
+        raise SettingRejected(
+            first, f"the router has no rule; add the label {name}.rule=Host(`NAME`), or remove the router"
+        )
     middlewares = _list(labels, f"{name}.middlewares")
     for middleware, label in middlewares.items():
         if _without_provider(middleware) not in redirects:
-            raise Rejected(label, NO_MIDDLEWARES)
+            raise SettingRejected(label, NO_MIDDLEWARES)
     if middlewares and _receives_only_http(labels, name):
         return None
     try:
@@ -129,10 +136,10 @@ def read_router(service: Setting, labels: Labels, name: str, redirects: Collecti
     except UnsupportedRule:
         supported = "only Host(`NAME`) rules are supported, with an optional PathPrefix(`/PATH`)"
         remedy = "give the service its own host name, or route the host to a proxy service in this file"
-        raise Rejected(rule, f"{supported}, got {rule.quoted}; {remedy}") from None
+        raise SettingRejected(rule, f"{supported}, got {rule.quoted}; {remedy}") from None
     balancer = f"traefik.http.services.{_backend_name(labels, name)}.loadbalancer"
     for label, problem in _unsupported(labels, name, balancer):
-        raise Rejected(label, problem)
+        raise SettingRejected(label, problem)
     port = f"{balancer}.server.port"
     return Router(rule, matches, labels.get(port, service["labels"][port]))
 
@@ -168,10 +175,12 @@ def _backend_name(labels: Labels, router: str) -> str:
     if (chosen := labels.get(f"{router}.service")) is not None:
         if (name := _without_provider(chosen.text.lower())) not in names:
             problem = "has no loadbalancer.server.port label on this service; add one, or remove the router"
-            raise Rejected(chosen, f"{chosen.quoted} {problem}")
+            raise SettingRejected(chosen, f"{chosen.quoted} {problem}")
         return name
     if len(names) > 1:
-        raise Rejected(labels[f"{router}.rule"], f"could use {' or '.join(names)}; add the label {router}.service")
+        raise SettingRejected(
+            labels[f"{router}.rule"], f"could use {' or '.join(names)}; add the label {router}.service"
+        )
     return names[0] if names else router.rpartition(".")[2]
 
 

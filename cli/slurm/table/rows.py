@@ -7,22 +7,22 @@ Notes are shown in messages and in the reference, so they start in lower case an
 
 from __future__ import annotations
 
-from rmctl.cli.slurm.options import Parser, Row
+from rmctl.cli.slurm.options import OptionRow, Parser
 
 
-def honored(words: str, parse: Parser = str, difference: str = "") -> Row:
-    return Row("honored", words, difference, parse)
+def honored(words: str, parse: Parser = str, difference: str = "") -> OptionRow:
+    return OptionRow("honored", words, difference, parse)
 
 
-def ignored(words: str, because: str, parse: Parser = str) -> Row:
+def ignored(words: str, because: str, parse: Parser = str) -> OptionRow:
     """It cannot change the outcome, so it warns only on a terminal. `parse` refuses the values that could."""
-    return Row("ignored", words, because, parse)
+    return OptionRow("ignored", words, because, parse)
 
 
-def warned(words: str, because: str) -> Row:
+def warned(words: str, because: str) -> OptionRow:
     """It could change the outcome, but a release has accepted it, so it is ignored with a warning everywhere."""
-    return Row("warned", words, because)
+    return OptionRow("warned", words, because)
 
 
-def refused(words: str, alternative: str) -> Row:
-    return Row("refused", words, alternative)
+def refused(words: str, alternative: str) -> OptionRow:
+    return OptionRow("refused", words, alternative)

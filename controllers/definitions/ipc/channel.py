@@ -43,7 +43,7 @@ class SendTimeout(ConnectionClosed):
     """The peer is connected but is not reading."""
 
 
-class Channel:
+class MessageChannel:
     """A blocking message channel over a socket."""
 
     def __init__(self, end: socket.socket, *, secrets: Iterable[str] = (), send_timeout: float = 0.0) -> None:

@@ -24,7 +24,7 @@ LEASE_MARGIN_SECONDS = 1.0
 """The interval between killing the runners and the earliest takeover by another server."""
 
 
-class Mark:
+class RunnerMark:
     """A random number that all of a runner's descendants inherit. It is recorded before the runner starts."""
 
     def __init__(self, directory: Path | None) -> None:

@@ -14,9 +14,9 @@ from typing import IO
 
 from rmctl import resources
 from rmctl.controllers.definitions.ipc import guard
-from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, Channel, ConnectionClosed, mask
+from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, ConnectionClosed, MessageChannel, mask
 from rmctl.controllers.definitions.ipc.child import ChildProcess
-from rmctl.controllers.definitions.ipc.leftovers import Mark, find_lease_file, kill_marked
+from rmctl.controllers.definitions.ipc.leftovers import RunnerMark, find_lease_file, kill_marked
 from rmctl.resources.canonical_json import Document
 
 MODULE = "rmctl.controllers.definitions.runner.main"
@@ -78,7 +78,7 @@ class RunnerProcess(ChildProcess):
         self._tail = bytearray()
         self._stop_lock = threading.Lock()
         self._guard_report: Document = {}
-        self._mark = Mark(pid_directory)
+        self._mark = RunnerMark(pid_directory)
         self._control, guard_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         lease_file = find_lease_file(pid_directory) or ""
         arguments = (guard_end.fileno(), self._mark.value, limits.memory_bytes, lease_file, module, digest, path)
@@ -97,7 +97,7 @@ class RunnerProcess(ChildProcess):
                 self._control.close()
                 self._mark.forget()
                 raise
-        self.channel = Channel(self.socket, secrets=limits.secrets, send_timeout=SEND_TIMEOUT_SECONDS)
+        self.channel = MessageChannel(self.socket, secrets=limits.secrets, send_timeout=SEND_TIMEOUT_SECONDS)
 
     @property
     def out_of_memory(self) -> bool:

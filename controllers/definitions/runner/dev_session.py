@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from rmctl.controllers.definitions.files.loading import InvalidDefinition, load
-from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed
+from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MessageChannel
 from rmctl.controllers.definitions.runner.execution import reconcile, resolve, schema
-from rmctl.controllers.definitions.sdk.context import Cancellation, Clock
+from rmctl.controllers.definitions.sdk.context import Cancellation, TimeSource
 from rmctl.resources.canonical_json import Document
 
 DEADLINE_SECONDS = 86_400.0
@@ -37,7 +37,7 @@ class DevRunner:
             connection.close()
             raise
         self.pid, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-        self.channel = Channel(connection, secrets=secrets)
+        self.channel = MessageChannel(connection, secrets=secrets)
         self.channel.send({"do": "see", "environment": dict(environment)})
 
     def exit_description(self) -> str:
@@ -53,7 +53,7 @@ class DevRunner:
 def serve(
     connection: socket.socket,
     path: Path,
-    clock: Clock,
+    clock: TimeSource,
     report: Callable[[Document, Document], None],
     set_environment: Callable[[Mapping[str, str]], None],
 ) -> None:
@@ -61,7 +61,7 @@ def serve(
 
     `report` is called with each request and its response, and `set_environment` with the definition's environment.
     """
-    channel = Channel(connection)
+    channel = MessageChannel(connection)
 
     def ask(message: Document) -> Document:
         channel.send({"ask": message})
@@ -83,7 +83,7 @@ def serve(
         channel.close()
 
 
-def _execute(path: Path, message: Document, ask: Any, clock: Clock) -> Document:
+def _execute(path: Path, message: Document, ask: Any, clock: TimeSource) -> Document:
     try:
         definition = load(path)
     except InvalidDefinition as error:

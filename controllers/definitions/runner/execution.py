@@ -11,7 +11,7 @@ from typing import Any
 
 from rmctl.controllers.definitions.ipc.errors import bounded, describe_with_location
 from rmctl.controllers.definitions.runner import stored
-from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled, Clock, Context
+from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled, Context, TimeSource
 from rmctl.controllers.definitions.sdk.effects import Ask, CancelTask, EndReconcile
 from rmctl.controllers.definitions.sdk.models import Definition, Metadata, Resource, serialize_status
 from rmctl.controllers.definitions.sdk.results import KEEP, Result, condition_false
@@ -58,7 +58,7 @@ def reconcile(
     definition: Definition,
     message: Document,
     ask: Ask,
-    clock: Clock,
+    clock: TimeSource,
     cancellation: Cancellation,
     *,
     set_cancel: Callable[[CancelTask], None] = lambda _: None,
@@ -93,7 +93,7 @@ def reconcile(
         return {"failed": f"the definition called sys.exit({error.code})", "spent": True}
 
 
-def _triggers(definition: Definition, resource: Any, clock: Clock) -> Document:
+def _triggers(definition: Definition, resource: Any, clock: TimeSource) -> Document:
     """Return the triggers that requeue a settled resource.
 
     Watched files are stamped before the reconcile runs, so that a change made during it is not missed.

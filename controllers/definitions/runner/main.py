@@ -14,7 +14,7 @@ from pathlib import Path
 from types import FrameType
 
 from rmctl.controllers.definitions.files.loading import WORKFLOW_SUFFIX, InvalidDefinition, load, load_workflow
-from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, Channel
+from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, MessageChannel
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
 from rmctl.controllers.definitions.ipc.errors import locate
 from rmctl.controllers.definitions.ipc.guard import is_alive
@@ -30,10 +30,10 @@ from rmctl.resources.canonical_json import Document
 THREAD_JOIN_SECONDS = 0.1
 
 
-class Runner:
+class DefinitionRunner:
     """Executes requests on the main thread. A reader thread exits the process when the server disconnects."""
 
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: MessageChannel) -> None:
         self._channel = channel
         self._inbox: queue.Queue[Document] = queue.Queue()
         self._request_lock = threading.Lock()
@@ -131,7 +131,7 @@ def _locate_await() -> str:
 def main(argv: list[str]) -> None:
     connection, (digest, path) = connect_to_parent(argv)
     os.environ.pop("PYTHONHASHSEED", None)  # not for the author's subprocesses
-    Runner(Channel(connection)).run(Path(path), digest)
+    DefinitionRunner(MessageChannel(connection)).run(Path(path), digest)
 
 
 if __name__ == "__main__":

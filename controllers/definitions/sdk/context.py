@@ -13,7 +13,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import TYPE
 
 
-class Clock(Protocol):
+class TimeSource(Protocol):
     def now(self) -> float:
         """Return the current time in Unix seconds."""
         ...
@@ -60,7 +60,7 @@ class Context:
     def __init__(
         self,
         ask: Ask,
-        clock: Clock,
+        clock: TimeSource,
         cancellation: Cancellation,
         *,
         is_async: bool,

@@ -17,7 +17,7 @@ from pydantic import BaseModel
 
 from rmctl.controllers.definitions.ipc.errors import bounded, describe, describe_with_location
 from rmctl.controllers.definitions.sdk import outcomes
-from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled, Clock
+from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled, TimeSource
 from rmctl.controllers.definitions.sdk.effects import (
     Ask,
     CancelTask,
@@ -72,7 +72,13 @@ class WorkflowContext:
     """The `ctx` object passed to a workflow."""
 
     def __init__(
-        self, ask: Ask, clock: Clock, cancellation: Cancellation, *, is_async: bool, history: Document | None = None
+        self,
+        ask: Ask,
+        clock: TimeSource,
+        cancellation: Cancellation,
+        *,
+        is_async: bool,
+        history: Document | None = None,
     ) -> None:
         self.clock = clock
         self.cancellation = cancellation
@@ -276,7 +282,7 @@ def execute(
     workflow: Workflow,
     message: Document,
     ask: Ask,
-    clock: Clock,
+    clock: TimeSource,
     cancellation: Cancellation,
     *,
     set_cancel: Callable[[CancelTask], None] = lambda _: None,

@@ -64,7 +64,7 @@ class RunnerChannel(Protocol):
     def receive(self, timeout: float | None = ..., /) -> Document | None: ...
 
 
-class Runner(Protocol):
+class ReconcileRunner(Protocol):
     """The subset of `RunnerProcess` that a reconcile uses."""
 
     @property
@@ -220,7 +220,7 @@ class DefinitionReconciler:
                 source = latest
 
     def _run_definition(
-        self, runner: Runner, claim: QueueClaim, broker: EffectBroker, message: Document
+        self, runner: ReconcileRunner, claim: QueueClaim, broker: EffectBroker, message: Document
     ) -> ReconcileResponse | Failure:
         """Run the definition and return its validated result. Retires the runner on a protocol error or timeout."""
         try:
@@ -243,7 +243,9 @@ class DefinitionReconciler:
             with suppress(ClaimLost):
                 broker.release_unresolved()
 
-    def _serve_requests(self, runner: Runner, claim: QueueClaim, broker: EffectBroker, message: Document) -> Document:
+    def _serve_requests(
+        self, runner: ReconcileRunner, claim: QueueClaim, broker: EffectBroker, message: Document
+    ) -> Document:
         """Serve the runner's requests, renewing the claim as needed, until it sends its result.
 
         Raises ConnectionClosed, or ExpectedFailure if the deadline is exceeded.
@@ -268,7 +270,7 @@ class DefinitionReconciler:
             else:
                 return reply
 
-    def _failure(self, runner: Runner, reply: Document) -> Failure:
+    def _failure(self, runner: ReconcileRunner, reply: Document) -> Failure:
         if reply.get("trace"):
             log.warning("definition raised an exception", runner=runner.pid, trace=str(reply["trace"]))
         return Stopped() if self._stopping else ExpectedFailure(str(reply["failed"]))
@@ -279,7 +281,7 @@ class DefinitionReconciler:
             self.watched[ref] = baseline(response.files)
 
 
-def _describe_disconnect(runner: Runner, error: ConnectionClosed) -> str:
+def _describe_disconnect(runner: ReconcileRunner, error: ConnectionClosed) -> str:
     match error:
         case MalformedMessage():
             return f"the runner was stopped: it sent {error}"

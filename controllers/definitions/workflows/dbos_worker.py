@@ -20,7 +20,7 @@ from dbos import DBOS, DBOSClient, DBOSPortableJSONSerializer, SetWorkflowID
 from dbos import error as dbos_errors
 
 from rmctl.controllers.definitions.files.loading import InvalidDefinition, source
-from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed, MalformedMessage
+from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, MessageChannel
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits, RunnerProcess
 from rmctl.controllers.definitions.runner_pool import RunnerPool
@@ -48,7 +48,7 @@ FORK_MARKER_PREFIX = "rmctl.forked-from:"
 class Worker:
     """Executes runs for the server. The process exits as soon as the server closes the connection."""
 
-    def __init__(self, channel: Channel, path: Path) -> None:
+    def __init__(self, channel: MessageChannel, path: Path) -> None:
         self._channel = channel
         self._path = path
         self._send_lock = threading.Lock()
@@ -240,7 +240,7 @@ def _pool(setup: Document) -> RunnerPool:
 
 def main(argv: list[str]) -> None:
     connection, (_digest, path) = connect_to_parent(argv)
-    Worker(Channel(connection), Path(path)).run()
+    Worker(MessageChannel(connection), Path(path)).run()
 
 
 class Execution:

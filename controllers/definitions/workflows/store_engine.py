@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Protocol
 
 from rmctl.controllers.definitions.files.loading import source
-from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed, MalformedMessage
+from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, MessageChannel
 from rmctl.controllers.definitions.ipc.runner_process import RunnerProcess
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.runtime.retry import RetryingWriter
@@ -127,17 +127,17 @@ def _next_action(step: StepRecord | workflow_steps.Next) -> Document:
     return {"next": step}
 
 
-class Runner(Protocol):
+class WorkflowRunner(Protocol):
     """The subset of `RunnerProcess` that a workflow run uses."""
 
     @property
     def deadline(self) -> float: ...
     @property
-    def channel(self) -> Channel: ...
+    def channel(self) -> MessageChannel: ...
 
 
 def run_workflow(
-    runner: Runner, run_input: Document, handle: Callable[[Document], Document], clock: Callable[[], float]
+    runner: WorkflowRunner, run_input: Document, handle: Callable[[Document], Document], clock: Callable[[], float]
 ) -> Document:
     """Run a workflow, serving its requests until it sends `result`, `failed` or `waits`.
 

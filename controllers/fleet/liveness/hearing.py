@@ -13,7 +13,7 @@ from rmctl.store.cluster.servers import Server
 RECHECK_SECONDS = 0.5
 
 
-class Verdict(NamedTuple):
+class HearingVerdict(NamedTuple):
     is_overdue: bool
     next_check: float | None = None
     """When the verdict could change without a write."""
@@ -41,14 +41,14 @@ class Hearing:
         now: float,
         after_seconds: float = 0.0,
         silent_since: float | None = None,
-    ) -> Verdict:
+    ) -> HearingVerdict:
         """Silence counts only while the witnesses are being heard, because the server itself may stall.
 
         After an interruption of theirs, a server start or an agent's clean exit, the pool's `silentSeconds` applies.
         `silent_since` is set if the node has already been marked as silent.
         """
         if silent_since is None and not (node.pace_seconds and now >= node.late_at):
-            return Verdict(is_overdue=False)
+            return HearingVerdict(is_overdue=False)
         since = max(node.last_heartbeat, self.started_at, *(each.steady_since for each in witnesses))
         is_fast = since == node.last_heartbeat and all(each.pace_seconds for each in (node, *witnesses))
         due = max(node.overdue_at, since + after_seconds) if is_fast else since + node.silent_seconds
@@ -57,8 +57,8 @@ class Hearing:
         is_doubtful = any(each.pace_seconds and now > each.late_at for each in witnesses)
         is_doubtful |= is_fast and silent_since is None and not self._has_live_server(node, witnesses)
         if now < due or is_doubtful:
-            return Verdict(is_overdue=False, next_check=max(due, now + RECHECK_SECONDS))
-        return Verdict(is_overdue=True)
+            return HearingVerdict(is_overdue=False, next_check=max(due, now + RECHECK_SECONDS))
+        return HearingVerdict(is_overdue=True)
 
     def _has_live_server(self, node: NodeFacts, witnesses: Sequence[NodeFacts]) -> bool:
         """Return False if the node may be unheard only because its server has failed."""

@@ -119,14 +119,14 @@ def list_neighbors(job: Job, reader: Reader) -> list[Job]:
 
 
 @dataclass(frozen=True)
-class Group:
+class VolumeGroup:
     """Volumes and jobs that must all be on one node, because each job mounts a volume or is co-located with a job."""
 
     volumes: Sequence[Volume]
     jobs: Sequence[Job]
 
     @classmethod
-    def of(cls, volume: Volume, reader: Reader) -> Group:
+    def of(cls, volume: Volume, reader: Reader) -> VolumeGroup:
         volumes, pending = {volume.name: volume}, [volume]
         jobs: dict[str, Job] = {}
         while pending:

@@ -12,7 +12,7 @@ from typing import Any
 
 from rmctl.controllers.fleet.volumes import adoption
 from rmctl.controllers.fleet.volumes.image_volumes import list_moving
-from rmctl.controllers.fleet.volumes.lookup import Group, Site, list_users, new_id, retired_days
+from rmctl.controllers.fleet.volumes.lookup import Site, VolumeGroup, list_users, new_id, retired_days
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.commands import Name, command
 from rmctl.resources.instants import whole_milliseconds
@@ -212,7 +212,7 @@ def _check_job_can_follow(tx: Tx, ref: Ref, copy: Copy) -> None:
 
 def _begin_move(tx: Tx, volume: Volume, operation: Operation) -> Operation:
     assert volume.node is not None
-    group = Group.of(volume, Reader(tx, 0.0))
+    group = VolumeGroup.of(volume, Reader(tx, 0.0))
     problem = f"it is already on {volume.node}" if operation.node == volume.node else ""
     if problem := problem or group.move_problem(_site(tx, volume.node)) or "":
         raise VolumeRefused(volume.ref, f"cannot move: {problem}")

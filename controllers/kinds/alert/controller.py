@@ -29,7 +29,7 @@ from rmctl.resources.instants import latest, rfc3339, whole_milliseconds
 from rmctl.resources.kinds.alert import Alert, AlertStatus, Delivery, Destination, WatchedProblem
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.problem import Problem
+from rmctl.resources.records.problem import ProblemCondition
 from rmctl.resources.selectors import parse
 
 POLL_SECONDS = 10.0
@@ -44,7 +44,7 @@ MAX_LISTED = 20
 class AlertView:
     """The problems in an alert's scope, and its send effects by key."""
 
-    problems: Sequence[Problem]
+    problems: Sequence[ProblemCondition]
     effects: Mapping[str, EffectRecord]
 
     def last_message(self, delivery: Delivery) -> EffectRecord | None:
@@ -112,8 +112,8 @@ class AlertController:
 
 
 def _watched_problems(
-    problems: Sequence[Problem], after: Mapping[str, float], now: float
-) -> list[tuple[float, Problem]]:
+    problems: Sequence[ProblemCondition], after: Mapping[str, float], now: float
+) -> list[tuple[float, ProblemCondition]]:
     """Return the problems listed in `after`, each with the time at which it becomes due.
 
     A problem is omitted if another problem that describes the same failure is due, or will be by the next poll.
@@ -124,7 +124,7 @@ def _watched_problems(
     return [(at, problem) for at, problem in watched if imminent.isdisjoint(covered_by(problem))]
 
 
-def _with_causes(due: Sequence[Problem], problems: Sequence[Problem]) -> list[Problem]:
+def _with_causes(due: Sequence[ProblemCondition], problems: Sequence[ProblemCondition]) -> list[ProblemCondition]:
     """Attribute each outage to its first failing job, which is then not reported separately."""
     causes = {group: f"{jobs[0].ref}: {jobs[0].message}" for group, jobs in failing_jobs(problems).items()}
     return [
@@ -136,7 +136,7 @@ def _with_causes(due: Sequence[Problem], problems: Sequence[Problem]) -> list[Pr
 
 
 def _next_message(
-    alert: Alert, destination: Destination, delivery: Delivery, due: Sequence[Problem], number: int, now: float
+    alert: Alert, destination: Destination, delivery: Delivery, due: Sequence[ProblemCondition], number: int, now: float
 ) -> tuple[Delivery, Effect | None]:
     """Build the next message, unless nothing has changed or the previous message was sent too recently.
 

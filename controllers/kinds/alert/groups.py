@@ -9,14 +9,14 @@ from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.alert import AlertSpec
 from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.reasons import meaning_of
-from rmctl.resources.records.problem import Problem
+from rmctl.resources.records.problem import ProblemCondition
 
 OUTAGE = "Available"
 PRECEDENCE = {OUTAGE: 0, "Stalled": 1}
 """Ranks the conditions that best describe a group. Unlisted conditions rank last."""
 
 
-def group_of(problem: Problem) -> str:
+def group_of(problem: ProblemCondition) -> str:
     """Return the problem's group key. A bundle or node service shares a key with its jobs.
 
     Cron jobs and resilience policy violations are grouped separately, since they neither cause nor result from outages.
@@ -28,14 +28,14 @@ def group_of(problem: Problem) -> str:
     return problem.uid
 
 
-def failure_of(problem: Problem, spec: AlertSpec) -> str:
+def failure_of(problem: ProblemCondition, spec: AlertSpec) -> str:
     """Return the key of the failure that the problem is part of. A failure is reported once."""
     if spec.per_cause and problem.root is not None:
         return f"cause/{fingerprint(list(problem.root.ref))[:16]}"
     return group_of(problem)
 
 
-def representatives(problems: Iterable[Problem]) -> list[Problem]:
+def representatives(problems: Iterable[ProblemCondition]) -> list[ProblemCondition]:
     """Return one representative problem per group, in order of the groups' first appearance."""
     groups = defaultdict(list)
     for problem in problems:
@@ -46,7 +46,7 @@ def representatives(problems: Iterable[Problem]) -> list[Problem]:
     ]
 
 
-def failing_jobs(problems: Iterable[Problem]) -> Mapping[str, Sequence[Problem]]:
+def failing_jobs(problems: Iterable[ProblemCondition]) -> Mapping[str, Sequence[ProblemCondition]]:
     """Return the Ready problems of the jobs that may be causing an outage, keyed by group."""
     jobs = defaultdict(list)
     for problem in problems:
@@ -56,6 +56,6 @@ def failing_jobs(problems: Iterable[Problem]) -> Mapping[str, Sequence[Problem]]
     return jobs
 
 
-def is_escalation(problem: Problem, jobs: Sequence[Problem], reported_uids: Collection[str]) -> bool:
+def is_escalation(problem: ProblemCondition, jobs: Sequence[ProblemCondition], reported_uids: Collection[str]) -> bool:
     """Return True for an outage that the reported problems do not explain. `jobs` are the group's failing jobs."""
     return problem.condition == OUTAGE and not (jobs and all(job.uid in reported_uids for job in jobs))

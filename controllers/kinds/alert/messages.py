@@ -13,7 +13,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.alert import Alert, ReportedProblem
 from rmctl.resources.names import Ref
 from rmctl.resources.quoting import without_terminal_codes
-from rmctl.resources.records.problem import Problem
+from rmctl.resources.records.problem import ProblemCondition
 
 MAX_DESCRIBED_PROBLEMS = 10
 """Maximum number of problems described in full; the rest are only counted."""
@@ -22,8 +22,8 @@ TEST_MESSAGE = "This is a test notification. Problems will be reported here."
 
 def build_message(
     alert: Alert,
-    fresh: Sequence[Problem],
-    lasting: Sequence[Problem],
+    fresh: Sequence[ProblemCondition],
+    lasting: Sequence[ProblemCondition],
     ended: Sequence[ReportedProblem],
 ) -> Document:
     """Build a message's subject, text and items from the new, still open (`lasting`) and resolved (`ended`) problems.
@@ -62,7 +62,9 @@ def _first_per_group(ended: Sequence[ReportedProblem]) -> list[ReportedProblem]:
     return list(groups.values())
 
 
-def _subject(fresh: Sequence[Problem], lasting: Sequence[Problem], ended: Sequence[ReportedProblem]) -> str:
+def _subject(
+    fresh: Sequence[ProblemCondition], lasting: Sequence[ProblemCondition], ended: Sequence[ReportedProblem]
+) -> str:
     if len(fresh) == 1 and not lasting and not ended:
         return f"{name_of(fresh[0])} {fresh[0].reason}"
     if len(ended) == 1 and not lasting and not fresh:
@@ -75,7 +77,7 @@ def _subject(fresh: Sequence[Problem], lasting: Sequence[Problem], ended: Sequen
     return ", ".join(label for label, problems in parts if problems)
 
 
-def _list_command(problems: Sequence[Problem]) -> str:
+def _list_command(problems: Sequence[ProblemCondition]) -> str:
     projects = {problem.ref.project for problem in problems} - {""}
     if len(projects) > 1:
         return command("get resources --problems -A")
@@ -90,7 +92,7 @@ def _section(title: str, lines: list[str], command: str = "") -> list[str]:
     return [*([title] if title else []), *lines[:MAX_DESCRIBED_PROBLEMS], *more]
 
 
-def _line(problem: Problem) -> str:
+def _line(problem: ProblemCondition) -> str:
     name, text = name_of(problem), problem.message or problem.reason
     if text in problem.unready:
         text = problem.unready
@@ -108,7 +110,7 @@ def _ended_line(record: ReportedProblem) -> str:
     return f"- {record.resource} {record.condition}, after {format_duration(record.cleared_at - record.since)}"
 
 
-def name_of(problem: Problem) -> str:
+def name_of(problem: ProblemCondition) -> str:
     """Return the display name: `bundle/site`, or `shop: bundle/site` outside the default project."""
     return _qualified(problem.ref)
 
@@ -117,7 +119,7 @@ def _qualified(ref: Ref) -> str:
     return str(ref) if ref.project in ("", "default") else f"{ref.project}: {ref}"
 
 
-def _item(problem: Problem) -> Document:
+def _item(problem: ProblemCondition) -> Document:
     item: Document = {
         "state": "problem",
         "resource": name_of(problem),

@@ -11,7 +11,7 @@ from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.alert import Alert, AlertSpec, Delivery, ReportedProblem
 from rmctl.resources.records.effect import EffectRecord
-from rmctl.resources.records.problem import Problem
+from rmctl.resources.records.problem import ProblemCondition
 
 MAX_REPORTED = 1000
 """Limit per destination. Further problems are reported as earlier ones resolve."""
@@ -20,16 +20,16 @@ MAX_REPORTED = 1000
 class AlertUpdates(NamedTuple):
     """The content of one message. `lasting` holds the already reported problems that are due for a reminder."""
 
-    fresh: Sequence[Problem]
-    lasting: Sequence[Problem]
+    fresh: Sequence[ProblemCondition]
+    lasting: Sequence[ProblemCondition]
     ended: Sequence[ReportedProblem]
 
 
-def key(problem: Problem | ReportedProblem) -> tuple[str, str]:
+def key(problem: ProblemCondition | ReportedProblem) -> tuple[str, str]:
     return problem.uid, problem.condition
 
 
-def covered_by(problem: Problem) -> tuple[tuple[str | None, str], ...]:
+def covered_by(problem: ProblemCondition) -> tuple[tuple[str | None, str], ...]:
     """Return the keys of the problems that make this problem redundant."""
     match problem.condition:
         case "CrashLooping":
@@ -58,7 +58,11 @@ def with_outcome(delivery: Delivery, record: EffectRecord | None) -> Delivery:
 
 
 def with_clearing(
-    delivery: Delivery, spec: AlertSpec, problems: Sequence[Problem], watched: Sequence[Problem], now: float
+    delivery: Delivery,
+    spec: AlertSpec,
+    problems: Sequence[ProblemCondition],
+    watched: Sequence[ProblemCondition],
+    now: float,
 ) -> Delivery:
     """Start the resolve delay for each reported problem that has cleared, and reset it for each that has recurred.
 
@@ -78,8 +82,12 @@ def with_clearing(
 
 
 def fold_into_groups(
-    delivery: Delivery, spec: AlertSpec, due: Sequence[Problem], problems: Sequence[Problem], now: float
-) -> tuple[Delivery, list[Problem]]:
+    delivery: Delivery,
+    spec: AlertSpec,
+    due: Sequence[ProblemCondition],
+    problems: Sequence[ProblemCondition],
+    now: float,
+) -> tuple[Delivery, list[ProblemCondition]]:
     """Drop due problems that are part of a failure already reported to the destination.
 
     If a message about that failure is due to be resent, the problems are added to its incident instead, since the
@@ -108,7 +116,7 @@ def _needs_reminder(record: ReportedProblem, spec: AlertSpec, now: float) -> boo
     return spec.repeat_hours > 0 and now >= record.sent_at + spec.repeat_hours * HOUR
 
 
-def _record(problem: Problem, spec: AlertSpec, message: int, sent_at: float) -> ReportedProblem:
+def _record(problem: ProblemCondition, spec: AlertSpec, message: int, sent_at: float) -> ReportedProblem:
     return ReportedProblem(
         uid=problem.uid,
         resource=name_of(problem),
@@ -120,7 +128,7 @@ def _record(problem: Problem, spec: AlertSpec, message: int, sent_at: float) -> 
     )
 
 
-def pending_updates(delivery: Delivery, spec: AlertSpec, due: Sequence[Problem], now: float) -> AlertUpdates:
+def pending_updates(delivery: Delivery, spec: AlertSpec, due: Sequence[ProblemCondition], now: float) -> AlertUpdates:
     reported = {key(record): record for record in delivery.reported}
     fresh, lasting, capacity = [], [], MAX_REPORTED - len(reported)
     for problem in due:

@@ -12,7 +12,7 @@ from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.workloads.dependencies import follows_retry, progress_of
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob, run_fingerprint
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
-from rmctl.controllers.workloads.rollout.batches import Member
+from rmctl.controllers.workloads.rollout.batches import RolloutMember
 from rmctl.controllers.workloads.rollout.inputs import spec_version
 from rmctl.controllers.workloads.rollout.last_good import expand_good_version
 from rmctl.resources import conditions
@@ -24,14 +24,16 @@ from rmctl.resources.values import changed
 
 
 class Fallback(NamedTuple):
-    members: list[Member]
+    members: list[RolloutMember]
     reverted: Mapping[str, ExpectedJob]
     """The jobs that receive the last good version now."""
     held: frozenset[str]
     """The jobs that keep that version. The rollout still sees them as stuck, so that its halt lasts."""
 
 
-def fall_back(bundle: Bundle, members: Sequence[Member], desired: Mapping[str, JobSpec], view: BundleView) -> Fallback:
+def fall_back(
+    bundle: Bundle, members: Sequence[RolloutMember], desired: Mapping[str, JobSpec], view: BundleView
+) -> Fallback:
     """Call this only while the rollout of the desired version is halted."""
     dropped = [job for job in view.jobs if progress_of(job) == "dropped"]
     failures = {member.name: _find_failure(desired[member.name], dropped) for member in members}

@@ -15,7 +15,7 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
 from rmctl.controllers.workloads.expansion.members import PROBES
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
-from rmctl.controllers.workloads.rollout.batches import Batch, Member, Policy, Version, next_batch
+from rmctl.controllers.workloads.rollout.batches import Policy, RolloutBatch, RolloutMember, Version, next_batch
 from rmctl.controllers.workloads.rollout.inputs import (
     describe_wait,
     is_exempt,
@@ -100,7 +100,7 @@ def plan_rollout(
         members = fallback.members
     spared = _stopped_midway(members, jobs) if before.target == version.target else frozenset()
 
-    def batch_of(candidates: Iterable[Member]) -> Batch:
+    def batch_of(candidates: Iterable[RolloutMember]) -> RolloutBatch:
         """Leave out the spared jobs, unless a halt or a pause holds them: it must last until they are started."""
         current = [member for member in candidates if member.name not in ended]
         batch = next_batch(current, version, policy, before, now)
@@ -144,7 +144,7 @@ def plan_rollout(
     return changed(plan, failed=rollout.halt.message + unchanged)
 
 
-def _stopped_midway(members: Sequence[Member], jobs: Mapping[str, Job]) -> frozenset[str]:
+def _stopped_midway(members: Sequence[RolloutMember], jobs: Mapping[str, Job]) -> frozenset[str]:
     """Return the outdated jobs that are still running after `rmctl stop`. The new spec would only end them."""
     outdated = (member.name for member in members if member.state == "outdated" and not member.splits_gang)
     return frozenset(name for name in outdated if jobs[name].outlasts_stop)
@@ -164,7 +164,9 @@ def _with_added_backup(before: Rollout, expected: Sequence[ExpectedJob], version
     return before.model_copy(update={"target": target, "groups": before.groups | groups})
 
 
-def _unproven_groups(members: Sequence[Member], so_far: Batch, policy: Policy, *, is_new: bool) -> set[str]:
+def _unproven_groups(
+    members: Sequence[RolloutMember], so_far: RolloutBatch, policy: Policy, *, is_new: bool
+) -> set[str]:
     """Return the entries whose new version must not spread: it has failed, or is still to be promoted."""
     progress = so_far.progress
     if progress.is_in_doubt:
@@ -177,7 +179,7 @@ def _unproven_groups(members: Sequence[Member], so_far: Batch, policy: Policy, *
 
 
 def _good_versions(
-    members: Sequence[Member], desired: Mapping[str, JobSpec], groups: set[str], good: Mapping[str, ExpectedJob]
+    members: Sequence[RolloutMember], desired: Mapping[str, JobSpec], groups: set[str], good: Mapping[str, ExpectedJob]
 ) -> dict[str, ExpectedJob]:
     """Return the last good version of each missing service in these entries."""
     missing = (m.name for m in members if m.state == "missing" and m.group in groups)
@@ -196,10 +198,12 @@ def _desired_spec(expected_job: ExpectedJob, document: Document) -> JobSpec:
     return JobSpec.model_validate(document)
 
 
-def _member(bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Job | None, neighbours: Peers) -> Member:
+def _member(
+    bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Job | None, neighbours: Peers
+) -> RolloutMember:
     label, group = expected_job.key.display_name, desired.entry
     if job is None or job.deleting:
-        return Member(
+        return RolloutMember(
             expected_job.key.wire, label, group, "missing", backup=desired.role == "backup", exempt=is_exempt(desired)
         )
     outdated = spec_version(job.spec) != spec_version(desired)
@@ -215,7 +219,9 @@ def _member(bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Jo
     return changed(member, stuck="") if will_retry else member
 
 
-def _with_split_gangs(members: list[Member], desired: Mapping[str, JobSpec], jobs: Mapping[str, Job]) -> list[Member]:
+def _with_split_gangs(
+    members: list[RolloutMember], desired: Mapping[str, JobSpec], jobs: Mapping[str, Job]
+) -> list[RolloutMember]:
     """Mark the outdated members of resized gangs. Jobs are created and deleted even while a rollout is halted."""
     if all(member.state != "outdated" for member in members):
         return members
@@ -255,7 +261,7 @@ def _version(expected: Sequence[ExpectedJob]) -> Version:
 
 
 def _phase(
-    batch: Batch, members: Sequence[Member], policy: Policy, first: Role
+    batch: RolloutBatch, members: Sequence[RolloutMember], policy: Policy, first: Role
 ) -> Literal["idle", "backup", "primary", "all", "stopped"]:
     if not batch.progress.is_active:
         return "idle"
@@ -267,7 +273,7 @@ def _phase(
     return first if batch.held and any(member.state != "ready" for member in backups) else other_role(first)
 
 
-def _unschedulable_backup(members: Sequence[Member], jobs: Mapping[str, Job]) -> str | None:
+def _unschedulable_backup(members: Sequence[RolloutMember], jobs: Mapping[str, Job]) -> str | None:
     for member in members:
         job = jobs.get(member.name) if member.backup else None
         if job is None or job.status.observed_generation != job.generation:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes.lookup import Group, Site
+from rmctl.controllers.fleet.volumes.lookup import Site, VolumeGroup
 from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.volume import ABORTED, Volume
@@ -42,7 +42,7 @@ def read_volume_moves(node: str, spec: DrainSpec, started: float | None, reader:
             c.node == node and (c.state == "moved" or c.remove_if == "sealed") for c in volume.status.copies
         )
         if is_leaving or (volume.node == node and (spec.move_volumes or volume.spec.movable)):
-            group = Group.of(volume, reader)
+            group = VolumeGroup.of(volume, reader)
             problem = _last_failure(volume, started, reader.now) or _problem(volume, group, node, spec, reader)
             problem = "" if is_leaving or volume.status.operation else problem
             moves.append(VolumeMove(volume, frozenset(job.ref for job in group.jobs), problem or ""))
@@ -58,7 +58,7 @@ def _last_failure(volume: Volume, started: float | None, now: float) -> str | No
     return past.error if is_final or now < (past.ended_at or 0) + RETRY_SECONDS else None
 
 
-def _problem(volume: Volume, group: Group, node: str, spec: DrainSpec, reader: FleetReader) -> str | None:
+def _problem(volume: Volume, group: VolumeGroup, node: str, spec: DrainSpec, reader: FleetReader) -> str | None:
     fixed = (other for other in group.volumes_on(node) if not (spec.move_volumes or other.spec.movable))
     if (other := next(fixed, None)) is not None:
         return f"{other.ref} is not movable; use --move-volumes"

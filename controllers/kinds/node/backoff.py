@@ -53,7 +53,7 @@ class LaunchFailure:
     """Whether the provider had accepted the launch."""
 
 
-class Scope(Enum):
+class BackoffScope(Enum):
     TYPE_IN_PLACE = auto()
     PLACE = auto()
     SUBNET = auto()
@@ -62,22 +62,22 @@ class Scope(Enum):
 
 
 class BackoffRule(NamedTuple):
-    scope: Scope
+    scope: BackoffScope
     seconds: float
 
 
-DEFAULT_RULE = BackoffRule(Scope.TYPE_IN_PLACE, 180.0)
+DEFAULT_RULE = BackoffRule(BackoffScope.TYPE_IN_PLACE, 180.0)
 """Applies to insufficient capacity and to any unclassified failure, so that every failed launch backs off."""
 RULES: Mapping[str, BackoffRule] = {
-    "NOT_OFFERED": BackoffRule(Scope.TYPE_IN_PLACE, 21_600.0),
-    "INVALID": BackoffRule(Scope.TYPE_IN_PLACE, 300.0),
-    "SUBNET_FULL": BackoffRule(Scope.SUBNET, 180.0),
-    "QUOTA": BackoffRule(Scope.QUOTA, 600.0),
-    "CREDENTIALS": BackoffRule(Scope.TIER, CREDENTIALS_BACKOFF_SECONDS),
-    UNREACHABLE: BackoffRule(Scope.TIER, UNREACHABLE_BACKOFF_SECONDS),
-    THROTTLED: BackoffRule(Scope.TIER, 180.0),
-    BOOT_TIMEOUT: BackoffRule(Scope.PLACE, 300.0),
-    SKIPPED: BackoffRule(Scope.TIER, MIN_SKIP_SECONDS),
+    "NOT_OFFERED": BackoffRule(BackoffScope.TYPE_IN_PLACE, 21_600.0),
+    "INVALID": BackoffRule(BackoffScope.TYPE_IN_PLACE, 300.0),
+    "SUBNET_FULL": BackoffRule(BackoffScope.SUBNET, 180.0),
+    "QUOTA": BackoffRule(BackoffScope.QUOTA, 600.0),
+    "CREDENTIALS": BackoffRule(BackoffScope.TIER, CREDENTIALS_BACKOFF_SECONDS),
+    UNREACHABLE: BackoffRule(BackoffScope.TIER, UNREACHABLE_BACKOFF_SECONDS),
+    THROTTLED: BackoffRule(BackoffScope.TIER, 180.0),
+    BOOT_TIMEOUT: BackoffRule(BackoffScope.PLACE, 300.0),
+    SKIPPED: BackoffRule(BackoffScope.TIER, MIN_SKIP_SECONDS),
 }
 
 
@@ -99,7 +99,7 @@ def after_launch_failure(
         return ()
     rule = RULES.get(failure.code, DEFAULT_RULE)
     until = now + rule.seconds + _rotation_seconds(rule.scope, seconds, tier, supply)
-    if failure.accepted and rule.scope is not Scope.TIER:  # avoid a costly retry while the job tries later tiers
+    if failure.accepted and rule.scope is not BackoffScope.TIER:  # avoid a costly retry while the job tries later tiers
         until += sum(later.provision_timeout_seconds for later in _later_tiers(pool, tier))
     first, *others = (
         LaunchBackoff(node.spec.pool, tier.name, instance_type, place, until, failure.message, failure.code)
@@ -192,14 +192,14 @@ def after_overstatement(
     return ()
 
 
-def _rotation_seconds(scope: Scope, seconds: float, tier: Tier, supply: Supply) -> float:
+def _rotation_seconds(scope: BackoffScope, seconds: float, tier: Tier, supply: Supply) -> float:
     """Return how long it would take to try the tier's other options, if each took as long as this failed launch.
 
     Extending the backoff by this amount ensures that they are all tried before the failed option is retried.
     """
     options = {
-        Scope.TYPE_IN_PLACE: len(tier.launch_locations) * len(supply.shapes(tier)),
-        Scope.PLACE: len(tier.launch_locations),
+        BackoffScope.TYPE_IN_PLACE: len(tier.launch_locations) * len(supply.shapes(tier)),
+        BackoffScope.PLACE: len(tier.launch_locations),
     }
     return min(max(options.get(scope, 0) - 1, 0) * seconds, MAX_ROTATION_SECONDS)
 
@@ -208,20 +208,20 @@ def _later_tiers(pool: PoolSpec, tier: Tier) -> list[Tier]:
     return [later for later in pool.tiers[pool.tiers.index(tier) + 1 :] if later.scale_out == "elastic"]
 
 
-def _affected(scope: Scope, node: Node, pool: PoolSpec, tier: Tier, supply: Supply) -> list[tuple[str, str]]:
+def _affected(scope: BackoffScope, node: Node, pool: PoolSpec, tier: Tier, supply: Supply) -> list[tuple[str, str]]:
     """Return the affected (instance type, location) pairs. An empty string matches everything."""
     instance_type, place = node.spec.instance_type or "", place_of(node.spec)
     match scope:
-        case Scope.TYPE_IN_PLACE:
+        case BackoffScope.TYPE_IN_PLACE:
             return [(instance_type, place)]
-        case Scope.PLACE:
+        case BackoffScope.PLACE:
             return [("", place)]
-        case Scope.SUBNET:  # an OCI subnet spans all zones
+        case BackoffScope.SUBNET:  # an OCI subnet spans all zones
             return [("", "" if tier.kind == "oci" else place)]
-        case Scope.QUOTA:  # quotas are per zone on OCI and per region on EC2
+        case BackoffScope.QUOTA:  # quotas are per zone on OCI and per region on EC2
             names = (instance_type, *_types_over_quota(shape_of(node, pool), tier, supply))
             return [(name, place if tier.kind == "oci" else "") for name in dict.fromkeys(names)]
-        case Scope.TIER:
+        case BackoffScope.TIER:
             return [("", "")]
 
 

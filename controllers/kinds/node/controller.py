@@ -27,7 +27,7 @@ from rmctl.controllers.kinds.node import (
 from rmctl.controllers.kinds.node.launch import Launch
 from rmctl.controllers.kinds.node.phases import Liveness
 from rmctl.controllers.kinds.node.shutdown import Shutdown
-from rmctl.controllers.kinds.node.view import NodeView, observe
+from rmctl.controllers.kinds.node.view import ObservedNode, observe
 from rmctl.controllers.kinds.node.watches import NODE_HOOKS, NODE_WATCHES
 from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.controllers.runtime.builder import Builder
@@ -56,11 +56,11 @@ EMPTY, UNKNOWN, NO_SHUTDOWN = NodeStatus(), Liveness("prospective"), Shutdown()
 
 
 @dataclass(frozen=True, kw_only=True)
-class DecisionBuilder(Builder[NodeStatus]):
+class NodeDecisionBuilder(Builder[NodeStatus]):
     """Accumulates the results of one node reconcile."""
 
     node: Node
-    view: NodeView
+    view: ObservedNode
     status: NodeStatus = EMPTY
     """Starts empty. The previous status is `node.status`."""
     liveness: Liveness = UNKNOWN
@@ -69,7 +69,7 @@ class DecisionBuilder(Builder[NodeStatus]):
     """Set until the agent of a launched instance connects."""
     conditions: tuple[Condition, ...] = ()
 
-    def reporting(self, *conditions: Condition | None) -> DecisionBuilder:
+    def reporting(self, *conditions: Condition | None) -> NodeDecisionBuilder:
         return changed(self, conditions=(*self.conditions, *filter(None, conditions)))
 
     def decision(self) -> Decision:
@@ -79,7 +79,7 @@ class DecisionBuilder(Builder[NodeStatus]):
         return changed(super().decision(), status=NodeStatus.model_validate(fields))
 
 
-Step = Callable[[DecisionBuilder], DecisionBuilder]
+Step = Callable[[NodeDecisionBuilder], NodeDecisionBuilder]
 
 
 class NodeController:
@@ -87,17 +87,17 @@ class NodeController:
     watches = NODE_WATCHES
     hooks = NODE_HOOKS
 
-    def observe(self, resource: Node, reader: FleetReader) -> NodeView:
+    def observe(self, resource: Node, reader: FleetReader) -> ObservedNode:
         return observe(resource, reader)
 
-    def decide(self, resource: Node, view: NodeView, facts: Facts) -> Decision:
-        builder = DecisionBuilder(node=resource, view=view, now=facts.now)
+    def decide(self, resource: Node, view: ObservedNode, facts: Facts) -> Decision:
+        builder = NodeDecisionBuilder(node=resource, view=view, now=facts.now)
         for step in STEPS:
             builder = step(builder)
         return builder.decision()
 
 
-def follow_launch(builder: DecisionBuilder) -> DecisionBuilder:
+def follow_launch(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     """Launch the node's instance if it needs one, and wait for its agent to connect."""
     node, view, status = builder.node, builder.view, builder.node.status.machine
     if machine.is_managed(node) and view.facts is None:
@@ -112,7 +112,7 @@ def follow_launch(builder: DecisionBuilder) -> DecisionBuilder:
     )
 
 
-def follow_heartbeats(builder: DecisionBuilder) -> DecisionBuilder:
+def follow_heartbeats(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     """Set the phase from the node's launch state or heartbeats, and ask the provider about a silent instance."""
     node, view, now = builder.node, builder.view, builder.now
     if builder.launch is not None:
@@ -144,7 +144,7 @@ def follow_heartbeats(builder: DecisionBuilder) -> DecisionBuilder:
     )
 
 
-def copy_inventory(builder: DecisionBuilder) -> DecisionBuilder:
+def copy_inventory(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     facts = builder.view.facts
     if facts is None:
         return builder
@@ -162,7 +162,7 @@ def copy_inventory(builder: DecisionBuilder) -> DecisionBuilder:
     )
 
 
-def check_health(builder: DecisionBuilder) -> DecisionBuilder:
+def check_health(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     node, pool = builder.node, builder.view.pool_spec
     rules = Health() if pool is None else pool.health
     state = health.assess_health(node, builder.view.health, rules, builder.now)
@@ -176,7 +176,7 @@ def check_health(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.reporting(health.unhealthy_condition(node, state, rules)).requeue_at(state.next_check)
 
 
-def count_capacity(builder: DecisionBuilder) -> DecisionBuilder:
+def count_capacity(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     """Publish the node's capacity and healthy devices to the ledger, and total the allocations on them."""
     node, view, now, allocations = builder.node, builder.view, builder.now, builder.view.allocations
     devices, recovering, next_check = capacity.devices_for_placement(
@@ -199,7 +199,7 @@ def count_capacity(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.reporting(report).requeue_at(next_check, capacity.next_booking_change(allocations, now))
 
 
-def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
+def request_termination(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     """Set `status.terminate` for the first applicable reason, once the jobs have left or a drain evicts them."""
     node, view, now, allocations = builder.node, builder.view, builder.now, builder.view.job_allocations
     single_use = termination.single_use_job(node, view.single_use)
@@ -232,7 +232,7 @@ def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(single_use=single_use, terminate=terminate)
 
 
-def terminate_instance(builder: DecisionBuilder) -> DecisionBuilder:
+def terminate_instance(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     """Terminate the instance, and remove the node once the instance is gone.
 
     In both cases, the commit fails if a job has been placed on the node in the meantime.
@@ -251,7 +251,7 @@ def terminate_instance(builder: DecisionBuilder) -> DecisionBuilder:
     )
 
 
-def block_scheduling(builder: DecisionBuilder) -> DecisionBuilder:
+def block_scheduling(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     node, view, status = builder.node, builder.view, builder.status
     reasons = schedulable.unschedulable_reasons(
         node,
@@ -272,7 +272,7 @@ def block_scheduling(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(no_schedule=rows, released=released).reporting(report)
 
 
-def request_drain(builder: DecisionBuilder) -> DecisionBuilder:
+def request_drain(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     """Drain a node that is being deleted, or whose instance has been idle for too long and holds no volumes."""
     node, view, now, allocations = builder.node, builder.view, builder.now, builder.view.job_allocations
     in_use = (
@@ -289,7 +289,7 @@ def request_drain(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(idle_since=since).adding(changes=drains).requeue_at(None if expired else until)
 
 
-def warm_spare(builder: DecisionBuilder) -> DecisionBuilder:
+def warm_spare(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     """Prefetch images on an unused spare, and cancel the pulls on any other node."""
     node, view, held = builder.node, builder.view, builder.status.images
     wanted: Collection[str] = ()
@@ -306,7 +306,7 @@ def warm_spare(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.reporting(pulls.condition).requeue_at(pulls.next_check)
 
 
-def report_readiness(builder: DecisionBuilder) -> DecisionBuilder:
+def report_readiness(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     node, view, status = builder.node, builder.view, builder.status
     ready = phases.ready_condition(node, builder.liveness, view.silence, view.facts)
     if builder.launch is not None:
@@ -322,7 +322,7 @@ def report_readiness(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.reporting(ready, phases.interrupted_condition(node, view.interruption))
 
 
-def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
+def enqueue_dependents(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     """Enqueue the resources whose status depends on this node, such as its jobs, its pool and its drain."""
     node, view, status = builder.node, builder.view, builder.status
     pool, concerns_jobs = Ref("pool", node.spec.pool), _concerns_jobs(builder)
@@ -356,7 +356,7 @@ STEPS: tuple[Step, ...] = (
 """Each step sets its own status fields, and may read those set by earlier steps."""
 
 
-def _launch_view(view: NodeView) -> launch.LaunchView:
+def _launch_view(view: ObservedNode) -> launch.LaunchView:
     return launch.LaunchView(
         pool=view.pool_spec,
         effect=view.effects.get(LAUNCH_KEY),
@@ -397,7 +397,7 @@ def _job_names(allocations: Sequence[Allocation]) -> tuple[str, ...]:
 
 
 def _undersized_backoffs(
-    node: Node, view: NodeView, devices: Sequence[Device], now: float
+    node: Node, view: ObservedNode, devices: Sequence[Device], now: float
 ) -> tuple[LaunchBackoff, ...]:
     """Return a backoff for the instance type if a new instance has less capacity than the pool declares."""
     if view.facts is None:
@@ -416,7 +416,7 @@ def _device_events(node: Node, report: Condition | None) -> Iterator[Event]:
         )
 
 
-def _describe_unreachable_instance(builder: DecisionBuilder, ready: Condition) -> Condition:
+def _describe_unreachable_instance(builder: NodeDecisionBuilder, ready: Condition) -> Condition:
     """Add what the provider reports about a silent or lost node's instance, and what will happen to it."""
     node, view, lost_at = builder.node, builder.view, builder.liveness.lost_at
     stopped = f"was stopped at its provider: start {builder.status.provider_id} there to bring it back"
@@ -443,7 +443,7 @@ def _describe_unreachable_instance(builder: DecisionBuilder, ready: Condition) -
     return condition("Ready", False, "Lost", f"{state}. {outlook}")
 
 
-def _drain_ends_jobs(builder: DecisionBuilder) -> bool:
+def _drain_ends_jobs(builder: NodeDecisionBuilder) -> bool:
     return builder.view.drain is not None and builder.view.drain.should_stop_jobs(builder.now)
 
 
@@ -460,7 +460,7 @@ def _claimed(status: NodeStatus) -> str:
     return claimed + counted(len(status.jobs), "job")
 
 
-def _concerns_jobs(builder: DecisionBuilder) -> bool:
+def _concerns_jobs(builder: NodeDecisionBuilder) -> bool:
     """Return True if the node has changed in a way that affects its jobs or its interruption."""
     node, view, status = builder.node, builder.view, builder.status
     before, after = (
@@ -488,7 +488,7 @@ def _reservations_of_failed_gpus(node: Node, status: NodeStatus, allocations: Se
     )
 
 
-def _services_of(node: Node, status: NodeStatus, view: NodeView) -> tuple[Ref, ...]:
+def _services_of(node: Node, status: NodeStatus, view: ObservedNode) -> tuple[Ref, ...]:
     """Return the node services that need to add a job to this node or remove one from it."""
     is_eligible = not node.deleting and is_present(status)
     return tuple(

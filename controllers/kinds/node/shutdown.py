@@ -19,7 +19,7 @@ from rmctl.controllers.cloud.provider_requests import (
 )
 from rmctl.controllers.kinds.node import machine
 from rmctl.controllers.kinds.node.phases import Liveness
-from rmctl.controllers.kinds.node.view import NodeView
+from rmctl.controllers.kinds.node.view import ObservedNode
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.effect import Effect
 
@@ -37,7 +37,7 @@ class Shutdown:
     """The instance was stopped at its provider. It keeps its disk, and may be started again."""
 
 
-def assess(node: Node, view: NodeView, liveness: Liveness) -> Shutdown:
+def assess(node: Node, view: ObservedNode, liveness: Liveness) -> Shutdown:
     """Assess the node's instance. `liveness` is what its heartbeats alone show, and a connected agent always wins."""
     launch, facts = view.effects.get(LAUNCH_KEY), view.facts
     if launch is None or not launch.final or facts is None:

@@ -31,7 +31,7 @@ NO_SILENCE = Silence(1, ())
 
 
 @dataclass(frozen=True)
-class NodeView:
+class ObservedNode:
     """Everything that the node's reconcile reads from the store."""
 
     facts: NodeFacts | None = None
@@ -86,7 +86,7 @@ class NodeView:
         return tuple(allocation for allocation in self.allocations if not allocation.service)
 
 
-def observe(node: Node, reader: FleetReader) -> NodeView:
+def observe(node: Node, reader: FleetReader) -> ObservedNode:
     pool = reader.by_name(Pool, node.spec.pool)
     facts = reader.facts(node.name)
     silence = NO_SILENCE
@@ -101,7 +101,7 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
     is_launching = machine.is_managed(node) and facts is None
     devices = reader.devices(node.name)
     needs_supply = is_launching or are_planned(device.id for device in devices)
-    return NodeView(
+    return ObservedNode(
         facts=facts,
         allocations=allocations,
         devices=devices,

@@ -17,14 +17,14 @@ RETRY_SECONDS = (60.0, 300.0, 900.0, 3600.0)
 """Four failed orders per hour stay below Let's Encrypt's limit of five failed validations."""
 
 
-class Step(NamedTuple):
+class IssuanceStep(NamedTuple):
     issuance: Issuance
     effects: tuple[Effect, ...] = ()
     cancel: tuple[str, ...] = ()
     next_check: float | None = None
 
 
-def advance(route: Route, view: RouteView, now: float) -> Step:
+def advance(route: Route, view: RouteView, now: float) -> IssuanceStep:
     issuance, stored, is_own = route.status.issuance or Issuance(), view.stored, route.spec.certificate is not None
     if issuance.failed_source != view.source:
         issuance = Issuance(steps=issuance.steps)
@@ -34,28 +34,28 @@ def advance(route: Route, view: RouteView, now: float) -> Step:
         if not record.final:
             message = record.error or ("reading its secret" if is_own else "ordering a certificate")
             waiting = updated(issuance, state="Failed" if record.code else "Ordering", message=message)
-            return Step(waiting, cancel=() if is_current or record.cancelled else (record.key,))
+            return IssuanceStep(waiting, cancel=() if is_current or record.cancelled else (record.key,))
         if is_current and record.kind == OPEN_ORDER and record.state == "applied":
             return _start(issuance, FINISH_ORDER, route, record.request | {"order": record.external_ref})
         if is_current and record.code != CANCELLED:
             issuance = _after(issuance, record, now, retries=not is_own)
     renew_at = None if is_own or stored is None else stored.renew_at
     if stored is not None and (stored.source == view.source if is_own else now < stored.renew_at):
-        return Step(Issuance(state="Valid", steps=issuance.steps), next_check=renew_at)
+        return IssuanceStep(Issuance(state="Valid", steps=issuance.steps), next_check=renew_at)
     if issuance.failures and (is_own or now < (issuance.retry_at or 0.0)):
-        return Step(updated(issuance, state="Failed"), next_check=issuance.retry_at)
+        return IssuanceStep(updated(issuance, state="Failed"), next_check=issuance.retry_at)
     if obstacle := _find_obstacle(route, view):
-        return Step(updated(issuance, state="Pending", message=obstacle))
+        return IssuanceStep(updated(issuance, state="Pending", message=obstacle))
     if (own := route.spec.certificate) is not None:
         return _start(issuance, IMPORT, route, request | {"project": route.project, "from": own.secret})
     return _start(issuance, OPEN_ORDER, route, request)
 
 
-def _start(issuance: Issuance, kind: str, route: Route, request: Document) -> Step:
+def _start(issuance: Issuance, kind: str, route: Route, request: Document) -> IssuanceStep:
     steps = issuance.steps + 1
     effect = Effect(kind, f"certificate/{steps}", PROVIDER, request, target=route.name)
     message = "reading its secret" if kind == IMPORT else "ordering a certificate"
-    return Step(updated(issuance, state="Ordering", message=message, steps=steps, retry_at=None), (effect,))
+    return IssuanceStep(updated(issuance, state="Ordering", message=message, steps=steps, retry_at=None), (effect,))
 
 
 def _after(issuance: Issuance, record: EffectRecord, now: float, *, retries: bool) -> Issuance:

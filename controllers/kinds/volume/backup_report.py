@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.kinds.volume.backups import find_unready_user
-from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.controllers.messages import counted
 from rmctl.resources.backups import OVERDUE
 from rmctl.resources.commands import Name, quoted
@@ -12,7 +12,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import earliest, rfc3339
 
 
-def describe_failure(builder: DecisionBuilder) -> str | None:
+def describe_failure(builder: VolumeDecisionBuilder) -> str | None:
     """Return why the last attempt failed, or None."""
     status, failure = builder.status, builder.status.backup_failure
     if failure is None or status.repository is None:
@@ -26,7 +26,7 @@ def describe_failure(builder: DecisionBuilder) -> str | None:
     return f"{problem}: {failure.error}; the next attempt is at {rfc3339(int(due))}, or run {_back_up(builder)}"
 
 
-def describe_wait(builder: DecisionBuilder) -> str | None:
+def describe_wait(builder: VolumeDecisionBuilder) -> str | None:
     """Return the disruption rule that a backup is waiting for, or None."""
     operation, clearance = builder.status.operation, builder.view.clearance
     if operation is None:
@@ -34,7 +34,7 @@ def describe_wait(builder: DecisionBuilder) -> str | None:
     return clearance.describe() if (operation.action, operation.phase) == ("backup", "filled") else None
 
 
-def describe_first_backup(builder: DecisionBuilder) -> str:
+def describe_first_backup(builder: VolumeDecisionBuilder) -> str:
     """Return why a new repository has no backup of this data yet, or an empty string."""
     status, repository, policy = builder.status, builder.status.repository, builder.volume.spec.backup
     if repository is None or policy is None or status.next_backup_at is None or status.backup_failure is not None:
@@ -55,7 +55,7 @@ def describe_first_backup(builder: DecisionBuilder) -> str:
             return scheduled if status.last_backup is None else ""
 
 
-def report_age(builder: DecisionBuilder) -> DecisionBuilder:
+def report_age(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Add the condition `BackupOverdue`."""
     policy, status = builder.volume.spec.backup, builder.status
     if policy is None or status.backups_since is None:
@@ -72,5 +72,5 @@ def report_age(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(conditions=(*status.conditions, overdue)).requeue_at(None if is_overdue else due)
 
 
-def _back_up(builder: DecisionBuilder) -> str:
+def _back_up(builder: VolumeDecisionBuilder) -> str:
     return quoted("volume backup", Name(builder.volume.ref))

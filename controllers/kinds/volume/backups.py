@@ -7,7 +7,7 @@ from typing import Any
 from rmctl.controllers.fleet.volumes.lookup import copy_ref
 from rmctl.controllers.kinds.volume import operations
 from rmctl.controllers.kinds.volume.clearance import backup_stops_users, is_in_use
-from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.job import Job
@@ -23,7 +23,7 @@ BLOCKED_RECHECK_SECONDS = 30.0
 """The users enqueue the volume when they change, but their peers do not."""
 
 
-def withdraw(builder: DecisionBuilder) -> DecisionBuilder:
+def withdraw(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Drop a first backup or a retry that is about to stop jobs, but no longer may."""
     operation = builder.status.operation
     if operation is None or not (operation.optional and operation.stops_users) or operation.stopped_at is not None:
@@ -34,7 +34,7 @@ def withdraw(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(operation=None, copies=status.copies)
 
 
-def schedule(builder: DecisionBuilder) -> DecisionBuilder:
+def schedule(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Record the outcome of the last attempt, and begin the next one when it is due."""
     policy, url, status = builder.volume.spec.backup, builder.volume.repository, builder.status
     if policy is None or url is None or not status.has_data:
@@ -48,7 +48,7 @@ def schedule(builder: DecisionBuilder) -> DecisionBuilder:
     return _begin_first(_retry(builder))
 
 
-def _follow_policy(builder: DecisionBuilder, url: str) -> DecisionBuilder:
+def _follow_policy(builder: VolumeDecisionBuilder, url: str) -> VolumeDecisionBuilder:
     """Start over for a new repository or new data. Any other change of the spec may have fixed a failure."""
     status, now, known = builder.status, builder.now, builder.status.repository
     unchecked, in_use = RepositoryStatus(url=url, check_at=now), RepositoryStatus(url=url, state="inUse")
@@ -70,7 +70,7 @@ def _follow_policy(builder: DecisionBuilder, url: str) -> DecisionBuilder:
     return _with_repository(builder, check_at=known.check_at and now)
 
 
-def _record(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+def _record(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     status, failure, retry_at = builder.status, builder.status.backup_failure, builder.now + RETRY_SECONDS
     if not operation.error:
         return _with_repository(builder.with_status(backup_failure=None), state="inUse", check_at=None)
@@ -93,7 +93,7 @@ def _record(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     return builder.with_status(backup_failure=failure)
 
 
-def _check_repository(builder: DecisionBuilder, repository: Repository) -> DecisionBuilder:
+def _check_repository(builder: VolumeDecisionBuilder, repository: Repository) -> VolumeDecisionBuilder:
     """Open or create a new repository, and look for backups of other data.
 
     This is no operation, so it refuses no request. A backup that is requested meanwhile waits for its end.
@@ -126,14 +126,14 @@ def _check_repository(builder: DecisionBuilder, repository: Repository) -> Decis
     return _with_repository(builder, state="empty" if is_empty else "occupied", check_at=None, others=found.others)
 
 
-def _fail_check(builder: DecisionBuilder, error: str) -> DecisionBuilder:
+def _fail_check(builder: VolumeDecisionBuilder, error: str) -> VolumeDecisionBuilder:
     earlier, retry_at = builder.status.backup_failure, builder.now + RETRY_SECONDS
     failure = BackupFailure(at=builder.now, error=error, is_check=earlier is None or earlier.is_check)
     builder = builder.with_status(backup_failure=failure).noting(f"repository check failed: {error}", warning=True)
     return _with_repository(builder, check_at=retry_at).requeue_at(retry_at)
 
 
-def _begin_scheduled(builder: DecisionBuilder, upcoming: float) -> DecisionBuilder:
+def _begin_scheduled(builder: VolumeDecisionBuilder, upcoming: float) -> VolumeDecisionBuilder:
     """A time that was missed, or fell into another operation, is made up once.
 
     A backup that may have to wait for long is not begun, because the volume would refuse every other operation.
@@ -148,7 +148,7 @@ def _begin_scheduled(builder: DecisionBuilder, upcoming: float) -> DecisionBuild
     return builder.with_status(next_backup_at=due).requeue_at(due if due > builder.now else None)
 
 
-def _retry(builder: DecisionBuilder) -> DecisionBuilder:
+def _retry(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     status, failure, policy = builder.status, builder.status.backup_failure, builder.volume.spec.backup
     if failure is None or failure.retry_at is None or policy is None or status.current is None:
         return builder
@@ -164,7 +164,7 @@ def _retry(builder: DecisionBuilder) -> DecisionBuilder:
     return operations.begin(builder, "backup", optional=True, scheduled_at=failure.scheduled_at)
 
 
-def _begin_first(builder: DecisionBuilder) -> DecisionBuilder:
+def _begin_first(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     status = builder.status
     if status.repository is None or status.repository.state != "empty" or status.backup_failure is not None:
         return builder
@@ -175,13 +175,13 @@ def _begin_first(builder: DecisionBuilder) -> DecisionBuilder:
     return operations.begin(builder, "backup", optional=True)
 
 
-def find_unready_user(builder: DecisionBuilder) -> Job | None:
+def find_unready_user(builder: VolumeDecisionBuilder) -> Job | None:
     """Return a user that should be running, and is not ready."""
     resting = ("dormant", "scheduled", "completed")
     return next((job for job in builder.view.users if not (job.status.phase in resting or is_serving(job))), None)
 
 
-def _would_stop_a_job(builder: DecisionBuilder) -> bool:
+def _would_stop_a_job(builder: VolumeDecisionBuilder) -> bool:
     return backup_stops_users(builder.volume, builder.view.users) and is_in_use(builder.view.users)
 
 
@@ -189,10 +189,10 @@ def _is_in_stop_window(scheduled_at: float | None, at: float) -> bool:
     return scheduled_at is not None and at <= scheduled_at + STOP_WINDOW_SECONDS
 
 
-def _is_idle(builder: DecisionBuilder) -> bool:
+def _is_idle(builder: VolumeDecisionBuilder) -> bool:
     return builder.status.operation is None and not (builder.status.unclaimed or builder.volume.deleting)
 
 
-def _with_repository(builder: DecisionBuilder, **fields: Any) -> DecisionBuilder:
+def _with_repository(builder: VolumeDecisionBuilder, **fields: Any) -> VolumeDecisionBuilder:
     repository = builder.status.repository
     return builder.with_status(repository=repository and updated(repository, **fields))

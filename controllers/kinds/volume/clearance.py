@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes.lookup import Group
+from rmctl.controllers.fleet.volumes.lookup import VolumeGroup
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.workloads.disruption import policy as disruption
 from rmctl.controllers.workloads.disruption.policy import Budget, Proceed, Request, Wait
@@ -91,7 +91,7 @@ def _list_moving_jobs(volume: Volume, names: Sequence[str], reader: FleetReader)
     seen: set[str] = set()
     for member in (volume, *(reader.by_name(Volume, name, volume.project) for name in names)):
         if member is not None and member.name not in seen:
-            group = Group.of(member, reader)
+            group = VolumeGroup.of(member, reader)
             seen.update(each.name for each in group.volumes)
             jobs.update((job.name, job) for job in group.jobs)
     return list(jobs.values())

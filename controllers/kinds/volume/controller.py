@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.volume import backups, copies, drill, image_copies, operations, report
-from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.controllers.kinds.volume.view import VolumeView, observe
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.pausing import was_paused
@@ -75,13 +75,15 @@ class VolumeController:
 
     def decide(self, resource: Volume, view: VolumeView, facts: Facts) -> Decision:
         now = whole_milliseconds(facts.now)
-        builder = DecisionBuilder(volume=resource, view=view, now=now, status=resource.status.in_epoch(view.epoch))
+        builder = VolumeDecisionBuilder(
+            volume=resource, view=view, now=now, status=resource.status.in_epoch(view.epoch)
+        )
         for step in STEPS:
             builder = step(builder)
         return builder.decision()
 
 
-def remove_if_empty(builder: DecisionBuilder) -> DecisionBuilder:
+def remove_if_empty(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Remove a deleted volume once its data is gone, and an implicit one once it has neither data nor users.
 
     A copy that turns up during the deletion was not deleted by name. Its node reports it again, for a new volume.
@@ -96,7 +98,7 @@ def remove_if_empty(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.requeue_at(builder.now + 60) if has_failed_recently else changed(builder, remove=True)
 
 
-def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
+def enqueue_dependents(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Enqueue the jobs, bundles and volumes that follow the volume, and the nodes whose instances it keeps."""
     volume, view, before, after = builder.volume, builder.view, builder.volume.status, builder.status
     refs: list[Ref] = []
@@ -125,7 +127,7 @@ def _progress(status: VolumeStatus) -> tuple[object, ...]:
     return () if status.operation is None else (status.operation.phase, status.operation.error)
 
 
-STEPS: tuple[Callable[[DecisionBuilder], DecisionBuilder], ...] = (
+STEPS: tuple[Callable[[VolumeDecisionBuilder], VolumeDecisionBuilder], ...] = (
     copies.follow_reports,
     copies.follow_claim,
     copies.follow_deletion,

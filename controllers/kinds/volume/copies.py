@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.volumes.lookup import TIME_DIGITS, copy_ref, new_id, old_engine_name
-from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.volume import Copy
 from rmctl.resources.model import updated
@@ -15,7 +15,7 @@ CONNECT_POLL_SECONDS = 1.0
 """How often a new volume checks whether the node of its first user has connected."""
 
 
-def follow_reports(builder: DecisionBuilder) -> DecisionBuilder:
+def follow_reports(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Update the known copies from their nodes' reports, and add those that are new to this server."""
     if not builder.status.copies and builder.status.tracked_since is None:
         builder = builder.with_status(tracked_since=builder.now)
@@ -27,7 +27,7 @@ def follow_reports(builder: DecisionBuilder) -> DecisionBuilder:
     return builder
 
 
-def _follow_report(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
+def _follow_report(builder: VolumeDecisionBuilder, copy: Copy) -> VolumeDecisionBuilder:
     site, report, operation = builder.site(copy), builder.view.report_of(copy), builder.status.operation
     if report is None:
         if site.is_old and copy.state == "current" and any(start.state == "applied" for start in builder.view.starts):
@@ -50,7 +50,7 @@ def _follow_report(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
     return disclaim(builder, copy, report) if was_used or was_replaced else builder.with_copy(copy)
 
 
-def reported_copy(builder: DecisionBuilder, node: str, report: CopyReport) -> Copy:
+def reported_copy(builder: VolumeDecisionBuilder, node: str, report: CopyReport) -> Copy:
     """Return a copy that is new to this server, as a retired one."""
     name = report.copy.name
     is_unique = report.copy.id and builder.status.find_copy(report.copy.id) is None
@@ -67,7 +67,7 @@ def reported_copy(builder: DecisionBuilder, node: str, report: CopyReport) -> Co
     )
 
 
-def _discover(builder: DecisionBuilder, node: str, report: CopyReport) -> DecisionBuilder:
+def _discover(builder: VolumeDecisionBuilder, node: str, report: CopyReport) -> VolumeDecisionBuilder:
     """An unknown copy is unclaimed, unless it is known to have been replaced. An unfinished fill is removed."""
     copy, current = reported_copy(builder, node, report), builder.status.current
     if report.state in ("filling", "filled") and not report.opened:
@@ -77,7 +77,7 @@ def _discover(builder: DecisionBuilder, node: str, report: CopyReport) -> Decisi
     return disclaim(builder, copy, report)
 
 
-def _is_accounted_for(builder: DecisionBuilder, report: CopyReport, current: Copy) -> bool:
+def _is_accounted_for(builder: VolumeDecisionBuilder, report: CopyReport, current: Copy) -> bool:
     """Return True if the copy has been replaced, or is listed under the former name of its machine.
 
     A copy that this server created before the current one was replaced, and then forgotten with its node. A copy from
@@ -89,7 +89,7 @@ def _is_accounted_for(builder: DecisionBuilder, report: CopyReport, current: Cop
     return first[:TIME_DIGITS] <= created[:TIME_DIGITS] <= current.id[:TIME_DIGITS]
 
 
-def disclaim(builder: DecisionBuilder, copy: Copy, report: CopyReport) -> DecisionBuilder:
+def disclaim(builder: VolumeDecisionBuilder, copy: Copy, report: CopyReport) -> VolumeDecisionBuilder:
     """Leave it to an administrator to say which data is right. Its lifetime is unknown, so the volume is kept."""
     message = f"copy {copy.id} on {copy.node} has a history that this server does not know"
     builder = builder.with_copy(copy.entering("unclaimed", builder.now), was_retired=report.state == "retired")
@@ -99,7 +99,7 @@ def disclaim(builder: DecisionBuilder, copy: Copy, report: CopyReport) -> Decisi
     )
 
 
-def follow_claim(builder: DecisionBuilder) -> DecisionBuilder:
+def follow_claim(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Retire a scoped volume's data when its job or bundle lets go of it, unless an undo has asked for it back."""
     view, status = builder.view, builder.status
     if builder.volume.image_job:
@@ -113,7 +113,7 @@ def follow_claim(builder: DecisionBuilder) -> DecisionBuilder:
     return builder if status.operation is not None else retire(builder, current)
 
 
-def follow_deletion(builder: DecisionBuilder) -> DecisionBuilder:
+def follow_deletion(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Retire the data of a volume whose document was deleted. Its node would kill a job that is still shutting down."""
     status, current, view = builder.status, builder.status.current, builder.view
     if status.operation is not None:
@@ -125,7 +125,7 @@ def follow_deletion(builder: DecisionBuilder) -> DecisionBuilder:
     return retire(builder, current).with_status(last_backup=None)
 
 
-def retire(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
+def retire(builder: VolumeDecisionBuilder, copy: Copy) -> VolumeDecisionBuilder:
     """Retire a copy. It expires if it was deleted, or if it is scoped and not being left behind on a lost node."""
     expires = copy.state == "current" and not (builder.status.persistent or builder.site(copy).is_lost)
     expires_at = builder.now + builder.view.retired_seconds if expires else None
@@ -137,12 +137,12 @@ def retire(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
     )
 
 
-def discard(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
+def discard(builder: VolumeDecisionBuilder, copy: Copy) -> VolumeDecisionBuilder:
     """Remove an unfinished fill. Its node refuses if a job has opened it after all."""
     return builder.with_copy(copy.entering("removing", builder.now), remove_if="unopened")
 
 
-def follow_users(builder: DecisionBuilder) -> DecisionBuilder:
+def follow_users(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Record a new, empty copy on the node where the first user is waiting to start."""
     status = builder.status
     if builder.volume.deleting or builder.volume.image_job or status.operation is not None or status.unclaimed:
@@ -162,7 +162,9 @@ def follow_users(builder: DecisionBuilder) -> DecisionBuilder:
     return _create_on_old_agent(builder, site.name) if site.is_old else _create(builder, site.name)
 
 
-def _give_up(builder: DecisionBuilder, copy: Copy, *, is_wanted: bool, is_wanted_elsewhere: bool) -> DecisionBuilder:
+def _give_up(
+    builder: VolumeDecisionBuilder, copy: Copy, *, is_wanted: bool, is_wanted_elsewhere: bool
+) -> VolumeDecisionBuilder:
     """Let go of a copy that was never created, or of scoped data that its users have had to leave behind."""
     site, starts = builder.site(copy), builder.view.starts
     may_be_starting = bool(builder.view.claim) and not is_wanted_elsewhere  # an old spec's start can be on its way
@@ -175,7 +177,7 @@ def _give_up(builder: DecisionBuilder, copy: Copy, *, is_wanted: bool, is_wanted
     return retire(builder, copy) if is_left and is_wanted_elsewhere and not builder.status.persistent else builder
 
 
-def new_copy(builder: DecisionBuilder, node: str) -> Copy:
+def new_copy(builder: VolumeDecisionBuilder, node: str) -> Copy:
     """Return a copy whose ID sorts after all others, even if the clock has been set back."""
     times = (int(copy.id[:TIME_DIGITS], 16) / 1000 + 0.002 for copy in builder.status.copies)
     copy_id = new_id(max((builder.now, *times)), builder.volume.uid, node)
@@ -183,12 +185,12 @@ def new_copy(builder: DecisionBuilder, node: str) -> Copy:
     return Copy(id=copy_id, node=node, name=f"{name}-{copy_id}", state="filling", since=builder.now, created=False)
 
 
-def _create(builder: DecisionBuilder, node: str) -> DecisionBuilder:
+def _create(builder: VolumeDecisionBuilder, node: str) -> VolumeDecisionBuilder:
     builder = builder.with_copy(new_copy(builder, node), state="current", claim=builder.view.claim)
     return builder.with_status(last_backup=None, backups_since=None)
 
 
-def _create_on_old_agent(builder: DecisionBuilder, node: str) -> DecisionBuilder:
+def _create_on_old_agent(builder: VolumeDecisionBuilder, node: str) -> VolumeDecisionBuilder:
     """An older agent has one engine volume per name, so a retired copy is reused rather than overwritten."""
     name, claim = old_engine_name(builder.volume.ref), builder.view.claim
     if name is None:
@@ -199,7 +201,7 @@ def _create_on_old_agent(builder: DecisionBuilder, node: str) -> DecisionBuilder
     return builder.with_copy(known.entering("current", builder.now), claim=claim).noting(message, warning=True)
 
 
-def command_nodes(builder: DecisionBuilder) -> DecisionBuilder:
+def command_nodes(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Have the nodes unseal the current copy, retire the replaced ones, and remove those whose removal is decided."""
     operation = builder.status.operation
     for copy in builder.status.copies:
@@ -220,7 +222,7 @@ def command_nodes(builder: DecisionBuilder) -> DecisionBuilder:
     return builder
 
 
-def _keep_retired(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
+def _keep_retired(builder: VolumeDecisionBuilder, copy: Copy) -> VolumeDecisionBuilder:
     report, is_kept = builder.view.report_of(copy), builder.status.persistent and not copy.deleted
     if is_kept:
         builder = builder.with_copy(copy, expires_at=None)
@@ -232,7 +234,7 @@ def _keep_retired(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
     return builder.requeue_at(None if is_kept else copy.expires_at)
 
 
-def _remove(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
+def _remove(builder: VolumeDecisionBuilder, copy: Copy) -> VolumeDecisionBuilder:
     step = f"remove-{copy.remove_if}" if copy.remove_if else "remove"
     builder, record = builder.send(step, copy, RemoveCopy(copy_ref(builder.volume, copy), copy.remove_if))
     if record is None:

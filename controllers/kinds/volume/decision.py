@@ -22,7 +22,7 @@ from rmctl.resources.values import changed
 
 
 @dataclass(frozen=True, kw_only=True)
-class DecisionBuilder(Builder[VolumeStatus]):
+class VolumeDecisionBuilder(Builder[VolumeStatus]):
     """Accumulates the results of one volume reconcile."""
 
     volume: Volume
@@ -35,10 +35,10 @@ class DecisionBuilder(Builder[VolumeStatus]):
     def site(self, copy: Copy) -> Site:
         return self.view.sites[copy.node]
 
-    def with_copy(self, copy: Copy, **fields: Any) -> DecisionBuilder:
+    def with_copy(self, copy: Copy, **fields: Any) -> VolumeDecisionBuilder:
         return changed(self, status=self.status.with_copy(updated(copy, **fields)))
 
-    def without_copy(self, copy: Copy) -> DecisionBuilder:
+    def without_copy(self, copy: Copy) -> VolumeDecisionBuilder:
         return self.with_status(copies=tuple(other for other in self.status.copies if other.id != copy.id))
 
     def find_ended(self, action: Action) -> Operation | None:
@@ -47,10 +47,12 @@ class DecisionBuilder(Builder[VolumeStatus]):
         after = None if before is None or before.action != action else self.status.find_operation(before.id)
         return after if after is not None and after.ended_at is not None else None
 
-    def noting(self, message: str, *, warning: bool = False) -> DecisionBuilder:
+    def noting(self, message: str, *, warning: bool = False) -> VolumeDecisionBuilder:
         return self.adding(events=(Event("VolumeUpdated", message, "Warning" if warning else "Normal"),))
 
-    def send(self, step: str, copy: Copy, request: CopyRequest | Job) -> tuple[DecisionBuilder, EffectRecord | None]:
+    def send(
+        self, step: str, copy: Copy, request: CopyRequest | Job
+    ) -> tuple[VolumeDecisionBuilder, EffectRecord | None]:
         """Ask for a command, or for a job's image, and return the record once it has been applied or rejected.
 
         Effects are not ordered, so the command is recorded only after all others for the copy have ended.

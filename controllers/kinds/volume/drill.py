@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from rmctl.controllers.fleet.volumes.lookup import copy_ref
 from rmctl.controllers.kinds.volume import drill_job, operations
-from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.controllers.kinds.volume.drill_job import START_TIMEOUT_SECONDS, CreateJob, DeleteJob, NoJob
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.durations import format_duration
@@ -31,7 +31,7 @@ INCONCLUSIVE = (ABORTED, GAVE_WAY, SERVER_RESTORED)
 """The errors that say nothing about the backup."""
 
 
-def advance(builder: DecisionBuilder) -> DecisionBuilder:
+def advance(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Start the job, and have its node run the command. The operation ends as soon as it has passed or has an error."""
     operation, verify = builder.status.operation, builder.volume.verify
     if operation is None or operation.action != "verify" or operation.error:
@@ -56,7 +56,9 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.adding(changes=(CreateJob(ref, spec),)).requeue_at(builder.now)
 
 
-def _check(builder: DecisionBuilder, operation: Operation, verify: Verify, copy: Copy, job: Job) -> DecisionBuilder:
+def _check(
+    builder: VolumeDecisionBuilder, operation: Operation, verify: Verify, copy: Copy, job: Job
+) -> VolumeDecisionBuilder:
     """The node also reports a job that has exited, because it has the job's output."""
     started = (row.id for row in builder.view.drill_instances if row.uid == job.uid and row.state != "starting")
     instance, step = next(started, ""), f"check/{operation.id}"
@@ -79,7 +81,7 @@ def _check(builder: DecisionBuilder, operation: Operation, verify: Verify, copy:
     return builder.with_status(operation=updated(operation, drill=progress, error=error))
 
 
-def _fail(builder: DecisionBuilder, operation: Operation, error: str) -> DecisionBuilder:
+def _fail(builder: VolumeDecisionBuilder, operation: Operation, error: str) -> VolumeDecisionBuilder:
     return builder.with_status(operation=updated(operation, error=error))
 
 
@@ -87,14 +89,14 @@ def _runs_on(job: Job, copy_id: str | None) -> bool:
     return job.spec.drill is not None and job.spec.drill.copy_id == copy_id
 
 
-def remove_jobs(builder: DecisionBuilder) -> DecisionBuilder:
+def remove_jobs(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     operation = builder.status.operation
     in_use = None if operation is None or operation.error else operation.copy_id
     jobs = (job for job in builder.view.drill_jobs if not (job.deleting or _runs_on(job, in_use)))
     return builder.adding(changes=map(DeleteJob, jobs))
 
 
-def schedule(builder: DecisionBuilder) -> DecisionBuilder:
+def schedule(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Record the outcome of the last drill, and begin the next one. A drill stays due until one has ended."""
     verify, status = builder.volume.verify, builder.status
     if verify is None:
@@ -119,7 +121,7 @@ def schedule(builder: DecisionBuilder) -> DecisionBuilder:
     return operations.begin(builder, "verify", snapshot="latest")
 
 
-def _record(builder: DecisionBuilder, operation: Operation, drill: DrillProgress) -> DecisionBuilder:
+def _record(builder: VolumeDecisionBuilder, operation: Operation, drill: DrillProgress) -> VolumeDecisionBuilder:
     if not operation.error and operation.backup is not None and drill.restored_at is not None:
         proof = Proof(
             at=builder.now,
@@ -134,7 +136,7 @@ def _record(builder: DecisionBuilder, operation: Operation, drill: DrillProgress
     return builder.with_status(drill_failure=failure if operation.error else None)
 
 
-def _is_conclusive(builder: DecisionBuilder, operation: Operation) -> bool:
+def _is_conclusive(builder: VolumeDecisionBuilder, operation: Operation) -> bool:
     """Return True if a drill has tried the latest backup, rather than an older one or none."""
     last, tried = builder.status.last_backup, operation.backup
     if operation.copy_id is None or operation.error in INCONCLUSIVE:
@@ -145,7 +147,7 @@ def _is_conclusive(builder: DecisionBuilder, operation: Operation) -> bool:
     return is_last or (tried is not None and tried.at > last.at)
 
 
-def find_problem(builder: DecisionBuilder) -> tuple[VolumeReason, str] | None:
+def find_problem(builder: VolumeDecisionBuilder) -> tuple[VolumeReason, str] | None:
     """Return the reason and the message for a drill that has failed or is overdue."""
     failure, due = builder.status.drill_failure, _overdue_at(builder)
     if failure is not None:
@@ -157,12 +159,12 @@ def find_problem(builder: DecisionBuilder) -> tuple[VolumeReason, str] | None:
     return "DrillOverdue", f"the restore drill of {rfc3339(int(builder.status.next_drill_at or 0))} is over {late} late"
 
 
-def _overdue_at(builder: DecisionBuilder) -> float | None:
+def _overdue_at(builder: VolumeDecisionBuilder) -> float | None:
     policy, due = builder.volume.spec.backup, builder.status.next_drill_at
     return None if policy is None or due is None else due + policy.max_age_hours * 3600
 
 
-def describe_wait(builder: DecisionBuilder) -> str | None:
+def describe_wait(builder: VolumeDecisionBuilder) -> str | None:
     """Return why a drill cannot run, or None. A wrong `verify.job` is reported before a drill is due."""
     verify, target = builder.volume.verify, builder.view.drill_target
     if verify is None or builder.status.operation is not None:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes.lookup import Site
-from rmctl.controllers.kinds.volume.targets import Target
+from rmctl.controllers.kinds.volume.targets import TargetNode
 from rmctl.controllers.scheduling.placement_requests import request_for
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
@@ -149,7 +149,7 @@ def find_rival(users: Sequence[Job]) -> Job | None:
     return next((job for job in users if health_of(job).meaning.needs_capacity), None)
 
 
-def read_target(volume: Volume, users: Sequence[Job], reader: FleetReader) -> Target | None:
+def read_target(volume: Volume, users: Sequence[Job], reader: FleetReader) -> TargetNode | None:
     """Return the node for a drill that is due or has just been requested, and otherwise None."""
     verify, operation, due = volume.verify, volume.status.operation, volume.status.next_drill_at
     if verify is None:
@@ -160,14 +160,16 @@ def read_target(volume: Volume, users: Sequence[Job], reader: FleetReader) -> Ta
     return _choose_node(volume, verify, users, operation.node, reader) if is_pending else None
 
 
-def _choose_node(volume: Volume, verify: Verify, users: Sequence[Job], node: str | None, reader: FleetReader) -> Target:
+def _choose_node(
+    volume: Volume, verify: Verify, users: Sequence[Job], node: str | None, reader: FleetReader
+) -> TargetNode:
     """Choose among the existing nodes. The volume's own comes first, because it has the image and the repository."""
     original = find_original(verify, users)
     if isinstance(original, NoJob):
-        return Target(None, original.reason)
+        return TargetNode(None, original.reason)
     pool = reader.by_name(Pool, original.spec.pool)
     if pool is None:
-        return Target(None, f"pool {original.spec.pool} does not exist")
+        return TargetNode(None, f"pool {original.spec.pool} does not exist")
     nodes = reader.nodes(pool.name)
     excluded = {each.name: problem for each in nodes if (problem := _find_problem(Site.read(each.name, reader)))}
     excluded |= {each.name: "it is a spare" for each in nodes if each.is_spare}
@@ -184,9 +186,9 @@ def _choose_node(volume: Volume, verify: Verify, users: Sequence[Job], node: str
             request = request_for(ref, spec, (), fleet, excluded=excluded, now=reader.now, pin=choice)
             provisioner = Provisioner(pool, reader.scheduling(), Supply(), closed)
             if isinstance(result := schedule([Ask(request, volume.uid)], fleet, provisioner), Granted):
-                return Target(result.placed.node)
+                return TargetNode(result.placed.node)
             problem = result.reason
-    return Target(None, f"no existing node fits a second {original.ref}: {problem}")
+    return TargetNode(None, f"no existing node fits a second {original.ref}: {problem}")
 
 
 def _find_problem(site: Site) -> str | None:

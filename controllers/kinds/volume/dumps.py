@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 
-from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.resources.kinds.volume import Copy, Volume
 from rmctl.resources.records.image_volumes import is_below
 from rmctl.resources.records.images import split_mode
@@ -16,7 +16,7 @@ def path_of(volume: Volume) -> str:
     return "" if dump is None or dump.path is None else posixpath.normpath(f"/{dump.path.lstrip('/')}")
 
 
-def find_directory(builder: DecisionBuilder) -> str:
+def find_directory(builder: VolumeDecisionBuilder) -> str:
     """Return `dump.path` relative to the mount point, for the backups that were taken before it was set."""
     path = path_of(builder.volume)
     for job in builder.view.users if path else ():
@@ -26,7 +26,7 @@ def find_directory(builder: DecisionBuilder) -> str:
     return ""
 
 
-def find_agent_problem(builder: DecisionBuilder, copy: Copy) -> str | None:
+def find_agent_problem(builder: VolumeDecisionBuilder, copy: Copy) -> str | None:
     """An older agent would unpack the archive at the top of the volume."""
     if path_of(builder.volume) and not builder.site(copy).is_current:
         return f"the agent on {copy.node} is too old for dump.path; upgrade it"

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from rmctl.controllers.fleet.volumes.image_volumes import ref_of
 from rmctl.controllers.kinds.volume import copies
-from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Copy
 from rmctl.resources.records.copies import CopyReport
 
 
-def follow_job(builder: DecisionBuilder) -> DecisionBuilder:
+def follow_job(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     if builder.volume.image_job is None:
         return builder
     ref, job = builder.volume.ref, next((job for job in builder.view.users if not job.deleting), None)
@@ -31,7 +31,7 @@ def follow_job(builder: DecisionBuilder) -> DecisionBuilder:
     return builder
 
 
-def _follow_current(builder: DecisionBuilder, copy: Copy, job: Job | None) -> DecisionBuilder:
+def _follow_current(builder: VolumeDecisionBuilder, copy: Copy, job: Job | None) -> VolumeDecisionBuilder:
     site, report = builder.site(copy), builder.view.report_of(copy)
     is_missing = site.has_reported and (report is None or report.missing)
     if site.abandoned or is_missing or (job is not None and _has_settled(job) and job.status.node != copy.node):
@@ -53,8 +53,8 @@ def _has_settled(job: Job) -> bool:
 
 
 def _follow_report(
-    builder: DecisionBuilder, node: str, report: CopyReport, known: Copy | None, job: Job | None
-) -> DecisionBuilder:
+    builder: VolumeDecisionBuilder, node: str, report: CopyReport, known: Copy | None, job: Job | None
+) -> VolumeDecisionBuilder:
     copy, current = known or copies.reported_copy(builder, node, report), builder.status.current
     if known is None and not report.opened and report.state in ("filling", "filled"):
         return copies.discard(builder, copy)
@@ -74,5 +74,5 @@ def _follow_report(
     return builder.with_copy(copy).noting(message, warning=report.state != "retired")
 
 
-def _use(builder: DecisionBuilder, copy: Copy, claim: str) -> DecisionBuilder:
+def _use(builder: VolumeDecisionBuilder, copy: Copy, claim: str) -> VolumeDecisionBuilder:
     return builder.with_copy(copy.entering("current", builder.now), claim=claim)

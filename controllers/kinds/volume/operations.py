@@ -12,7 +12,7 @@ from typing import Any, get_args
 from rmctl.controllers.fleet.volumes.lookup import copy_ref, new_id
 from rmctl.controllers.kinds.volume import copies, drill_job, dumps, retention
 from rmctl.controllers.kinds.volume.clearance import Clearance, backup_stops_users
-from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.instants import rfc3339, whole_milliseconds
@@ -39,7 +39,7 @@ RESTORE_RETRY_SECONDS = 60.0
 MAINTENANCE_SECONDS = 7 * 86_400.0
 
 
-def restore_after_loss(builder: DecisionBuilder) -> DecisionBuilder:
+def restore_after_loss(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Apply `restoreAfterSeconds`, if a user is waiting for the data, and the lost node has stopped them all."""
     delay, status, users = builder.volume.spec.restore_after_seconds, builder.status, builder.view.users
     current, backup = status.current, status.last_backup
@@ -55,7 +55,7 @@ def restore_after_loss(builder: DecisionBuilder) -> DecisionBuilder:
     return begin(builder, "restore", snapshot=backup.id) if due <= builder.now else builder.requeue_at(due)
 
 
-def restores_itself(builder: DecisionBuilder) -> bool:
+def restores_itself(builder: VolumeDecisionBuilder) -> bool:
     """Return True if `restoreAfterSeconds` applies to the loss of the volume's node."""
     is_configured = builder.volume.spec.restore_after_seconds is not None and builder.status.last_backup is not None
     return is_configured and all(job.spec.on_disconnect == "stop" for job in builder.view.users)
@@ -65,14 +65,14 @@ def _wants_to_run(job: Job) -> bool:
     return job.spec.active and not job.deleting and ending_of(job) is None
 
 
-def begin(builder: DecisionBuilder, action: Action, **fields: Any) -> DecisionBuilder:
+def begin(builder: VolumeDecisionBuilder, action: Action, **fields: Any) -> VolumeDecisionBuilder:
     """Begin an operation that nobody has requested."""
     operation_id = new_id(builder.now, builder.volume.uid, action)
     operation = Operation(id=operation_id, action=action, started_at=builder.now, automatic=True, **fields)
     return builder.with_status(operation=operation).requeue_at(builder.now)
 
 
-def advance(builder: DecisionBuilder) -> DecisionBuilder:
+def advance(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Take the operation's next step. Each phase begins in a reconcile of its own, with a view that suits it."""
     operation = builder.status.operation
     if operation is None:
@@ -85,7 +85,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     return STEPS[operation.phase](builder, operation)
 
 
-def _find_problem(builder: DecisionBuilder, operation: Operation) -> str | None:
+def _find_problem(builder: VolumeDecisionBuilder, operation: Operation) -> str | None:
     view, status, current = builder.view, builder.status, builder.status.current
     if operation.node is not None and view.sites[operation.node].is_lost:
         return f"{operation.node} is lost"
@@ -105,7 +105,7 @@ def _find_problem(builder: DecisionBuilder, operation: Operation) -> str | None:
     return f"{site.name} is lost" if site.is_lost and (operation.action == "move" or not site.abandoned) else None
 
 
-def _find_group_failure(builder: DecisionBuilder, operation: Operation) -> str | None:
+def _find_group_failure(builder: VolumeDecisionBuilder, operation: Operation) -> str | None:
     for name, share in builder.view.shares.items():
         if error := "it was deleted" if share is None else share.error:
             if operation.action == "move":
@@ -114,7 +114,7 @@ def _find_group_failure(builder: DecisionBuilder, operation: Operation) -> str |
     return None
 
 
-def _prepare(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+def _prepare(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     target, current = builder.view.target, builder.status.current
     if target is None:
         return _poll_group(builder, operation)
@@ -131,7 +131,7 @@ def _prepare(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     return _enter(builder, operation, "filling")
 
 
-def _fill(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     """Get the data into the new copy while the users are running. For `adopt`, check that the copy exists."""
     copy = _copy_of(builder, operation)
     ref, repository = copy_ref(builder.volume, copy), _repository(builder)
@@ -174,7 +174,9 @@ def _fill(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     return _finish(builder, operation) if operation.action == "verify" else _enter(builder, operation, "filled")
 
 
-def _await_archive(builder: DecisionBuilder, operation: Operation, copy: Copy, fill: EffectRecord) -> DecisionBuilder:
+def _await_archive(
+    builder: VolumeDecisionBuilder, operation: Operation, copy: Copy, fill: EffectRecord
+) -> VolumeDecisionBuilder:
     report, deadline = builder.view.report_of(copy), (fill.completed_at or 0) + IMPORT_TIMEOUT_SECONDS
     if report is not None and report.state == "filled":
         return _enter(builder, operation, "filled")
@@ -185,11 +187,11 @@ def _await_archive(builder: DecisionBuilder, operation: Operation, copy: Copy, f
     return _wait_or_fail(builder, operation, None).requeue_at(max(deadline, builder.now + RECHECK_SECONDS))
 
 
-def _await_drill(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+def _await_drill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     return _finish(builder, operation) if operation.drill is not None and operation.drill.passed else builder
 
 
-def _await_turn(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+def _await_turn(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     """Stop the users once all volumes of the group are filled, and the disruption rules allow it."""
     phases = [PHASES.index(share.phase) for share in _shares(builder)]
     if any(phase < PHASES.index("filled") for phase in phases):
@@ -211,7 +213,9 @@ def _await_turn(builder: DecisionBuilder, operation: Operation) -> DecisionBuild
     return _enter(builder, operation, "stopping", stopped_at=builder.now)
 
 
-def _await_clearance(builder: DecisionBuilder, operation: Operation, clearance: Clearance) -> DecisionBuilder:
+def _await_clearance(
+    builder: VolumeDecisionBuilder, operation: Operation, clearance: Clearance
+) -> VolumeDecisionBuilder:
     if clearance.is_blocked and operation.action == "backup" and operation.automatic:
         due = builder.status.next_backup_at if operation.optional else operation.scheduled_at or operation.started_at
         return builder.with_status(operation=None, next_backup_at=due)  # it is due again
@@ -220,7 +224,7 @@ def _await_clearance(builder: DecisionBuilder, operation: Operation, clearance: 
     return _poll(builder.with_status(operation=updated(operation, awaits_switch_of=bundle)), clearance.describe())
 
 
-def _describe_overridden_protection(builder: DecisionBuilder, operation: Operation) -> str:
+def _describe_overridden_protection(builder: VolumeDecisionBuilder, operation: Operation) -> str:
     for job in builder.view.users:
         if job.status.protection is not None and is_serving(job) and not job.deleting:
             protected = f"{job_display_name(job.name)} is protected until {rfc3339(job.status.protection.until)}"
@@ -228,7 +232,7 @@ def _describe_overridden_protection(builder: DecisionBuilder, operation: Operati
     return ""
 
 
-def _describe_unreplaced(builder: DecisionBuilder, operation: Operation) -> str:
+def _describe_unreplaced(builder: VolumeDecisionBuilder, operation: Operation) -> str:
     """An image's `VOLUME` below the mount point hides that part of the new copy."""
     if operation.action not in ("restore", "import", "reset"):
         return ""
@@ -240,7 +244,7 @@ def _describe_unreplaced(builder: DecisionBuilder, operation: Operation) -> str:
     return ""
 
 
-def _seal(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+def _seal(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     """Seal the current copy. Its node does that only once no instance has it open, and then lets none open it."""
     current, reads_it = builder.status.current, operation.action in ("backup", "move")
     if current is not None and not builder.site(current).is_lost:
@@ -253,7 +257,7 @@ def _seal(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     return _enter(builder, operation, "copying" if reads_it else "copied")
 
 
-def _copy(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+def _copy(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     """Read the sealed copy: back it up, or make a move's last pass."""
     if operation.action == "backup":
         return _back_up(builder, operation)
@@ -264,13 +268,13 @@ def _copy(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     return _enter(builder, operation, "copied")
 
 
-def _await_group(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+def _await_group(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     if any(share.phase != "copied" for share in _shares(builder)):
         return _poll_group(builder, operation)
     return _recheck_target(builder, operation) or _switch(builder, operation)
 
 
-def _recheck_target(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder | None:
+def _recheck_target(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder | None:
     """A move reserves no capacity, so it goes on only while its jobs still fit."""
     target = builder.view.target
     if target is None or target.node is not None:
@@ -280,7 +284,7 @@ def _recheck_target(builder: DecisionBuilder, operation: Operation) -> DecisionB
     return _poll(builder, target.problem)
 
 
-def _switch(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+def _switch(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     """Make the new copy current. The old one is kept: until the users are ready after a move, and otherwise retired."""
     new, old, is_move = _copy_of(builder, operation), builder.status.current, operation.action == "move"
     for other in builder.status.copies:
@@ -298,7 +302,7 @@ def _switch(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     return _enter(builder, operation, "starting", switched_at=builder.now)
 
 
-def _await_users(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+def _await_users(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     """Finish once the new copy is unsealed. A move also removes its source, as soon as the users are ready."""
     if _copy_of(builder, operation).sealed:
         return builder
@@ -329,7 +333,7 @@ def _has_settled(job: Job, operation: Operation) -> bool:
     return is_serving(job) and job.status.node == operation.node
 
 
-def _back_up(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+def _back_up(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     """Take the backup. If the users have to stop for it, first only open and maintain the repository."""
     policy, repository, copy = builder.volume.spec.backup, _repository(builder), _copy_of(builder, operation)
     if policy is None or repository is None:
@@ -378,7 +382,7 @@ def _back_up(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     return _finish(builder.with_status(last_backup=backup), updated(operation, backup=backup))
 
 
-def _has_opened(builder: DecisionBuilder, copy: Copy, repository: Repository) -> bool:
+def _has_opened(builder: VolumeDecisionBuilder, copy: Copy, repository: Repository) -> bool:
     """If such a repository is missing, a new one is likely to be on the node's own disk, below an empty mount point.
 
     A directory may belong to one node, so it says nothing that the volume opened it before a move.
@@ -389,7 +393,7 @@ def _has_opened(builder: DecisionBuilder, copy: Copy, repository: Repository) ->
     return known is not None and known.url == repository.url and known.state != "unchecked" and not has_moved
 
 
-def _describe_sharing(builder: DecisionBuilder) -> str:
+def _describe_sharing(builder: VolumeDecisionBuilder) -> str:
     """Warn at a volume's first backup, unless the other data may be that of an earlier copy."""
     repository = builder.status.repository
     if repository is None or repository.state != "occupied" or not repository.others or len(builder.status.copies) > 1:
@@ -401,13 +405,13 @@ def _describe_sharing(builder: DecisionBuilder) -> str:
     return f"{contents}; if another fleet is using it, give each fleet its own backup.to"
 
 
-def _list_failed_nodes(builder: DecisionBuilder, copy: Copy) -> tuple[str, ...]:
+def _list_failed_nodes(builder: VolumeDecisionBuilder, copy: Copy) -> tuple[str, ...]:
     """A failed backup has ended, or its node is lost. Its own node's restic recognizes the lock as stale."""
     failed = {past.node for past in builder.status.finished if past.action == "backup" and past.error and past.node}
     return tuple(sorted(failed - {copy.node})) if builder.site(copy).is_current else ()
 
 
-def _transfer(builder: DecisionBuilder, copy: Copy, *, final: bool) -> FillCopy:
+def _transfer(builder: VolumeDecisionBuilder, copy: Copy, *, final: bool) -> FillCopy:
     source = builder.status.current
     assert source is not None
     size = 0 if final else source.size_bytes or 0
@@ -415,7 +419,7 @@ def _transfer(builder: DecisionBuilder, copy: Copy, *, final: bool) -> FillCopy:
     return FillCopy(ref, source_node=source.node, source=source.name, final=final, size_bytes=size)
 
 
-def _repository(builder: DecisionBuilder) -> Repository | None:
+def _repository(builder: VolumeDecisionBuilder) -> Repository | None:
     backup, url = builder.volume.spec.backup, builder.volume.repository
     return None if backup is None or url is None else Repository(url, backup.secret)
 
@@ -430,31 +434,35 @@ def _backup_of(snapshot: Snapshot) -> Backup:
     )
 
 
-def _shares(builder: DecisionBuilder) -> list[Operation]:
+def _shares(builder: VolumeDecisionBuilder) -> list[Operation]:
     return [share for share in builder.view.shares.values() if share is not None]
 
 
-def _copy_of(builder: DecisionBuilder, operation: Operation) -> Copy:
+def _copy_of(builder: VolumeDecisionBuilder, operation: Operation) -> Copy:
     copy = builder.status.find_copy(operation.copy_id)
     assert copy is not None
     return copy
 
 
-def _enter(builder: DecisionBuilder, operation: Operation, phase: OperationPhase, **fields: Any) -> DecisionBuilder:
+def _enter(
+    builder: VolumeDecisionBuilder, operation: Operation, phase: OperationPhase, **fields: Any
+) -> VolumeDecisionBuilder:
     return builder.with_status(operation=updated(operation, phase=phase, done_bytes=0, **fields)).requeue_at(
         builder.now
     )
 
 
-def _poll(builder: DecisionBuilder, waiting: str) -> DecisionBuilder:
+def _poll(builder: VolumeDecisionBuilder, waiting: str) -> VolumeDecisionBuilder:
     return changed(builder, waiting=waiting).requeue_at(builder.now + RECHECK_SECONDS)
 
 
-def _poll_group(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+def _poll_group(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     return _poll(builder, f"waiting for the other volumes of the {operation.action}")
 
 
-def _wait_or_fail(builder: DecisionBuilder, operation: Operation, rejected: EffectRecord | None) -> DecisionBuilder:
+def _wait_or_fail(
+    builder: VolumeDecisionBuilder, operation: Operation, rejected: EffectRecord | None
+) -> VolumeDecisionBuilder:
     if rejected is not None:
         return _fail(builder, operation, rejected.error or "its node rejected the command")
     report = builder.view.report_of(_copy_of(builder, operation))
@@ -462,7 +470,7 @@ def _wait_or_fail(builder: DecisionBuilder, operation: Operation, rejected: Effe
     return builder.with_status(operation=updated(operation, done_bytes=done_bytes))
 
 
-def _fail(builder: DecisionBuilder, operation: Operation, error: str) -> DecisionBuilder:
+def _fail(builder: VolumeDecisionBuilder, operation: Operation, error: str) -> VolumeDecisionBuilder:
     """End the operation. A restored server first hears from its nodes, on which the operation may have finished."""
     operation, current = updated(operation, error=error), builder.status.current
     sites = (builder.view.sites[name] for name in (operation.node, current and current.node) if name)
@@ -474,7 +482,7 @@ def _fail(builder: DecisionBuilder, operation: Operation, error: str) -> Decisio
     return _finish(builder, operation)
 
 
-def _finish(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+def _finish(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     for copy in builder.status.copies:
         if copy.state == "filling":
             builder = copies.discard(builder, copy)
@@ -488,7 +496,7 @@ def _finish(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
     return builder.with_status(operation=None, finished=finished).requeue_at(builder.now)
 
 
-STEPS: Mapping[OperationPhase, Callable[[DecisionBuilder, Operation], DecisionBuilder]] = {
+STEPS: Mapping[OperationPhase, Callable[[VolumeDecisionBuilder, Operation], VolumeDecisionBuilder]] = {
     "pending": _prepare,
     "filling": _fill,
     "filled": _await_turn,

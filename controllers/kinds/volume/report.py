@@ -5,7 +5,7 @@ from __future__ import annotations
 from rmctl.controllers.fleet.volumes import adoption
 from rmctl.controllers.fleet.volumes.lookup import old_engine_name
 from rmctl.controllers.kinds.volume import backup_report, drill
-from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.controllers.kinds.volume.operations import restores_itself
 from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.resources import deletion
@@ -30,14 +30,14 @@ ACTIVITIES = {
 }
 
 
-def hold_users(builder: DecisionBuilder) -> DecisionBuilder:
+def hold_users(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     operation = builder.status.operation
     if operation is not None and operation.phase in HOLDING_PHASES:
         return builder.with_status(hold=_activity(operation))
     return builder.with_status(hold=_unclaimed(builder) if builder.status.unclaimed else "")
 
 
-def report(builder: DecisionBuilder) -> DecisionBuilder:
+def report(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     status, operation = builder.status, builder.status.operation
     users = tuple(job_display_name(job.name) for job in builder.view.users if not builder.volume.image_job)
     state, message = _state(builder)
@@ -68,7 +68,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     return _report_loss(backup_report.report_age(builder))
 
 
-def _describe_failed_restore(builder: DecisionBuilder) -> str | None:
+def _describe_failed_restore(builder: VolumeDecisionBuilder) -> str | None:
     """Return why a volume that was to be restored has no data, or None."""
     last = next((past for past in builder.status.finished if past.action != "verify"), None)
     if builder.status.current is not None or last is None or last.action != "restore" or last.error in ("", ABORTED):
@@ -76,13 +76,13 @@ def _describe_failed_restore(builder: DecisionBuilder) -> str | None:
     return f"will start empty, because its restore failed: {last.error}; restore it before a job mounts it"
 
 
-def _find_lost_node(builder: DecisionBuilder) -> Ref | None:
+def _find_lost_node(builder: VolumeDecisionBuilder) -> Ref | None:
     copy = builder.status.current
     site = None if copy is None else builder.site(copy)
     return Ref("node", site.name) if site is not None and site.exists and site.is_lost else None
 
 
-def _state(builder: DecisionBuilder) -> tuple[VolumeReason, str]:
+def _state(builder: VolumeDecisionBuilder) -> tuple[VolumeReason, str]:
     status, current = builder.status, builder.status.current
     if status.unclaimed:
         return "Unclaimed", _unclaimed(builder)
@@ -99,7 +99,7 @@ def _state(builder: DecisionBuilder) -> tuple[VolumeReason, str]:
     return "Unused", f"is on {current.node}, and no job names it"
 
 
-def _state_of_image_volume(builder: DecisionBuilder, copy: Copy) -> tuple[VolumeReason, str]:
+def _state_of_image_volume(builder: VolumeDecisionBuilder, copy: Copy) -> tuple[VolumeReason, str]:
     if builder.site(copy).is_lost:
         return "Lost", f"is on {copy.node}, which is lost; on another node, its job starts without this data"
     if builder.view.users:
@@ -107,7 +107,7 @@ def _state_of_image_volume(builder: DecisionBuilder, copy: Copy) -> tuple[Volume
     return "Unused", f"is on {copy.node}, and its job does not exist"
 
 
-def _loss(builder: DecisionBuilder, copy: Copy) -> str:
+def _loss(builder: VolumeDecisionBuilder, copy: Copy) -> str:
     site = builder.site(copy)
     if site.is_old and not site.is_lost and copy.name != old_engine_name(builder.volume.ref):
         return f"is on {site.name}, whose agent is too old to mount it; upgrade the agent"
@@ -127,7 +127,7 @@ def _loss(builder: DecisionBuilder, copy: Copy) -> str:
     return f"is on {site.name}, which is lost: wait for it to return, or run {first}{remedy}"
 
 
-def _remedy(builder: DecisionBuilder) -> str:
+def _remedy(builder: VolumeDecisionBuilder) -> str:
     backup, ref = builder.status.last_backup, Name(builder.volume.ref)
     reset = f"{quoted('volume reset', ref)} to start empty"
     if builder.volume.spec.backup is None or backup is None:
@@ -138,7 +138,7 @@ def _remedy(builder: DecisionBuilder) -> str:
     return f"{quoted('volume restore', ref)} for the backup{since}, or {reset}"
 
 
-def _unclaimed(builder: DecisionBuilder) -> str:
+def _unclaimed(builder: VolumeDecisionBuilder) -> str:
     ref, current = Name(builder.volume.ref), builder.status.current
     is_lost = current is not None and builder.site(current).has_lost(current, builder.view.report_of(current))
     choice = adoption.choose(builder.status, is_current_lost=is_lost)
@@ -157,7 +157,7 @@ def _activity(operation: Operation) -> str:
     return ACTIVITIES[operation.action] + place
 
 
-def _removal(builder: DecisionBuilder, copy: Copy) -> str:
+def _removal(builder: VolumeDecisionBuilder, copy: Copy) -> str:
     site = builder.site(copy)
     if site.is_old:
         return f"the agent on {copy.node} is too old to remove its copy; upgrade it"
@@ -166,7 +166,7 @@ def _removal(builder: DecisionBuilder, copy: Copy) -> str:
     return builder.waiting or f"removing its copy from {copy.node}"
 
 
-def _needs_operator(builder: DecisionBuilder, state: VolumeReason) -> bool:
+def _needs_operator(builder: VolumeDecisionBuilder, state: VolumeReason) -> bool:
     """Return True if the data is unavailable, and neither an operation nor the return of its node will change that."""
     status = builder.status
     if status.operation is not None or builder.volume.deleting:
@@ -182,7 +182,7 @@ def _needs_operator(builder: DecisionBuilder, state: VolumeReason) -> bool:
     return builder.volume.is_persistent and (site.abandoned or not site.exists) and not will_restore
 
 
-def _stalled(builder: DecisionBuilder) -> Condition | None:
+def _stalled(builder: VolumeDecisionBuilder) -> Condition | None:
     """Report a move whose users did not come up, until they do."""
     last = next((past for past in builder.status.finished if past.switched_at is not None), None)
     is_down = any(job.spec.active and job.status.phase not in ("running", "completed") for job in builder.view.users)
@@ -192,7 +192,7 @@ def _stalled(builder: DecisionBuilder) -> Condition | None:
     return condition("Stalled", True, "NotReady", f"its move failed: {last.error}. Run {adopt} to go back")
 
 
-def _report_loss(builder: DecisionBuilder) -> DecisionBuilder:
+def _report_loss(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     for past in builder.status.finished:
         until = (past.switched_at or 0) + NOTICE_SECONDS
         if past.automatic and past.action == "restore" and past.backup is not None and builder.now < until:

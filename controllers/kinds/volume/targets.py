@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes.lookup import Group, Site
+from rmctl.controllers.fleet.volumes.lookup import Site, VolumeGroup
 from rmctl.controllers.fleet.volumes.requests import REPLACING
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.scheduling.provisioner import Provisioner
@@ -24,7 +24,7 @@ from rmctl.resources.records.copies import RESTIC, RSYNC, VOLUMES_DRIVER
 PROGRAMS = {"backup": RESTIC, "restore": RESTIC, "verify": RESTIC, "move": RSYNC}
 
 
-class Target(NamedTuple):
+class TargetNode(NamedTuple):
     """A node, or why there is none."""
 
     node: str | None
@@ -43,7 +43,7 @@ class Chosen(NamedTuple):
 
 def choose_target(
     volume: Volume, operation: Operation, shares: Mapping[str, Operation | None], reader: FleetReader
-) -> Target | None:
+) -> TargetNode | None:
     """The volumes of an operation choose in turn, and one that must share a node with an earlier one follows it.
 
     Returns None until it is this volume's turn.
@@ -54,13 +54,13 @@ def choose_target(
         if share is None or share.phase == "pending" or share.node is None:
             return None
         if operation.action == "move":
-            return Target(share.node)
+            return TargetNode(share.node)
         earlier[name] = share.node
-    group = Group.of(volume, reader)
+    group = VolumeGroup.of(volume, reader)
     if node := next((earlier[other.name] for other in group.volumes if other.name in earlier), None):
-        return Target(node)
+        return TargetNode(node)
     if operation.action == "adopt":
-        target = Target(operation.node)
+        target = TargetNode(operation.node)
     else:
         target = _choose(volume, operation, group, _list_chosen(earlier, volume.project, reader), reader)
     switching = (volume.name, *operation.group)
@@ -78,13 +78,13 @@ def choose_target(
 def _list_chosen(nodes: Mapping[str, str], project: str, reader: FleetReader) -> list[Chosen]:
     """Return each job that follows one of these volumes, with the volume's new node."""
     volumes = filter(None, (reader.by_name(Volume, name, project) for name in nodes))
-    chosen = (Chosen(job, nodes[volume.name]) for volume in volumes for job in Group.of(volume, reader).jobs)
+    chosen = (Chosen(job, nodes[volume.name]) for volume in volumes for job in VolumeGroup.of(volume, reader).jobs)
     return list({each.job.uid: each for each in chosen}.values())
 
 
 def _choose(
-    volume: Volume, operation: Operation, group: Group, chosen: Sequence[Chosen], reader: FleetReader
-) -> Target:
+    volume: Volume, operation: Operation, group: VolumeGroup, chosen: Sequence[Chosen], reader: FleetReader
+) -> TargetNode:
     node = operation.node
     homes = [other for other in (volume, *group.volumes) if other.node and Site.read(other.node, reader).connected]
     staying = [other for other in homes if other.name not in (volume.name, *operation.group)]
@@ -93,18 +93,20 @@ def _choose(
     elif node is None:
         node = next((other.node for other in (staying if operation.action == "move" else (*staying, *homes))), None)
     elif staying and operation.action != "verify" and all(other.node != node for other in staying):
-        return Target(None, f"its users also need {staying[0].ref}, which is on {staying[0].node}")
+        return TargetNode(None, f"its users also need {staying[0].ref}, which is on {staying[0].node}")
     if node is not None and (problem := _unsuitable(node, volume, operation, reader)):
-        return Target(None, f"{node} {problem}")
+        return TargetNode(None, f"{node} {problem}")
     jobs = [job for job in group.jobs if job.spec.volumes]
     if node is not None and (not jobs or node == volume.node or operation.action in ("backup", "verify")):
-        return Target(node)
+        return TargetNode(node)
     candidates = [other.name for other in reader.nodes(None) if not (other.status.no_schedule or other.is_spare)]
     excluded = {name: problem for name in candidates if (problem := _unsuitable(name, volume, operation, reader))}
     if jobs and operation.action != "verify":
         return _place(jobs[0], group, node, excluded, chosen, reader)
     reason = next((f"{name} {problem}" for name, problem in excluded.items()), "none is schedulable")
-    return next((Target(name) for name in candidates if name not in excluded), Target(None, f"no node fits: {reason}"))
+    return next(
+        (TargetNode(name) for name in candidates if name not in excluded), TargetNode(None, f"no node fits: {reason}")
+    )
 
 
 def _unsuitable(node: str, volume: Volume, operation: Operation, reader: FleetReader) -> str | None:
@@ -121,12 +123,17 @@ def _unsuitable(node: str, volume: Volume, operation: Operation, reader: FleetRe
 
 
 def _place(
-    job: Job, group: Group, node: str | None, excluded: dict[str, str], chosen: Sequence[Chosen], reader: FleetReader
-) -> Target:
+    job: Job,
+    group: VolumeGroup,
+    node: str | None,
+    excluded: dict[str, str],
+    chosen: Sequence[Chosen],
+    reader: FleetReader,
+) -> TargetNode:
     """Place the group as if none of its jobs had a node or data, and the `chosen` jobs were on their new nodes."""
     for name in (job.spec.pool, *(each.job.spec.pool for each in chosen)):
         if reader.by_name(Pool, name) is None:
-            return Target(None, f"pool {name} does not exist")
+            return TargetNode(None, f"pool {name} does not exist")
     members = (*group.jobs, *(each.job for each in chosen))
     allocations = [allocation.id for member in members for allocation in reader.allocations(uid=member.uid)]
     names = tuple(other.spec.job_name for other in group.jobs if other.owner == job.owner and other is not job)
@@ -135,8 +142,8 @@ def _place(
             _try(trial, each.job, (), each.node, {}, reader)
         result = _try(trial, job, names, node, excluded, reader)
     if isinstance(result, Granted):
-        return Target(result.placed.node)
-    return Target(None, f"no existing node fits {job.ref}: {result.reason}")
+        return TargetNode(result.placed.node)
+    return TargetNode(None, f"no existing node fits {job.ref}: {result.reason}")
 
 
 def _try(

@@ -10,7 +10,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes.lookup import Site, list_neighbors, list_users, retired_days
 from rmctl.controllers.kinds.volume import drill_job
 from rmctl.controllers.kinds.volume.clearance import Clearance, read_clearance
-from rmctl.controllers.kinds.volume.targets import Target, choose_target
+from rmctl.controllers.kinds.volume.targets import TargetNode, choose_target
 from rmctl.controllers.providers.agent_driver import PREPARE, START
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
@@ -43,13 +43,13 @@ class VolumeView:
     retired_seconds: float
     shares: Mapping[str, Operation | None]
     """The operation as each of the other volumes in its group has it, by name. None if that volume was deleted."""
-    target: Target | None
+    target: TargetNode | None
     """Set while the operation needs a node, and before a move stops its users or switches."""
     clearance: Clearance
     """Whether the backup or move that is about to stop jobs may do so."""
     drill_jobs: Sequence[Job]
     drill_instances: Sequence[Instance]
-    drill_target: Target | None
+    drill_target: TargetNode | None
     """Set while a drill is due or needs a node."""
     may_have_writers: bool
     """Whether the current copy is on a lost node, on which an instance of a user may still be running."""

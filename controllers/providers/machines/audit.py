@@ -33,7 +33,7 @@ from rmctl.resources.records.machine import LaunchRequest
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import catalogs, effects, events, nodes, pauses, queue, resources
 from rmctl.store.capacity import machines
-from rmctl.store.capacity.capacity_audit import Finding
+from rmctl.store.capacity.capacity_audit import CapacityFinding
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.store import Store
@@ -69,8 +69,8 @@ class Difference:
     machine: CloudInstance | None = None
 
     @property
-    def finding(self) -> Finding:
-        return Finding(self.kind, self.node, self.message)
+    def finding(self) -> CapacityFinding:
+        return CapacityFinding(self.kind, self.node, self.message)
 
 
 class MachineAudit:
@@ -114,7 +114,7 @@ class MachineAudit:
         if held and self._drivers:
             self.settle()
 
-    def compare(self) -> tuple[Finding, ...]:
+    def compare(self) -> tuple[CapacityFinding, ...]:
         """Return the discrepancies between the providers and the store, without changing anything.
 
         If the audit could fix any of them, the background audit is triggered immediately.
@@ -130,9 +130,9 @@ class MachineAudit:
             self._task.trigger()
         return tuple(difference.finding for difference in all_differences)
 
-    def settle(self) -> tuple[Finding, ...]:
+    def settle(self) -> tuple[CapacityFinding, ...]:
         """Run an audit: adopt instances that have no node, and mark nodes whose instance is gone."""
-        findings: list[Finding] = []
+        findings: list[CapacityFinding] = []
         for region in self._list():
             findings += self._writer.write(partial(_settle, region=region))
         for finding in findings:
@@ -265,12 +265,12 @@ def _is_end_recorded(node: ManagedResource[Any, Any], facts: NodeFacts | None) -
     return False
 
 
-def _settle(tx: Tx, region: RegionListing) -> list[Finding]:
+def _settle(tx: Tx, region: RegionListing) -> list[CapacityFinding]:
     findings = []
     for difference in list(differences(tx, region)):
         if difference.kind == "orphan" and difference.machine is not None:
             name = _adopt(tx, region, difference.machine)
-            findings.append(Finding(difference.kind, name, f"{difference.message}: adopted as node/{name}"))
+            findings.append(CapacityFinding(difference.kind, name, f"{difference.message}: adopted as node/{name}"))
         elif difference.kind == "ended":
             record_end(tx, resources.get(tx, Ref("node", difference.node)), difference.message, difference.machine)
             findings.append(difference.finding)

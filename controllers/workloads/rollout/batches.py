@@ -30,7 +30,7 @@ State = Literal["missing", "outdated", "busy", "lastReady", "unready", "ready"]
 
 
 @dataclass(frozen=True)
-class Failure:
+class JobCrash:
     """A job's latest crash. `at` only identifies the crash, and is never compared with the server's clock."""
 
     at: float
@@ -40,7 +40,7 @@ class Failure:
 
 
 @dataclass(frozen=True)
-class Member:
+class RolloutMember:
     """The rollout's view of a job. `label` is its display name."""
 
     name: str
@@ -59,7 +59,7 @@ class Member:
     starts: bool = False
     """True if the change starts the job by lifting `startMode: manual`. Like a new version, that has to pass."""
     ready_since: float = 0.0
-    failure: Failure | None = None
+    failure: JobCrash | None = None
     stuck: str = ""
     """The reason why the job cannot become ready without operator intervention."""
     detail: str = ""
@@ -100,13 +100,13 @@ class Version:
 
 
 @dataclass(frozen=True)
-class Batch:
+class RolloutBatch:
     """The outdated jobs that receive the version now (`release`) and later (`held`), and the progress to store."""
 
     progress: RolloutProgress
     release: tuple[str, ...] = ()
     held: frozenset[str] = frozenset()
-    waiting_for: Member | None = None
+    waiting_for: RolloutMember | None = None
     """The first job that is not ready or, if all are ready, the first that has not passed."""
     next_check: float | None = None
     canaries: tuple[str, ...] = ()
@@ -114,11 +114,11 @@ class Batch:
 
 
 def next_batch(
-    members: Sequence[Member], version: Version, policy: Policy, previous: RolloutProgress, now: float
-) -> Batch:
+    members: Sequence[RolloutMember], version: Version, policy: Policy, previous: RolloutProgress, now: float
+) -> RolloutBatch:
     """Compute the next batch. Jobs that had not passed on an earlier version go first; the rest keep their order."""
     if _is_idle(members, policy, previous):
-        return Batch(RolloutProgress(target=version.target))
+        return RolloutBatch(RolloutProgress(target=version.target))
     rollout = _Rollout.resume(members, version, policy, previous, now)
     halt = rollout.find_halt()
     retrying = rollout.find_retried() if halt is None else ""
@@ -129,7 +129,7 @@ def next_batch(
     return rollout.after_release(release).batch(tuple(release), halt, retrying)
 
 
-def _is_idle(members: Sequence[Member], policy: Policy, previous: RolloutProgress) -> bool:
+def _is_idle(members: Sequence[RolloutMember], policy: Policy, previous: RolloutProgress) -> bool:
     """Return True if no rollout is in progress and none can begin, which is the case in most reconciles."""
     beginning = ("outdated", "missing") if policy.watches_new_groups else ("outdated",)
     in_progress = previous.groups or previous.awaited or previous.halt
@@ -146,7 +146,7 @@ def promoted(progress: RolloutProgress) -> RolloutProgress:
 
 @dataclass(frozen=True)
 class _Rollout:
-    members: Sequence[Member]
+    members: Sequence[RolloutMember]
     policy: Policy
     now: float
     progress: RolloutProgress
@@ -158,7 +158,7 @@ class _Rollout:
 
     @classmethod
     def resume(
-        cls, members: Sequence[Member], version: Version, policy: Policy, previous: RolloutProgress, now: float
+        cls, members: Sequence[RolloutMember], version: Version, policy: Policy, previous: RolloutProgress, now: float
     ) -> _Rollout:
         """Continue from the stored progress, and add the groups that have a new version."""
         is_new = previous.target != version.target
@@ -211,7 +211,7 @@ class _Rollout:
                 return Halt(reason="TimedOut", job=member.name, message=f"{member.label}: {problem}")
         return None
 
-    def find_stopped(self) -> Member | None:
+    def find_stopped(self) -> RolloutMember | None:
         """Return the job that holds up the rollout, if it has been stopped since, and has not become ready yet."""
         halt, retrying = self.progress.halt, self.progress.retrying
         name = retrying or (halt.job if halt is not None else self.find_stopped_unproven())
@@ -234,7 +234,7 @@ class _Rollout:
         name = halt.job if halt is not None and halt.reason == "Stuck" else self.progress.retrying
         return name if any(member.name == name and member.state == "unready" for member in self.watched()) else ""
 
-    def choose(self) -> Iterable[Member]:
+    def choose(self) -> Iterable[RolloutMember]:
         watched, backup_is_ready = self.watched(), not self.lagging_backups()
         outdated = sorted(self.outdated(), key=lambda m: (not m.backup, m.must_wait, m.name not in self.suspects))
         yield from (member for member in outdated if member.exempt and not self.awaits_promotion(member))
@@ -252,13 +252,13 @@ class _Rollout:
                 : self.free_slots(group, group_members, sum(not self.is_skipped(member) for member in down))
             ]
 
-    def awaits_promotion(self, member: Member) -> bool:
+    def awaits_promotion(self, member: RolloutMember) -> bool:
         """Return True for a stopped job that would otherwise start with a version that only the canaries may have."""
         if not member.stopped:
             return False
         return self.canaries_left(member.group, [m for m in self.watched() if m.group == member.group]) == 0
 
-    def releases_down(self, group: str, watched: Sequence[Member]) -> bool:
+    def releases_down(self, group: str, watched: Sequence[RolloutMember]) -> bool:
         """Return True if the group's down jobs should receive the new version now.
 
         Updating a down job costs no availability. However, the job is held back while the new version is in doubt,
@@ -271,12 +271,12 @@ class _Rollout:
         in_doubt = "unready" in states or self.is_on_trial(group, watched)
         return self.canaries_left(group, watched) != 0 and (self.policy.all_at_once or not in_doubt)
 
-    def is_on_trial(self, group: str, watched: Sequence[Member]) -> bool:
+    def is_on_trial(self, group: str, watched: Sequence[RolloutMember]) -> bool:
         """Return True if the group's first batch has been released but has not yet been ready for `minReadySeconds`."""
         has_begun = self.policy.min_ready_seconds > 0 and self.changed_count(group, watched) > 0
         return has_begun and not self.is_proven(group, watched)
 
-    def free_slots(self, group: str, watched: Sequence[Member], released_down: int) -> int:
+    def free_slots(self, group: str, watched: Sequence[RolloutMember], released_down: int) -> int:
         policy = self.policy
         if policy.all_at_once:
             free = len(self.members)
@@ -297,13 +297,13 @@ class _Rollout:
         members = [changed(member, state="unready") if member.name in released else member for member in self.members]
         return changed(self, members=members, groups=groups, ignored=self.ignored | skipped)
 
-    def batch(self, release: tuple[str, ...], halt: Halt | None, retrying: str) -> Batch:
+    def batch(self, release: tuple[str, ...], halt: Halt | None, retrying: str) -> RolloutBatch:
         held = frozenset(member.name for member in self.outdated())
         unready = self.unready()
         settling = [member for member in self.watched() if member.state == "ready" and not self.has_passed(member)]
         guards_surplus = self.policy.has_surplus and halt is not None and bool(retrying)
         if not (held or unready or settling or guards_surplus):
-            return Batch(RolloutProgress(target=self.progress.target), release)
+            return RolloutBatch(RolloutProgress(target=self.progress.target), release)
         awaited = self.awaited([*unready, *settling])
         reason: SuspensionReason | None = None
         if halt is None and not unready:
@@ -327,9 +327,9 @@ class _Rollout:
         checks += [at for at in self.deadlines(awaited).values() if at > self.now]
         canaries = tuple(member.label for member in self.watched()) if reason == "Canary" else ()
         waiting_for = next(iter((*unready, *settling)), None)
-        return Batch(progress, release, held, waiting_for, min(checks, default=None), canaries)
+        return RolloutBatch(progress, release, held, waiting_for, min(checks, default=None), canaries)
 
-    def awaited(self, unproven: Iterable[Member]) -> tuple[AwaitedJob, ...]:
+    def awaited(self, unproven: Iterable[RolloutMember]) -> tuple[AwaitedJob, ...]:
         """Return the awaited jobs. A timeout starts when its job is first awaited, and restarts after a permit wait.
 
         An outdated suspect stays listed until it is released, so that it is not mistaken for a broken node.
@@ -351,10 +351,10 @@ class _Rollout:
         timed = (job for job in awaited if job.name not in busy)
         return {job.name: job.since + waits.get(job.name, 0.0) + timeout for job in timed if job.since is not None}
 
-    def outdated(self) -> list[Member]:
+    def outdated(self) -> list[RolloutMember]:
         return [member for member in self.members if member.state == "outdated"]
 
-    def watched(self) -> list[Member]:
+    def watched(self) -> list[RolloutMember]:
         """Return the jobs whose health validates the new version.
 
         If every job is ignored, all of them are watched until one has passed.
@@ -365,21 +365,21 @@ class _Rollout:
             return watched
         return current
 
-    def unready(self) -> list[Member]:
+    def unready(self) -> list[RolloutMember]:
         """Return the watched jobs that are not ready, and any backup jobs that a ready primary is waiting for."""
         unready = [member for member in self.watched() if member.state != "ready"]
         if any(member.serving and not member.backup for member in self.outdated()):
             unready += [member for member in self.lagging_backups() if member.group not in self.groups]
         return unready
 
-    def lagging_backups(self) -> list[Member]:
+    def lagging_backups(self) -> list[RolloutMember]:
         backups = () if self.policy.all_at_once else (member for member in self.members if member.backup)
         return [m for m in backups if m.state != "ready" and not m.exempt and m.name not in self.ignored]
 
-    def is_skipped(self, member: Member) -> bool:
+    def is_skipped(self, member: RolloutMember) -> bool:
         return self.policy.skips_down and not member.serving and member.name not in self.suspects
 
-    def has_passed(self, member: Member) -> bool:
+    def has_passed(self, member: RolloutMember) -> bool:
         seconds = self.policy.min_ready_seconds
         return member.state == "ready" and (not seconds or self.now >= member.ready_since + seconds)
 
@@ -392,15 +392,15 @@ class _Rollout:
             for group, members in groups.items()
         )
 
-    def changed_count(self, group: str, watched: Sequence[Member]) -> int:
+    def changed_count(self, group: str, watched: Sequence[RolloutMember]) -> int:
         return max(len(watched) - self.groups[group].unchanged, 0)
 
-    def is_proven(self, group: str, watched: Sequence[Member]) -> bool:
+    def is_proven(self, group: str, watched: Sequence[RolloutMember]) -> bool:
         """Return True if the group's first batch has passed."""
         passed = self.changed_count(group, watched) > 0 and all(map(self.has_passed, watched))
         return self.groups[group].proven or passed
 
-    def canaries_left(self, group: str, watched: Sequence[Member]) -> int | None:
+    def canaries_left(self, group: str, watched: Sequence[RolloutMember]) -> int | None:
         """Return the number of canaries still to be released, or None if the rollout will not pause."""
         if not self.policy.canary or self.progress.promoted:
             return None
@@ -412,7 +412,10 @@ class _Rollout:
 
 
 def _retargeted(
-    previous: RolloutProgress, version: Version, members: Sequence[Member], unchanged: Mapping[str, GroupProgress]
+    previous: RolloutProgress,
+    version: Version,
+    members: Sequence[RolloutMember],
+    unchanged: Mapping[str, GroupProgress],
 ) -> RolloutProgress:
     """Reset the progress for a new target. A halt is preserved if the group that caused it has not changed."""
     halt = previous.halt
@@ -422,8 +425,8 @@ def _retargeted(
 
 
 def _with_blocked_releases(
-    members: Sequence[Member], progress: RolloutProgress
-) -> tuple[Sequence[Member], RolloutProgress]:
+    members: Sequence[RolloutMember], progress: RolloutProgress
+) -> tuple[Sequence[RolloutMember], RolloutProgress]:
     """Treat a released job as unready while it is blocked, so that its timeout runs.
 
     Once it is unblocked, the job has to be released again, and gets a new timeout.

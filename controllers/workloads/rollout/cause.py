@@ -11,7 +11,7 @@ from itertools import pairwise
 
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.controllers.workloads.rollout.spec_fields import (
-    Field,
+    SpecField,
     changed_fields,
     differs_only_in_secrets,
     entries,
@@ -51,7 +51,7 @@ class _Write:
 
     template: str
     revision: Revision
-    fields: frozenset[Field]
+    fields: frozenset[SpecField]
     """The fields that it changed, and that still differ from the last good version."""
     rolled: frozenset[str]
     """The entries that it gave a new version."""
@@ -182,7 +182,7 @@ def _template_writes(owner: Owner, trail: Trail) -> Iterator[_Write]:
             yield _Write(template, after, fields, frozenset(rolled))
 
 
-def _steps(revisions: Sequence[Revision]) -> Iterator[tuple[Revision, Revision, frozenset[Field]]]:
+def _steps(revisions: Sequence[Revision]) -> Iterator[tuple[Revision, Revision, frozenset[SpecField]]]:
     lasting = changed_fields(revisions[0].document, revisions[-1].document)
     for before, after in pairwise(revisions):
         yield before, after, touched_by(lasting, changed_fields(before.document, after.document))

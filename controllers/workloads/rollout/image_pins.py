@@ -18,7 +18,7 @@ from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.images import LOCAL_BUILDS, digest_of
 
 
-class Slot(NamedTuple):
+class JobPair(NamedTuple):
     """A desired job spec, paired with the stored job if it exists."""
 
     desired: JobSpec
@@ -34,10 +34,10 @@ def pin_bundle(
 ) -> tuple[tuple[ImagePin, ...], dict[str, Document]]:
     """Return the bundle's pins, and the desired job documents with their digests added."""
     stored = (*restored_pins(origin.trail), *bundle.status.images)
-    entries: dict[str, dict[str, Slot]] = {}
+    entries: dict[str, dict[str, JobPair]] = {}
     for expected_job in expected:
         if _has_mutable_tag(expected_job.spec):
-            entries.setdefault(expected_job.spec.entry, {})[expected_job.key.wire] = Slot(
+            entries.setdefault(expected_job.spec.entry, {})[expected_job.key.wire] = JobPair(
                 expected_job.spec, jobs.get(expected_job.key.wire)
             )
     pins, pinned = [], dict(documents)
@@ -60,7 +60,7 @@ def pin_service(
     """Return the node service's pin, or an empty tuple if it needs none."""
     if not _has_mutable_tag(desired):
         return ()
-    slots = [Slot(desired, job) for job in jobs]
+    slots = [JobPair(desired, job) for job in jobs]
     stored = (*restored_pins(origin.trail), *service.status.images)
     return (_pin(service.name, desired, slots, service.spec.restarted_at, stored, origin.restorable),)
 
@@ -83,7 +83,7 @@ def is_registry_tag(image: str) -> bool:
 def _pin(
     entry: str,
     desired: JobSpec,
-    slots: Sequence[Slot],
+    slots: Sequence[JobPair],
     restarted_at: float | None,
     stored: Sequence[ImagePin],
     restorable: Sequence[ImagePin],
@@ -105,7 +105,7 @@ def _pin(
     return pin.model_copy(update={"digest": min(reports)[1]}) if reports else pin
 
 
-def _newly_pulled_digest(desired: JobSpec, slots: Iterable[Slot]) -> str | None:
+def _newly_pulled_digest(desired: JobSpec, slots: Iterable[JobPair]) -> str | None:
     """Once every job has received `pulled`, it is history: a restart may have resolved the tag again since."""
     pulled, received = desired.pulled, [job.spec.pulled for _, job in slots if job is not None]
     if pulled is None or pulled.image != desired.image or (received and all(each == pulled for each in received)):
@@ -113,7 +113,7 @@ def _newly_pulled_digest(desired: JobSpec, slots: Iterable[Slot]) -> str | None:
     return pulled.digest
 
 
-def _surviving_digests(slots: Iterable[Slot]) -> Iterator[str]:
+def _surviving_digests(slots: Iterable[JobPair]) -> Iterator[str]:
     """Yield the digests of the instances that an undo leaves running.
 
     These can differ from the digests in the history, because a restart resolves the tag again.
@@ -129,7 +129,7 @@ def _find(pins: Sequence[ImagePin], like: ImagePin) -> ImagePin | None:
     return next((pin for pin in pins if (pin.entry, pin.version) == (like.entry, like.version)), None)
 
 
-def _reported_digest(slot: Slot, restarted_at: float | None) -> tuple[float, str] | None:
+def _reported_digest(slot: JobPair, restarted_at: float | None) -> tuple[float, str] | None:
     """Return the job's ready time and digest, if it runs the desired version and started after `restarted_at`."""
     job = slot.job
     if job is None or job.status.image_digest is None or _is_later(restarted_at, job.spec.restarted_at):

@@ -10,7 +10,7 @@ from rmctl.controllers.workloads.disruption.policy import is_protected, is_servi
 from rmctl.controllers.workloads.disruption.stop_time import longest_stop
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
-from rmctl.controllers.workloads.rollout.batches import Batch, Failure, Member, Policy, State
+from rmctl.controllers.workloads.rollout.batches import JobCrash, Policy, RolloutBatch, RolloutMember, State
 from rmctl.controllers.workloads.rollout.cause import Trail, undo_targets
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
@@ -80,7 +80,7 @@ def is_exempt_after_change(job: Job, desired: JobSpec) -> bool:
     return is_exempt(desired.model_copy(update={"active": job.document.get("active", desired.active)}))
 
 
-def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool = False) -> Member:
+def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool = False) -> RolloutMember:
     status = job.status
     observed = status.observed_generation == job.generation
     ready = conditions.find(status.conditions, "Ready")
@@ -92,12 +92,12 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
     failure = None
     if last is not None and last.cause in FAILURE_CAUSES and status.consecutive_failures:
         is_old_run = status.run_fingerprint != run_fingerprint(job.spec)
-        failure = Failure(last.at, _describe_exit(last), excused or is_old_run)
+        failure = JobCrash(last.at, _describe_exit(last), excused or is_old_run)
     waits_for = "" if ready is None else ready.reason
     if status.deferred is not None:
         waits_for = status.deferred.reason
     gated = state == "unready" and observed and waits_for == "WaitingForJob"
-    return Member(
+    return RolloutMember(
         name=job.name,
         label=label,
         group=group,
@@ -156,7 +156,7 @@ def _describe_exit(last: LastExit) -> str:
     return f"{exit_status(last.code, last.signal)} after {format_duration(last.ran_seconds)}"
 
 
-def describe_wait(batch: Batch, policy: Policy, owner: Bundle | NodeService) -> str:
+def describe_wait(batch: RolloutBatch, policy: Policy, owner: Bundle | NodeService) -> str:
     """Describe what an active rollout is waiting for. Returns an empty string while its jobs are just starting."""
     member = batch.waiting_for
     if batch.progress.is_paused:

@@ -17,7 +17,7 @@ from rmctl.resources.secret_references import secret_references
 
 
 def _keys_where(matches: Callable[[Use], bool]) -> frozenset[str]:
-    """A name has the same meaning in all of these models, so a `Field` does not need to know its own."""
+    """A name has the same meaning in all of these models, so a `SpecField` does not need to know its own."""
     models = (BundleSpec, JobEntry, NodeServiceSpec, TemplateSpec)
     return frozenset(key for model in models for key in model.keys_where(matches))
 
@@ -31,7 +31,7 @@ KEPT_IN_ROLLOUT_FIELDS = _keys_where(lambda use: use.undo == "keepInRollout") | 
 """The fields that cannot make a rollout fail."""
 
 
-class Field(NamedTuple):
+class SpecField(NamedTuple):
     """A top-level field, or a field of a bundle's `entry`, or of a node service's `job`.
 
     The field of an entry whose `name` is empty stands for the entry's existence.
@@ -58,29 +58,29 @@ def entries(owner: str, spec: Document) -> dict[str, Document]:
     return {owner: spec["job"]} if "job" in spec else {entry["jobName"]: entry for entry in spec.get("jobs", ())}
 
 
-def changed_fields(old: Document, new: Document) -> frozenset[Field]:
+def changed_fields(old: Document, new: Document) -> frozenset[SpecField]:
     """Return the fields that differ. An added or removed entry is a single field."""
     before, after = _values(old), _values(new)
     fields = {field for field in before.keys() | after.keys() if before.get(field) != after.get(field)}
-    return frozenset(field for field in fields if not field.name or Field("", field.entry) not in fields)
+    return frozenset(field for field in fields if not field.name or SpecField("", field.entry) not in fields)
 
 
-def touched_by(fields: frozenset[Field], changes: frozenset[Field]) -> frozenset[Field]:
+def touched_by(fields: frozenset[SpecField], changes: frozenset[SpecField]) -> frozenset[SpecField]:
     """Return the fields that are among `changes`, belong to an entry that is, or are an entry with such a field."""
-    changed_entries = {Field("", change.entry) for change in changes}
-    in_changed_entries = {field for field in fields if Field("", field.entry) in changes}
+    changed_entries = {SpecField("", change.entry) for change in changes}
+    in_changed_entries = {field for field in fields if SpecField("", field.entry) in changes}
     return fields & (changes | changed_entries | in_changed_entries)
 
 
-def _values(spec: Document) -> dict[Field, Any]:
-    values = {Field(name): value for name, value in spec.items() if name not in ("job", "jobs", *ONE_SHOT_FIELDS)}
-    values |= {Field(name, in_job=True): value for name, value in spec.get("job", {}).items()}
+def _values(spec: Document) -> dict[SpecField, Any]:
+    values = {SpecField(name): value for name, value in spec.items() if name not in ("job", "jobs", *ONE_SHOT_FIELDS)}
+    values |= {SpecField(name, in_job=True): value for name, value in spec.get("job", {}).items()}
     for entry in spec.get("jobs", ()):
-        values |= {Field(name, entry["jobName"]): value for name, value in {**entry, "": True}.items()}
+        values |= {SpecField(name, entry["jobName"]): value for name, value in {**entry, "": True}.items()}
     return values
 
 
-def is_rolled(field: Field, *specs: Document) -> bool:
+def is_rolled(field: SpecField, *specs: Document) -> bool:
     """Return True if changing the field between these specs begins a rollout.
 
     For a gang, so does `count`. `startMode` does if the change starts the entry's jobs.
@@ -93,7 +93,7 @@ def is_rolled(field: Field, *specs: Document) -> bool:
     return field.in_job or not field.name or field.name in ROLLED_FIELDS
 
 
-def jobs_wanted(field: Field, spec: Document) -> int:
+def jobs_wanted(field: SpecField, spec: Document) -> int:
     """Return the factor that the field contributes to the number of jobs, which is 1 for most fields."""
     if field.name == "resiliencePolicy":
         return 1 if spec.get(field.name) is None else 2
@@ -112,7 +112,7 @@ def reverted(current: Document, earlier: Document, fields: Collection[str]) -> D
             by_name.setdefault(volume if isinstance(volume, str) else volume["name"], volume)
         spec["volumes"] = list(by_name.values())
     if "job" in current:
-        names = {name for name in (*current["job"], *earlier["job"]) if str(Field(name, in_job=True)) in fields}
+        names = {name for name in (*current["job"], *earlier["job"]) if str(SpecField(name, in_job=True)) in fields}
         spec["job"] = _with_values(current["job"], earlier["job"], names)
     if "jobs" in current:
         old, new = entries("", earlier), entries("", current)
@@ -132,8 +132,10 @@ def _reverted_entry(
     entry: str, current: Document | None, earlier: Document | None, fields: Collection[str]
 ) -> Document | None:
     if current is None or earlier is None:
-        return earlier if str(Field("", entry)) in fields else current
-    return _with_values(current, earlier, {name for name in (*current, *earlier) if str(Field(name, entry)) in fields})
+        return earlier if str(SpecField("", entry)) in fields else current
+    return _with_values(
+        current, earlier, {name for name in (*current, *earlier) if str(SpecField(name, entry)) in fields}
+    )
 
 
 def _with_values(document: Document, source: Document, names: Collection[str]) -> Document:
@@ -141,7 +143,7 @@ def _with_values(document: Document, source: Document, names: Collection[str]) -
     return kept | {name: value for name, value in source.items() if name in names}
 
 
-def differs_only_in_secrets(old: Document, new: Document, fields: Collection[Field]) -> bool:
+def differs_only_in_secrets(old: Document, new: Document, fields: Collection[SpecField]) -> bool:
     """Return True if these fields differ only in the `revision` of their secret references."""
     plain = deepcopy([old, new])
     for reference in secret_references(plain):

@@ -10,7 +10,7 @@ import psycopg
 from sqlalchemy import Engine
 
 from rmctl.store.cluster.clock import DatabaseClock
-from rmctl.store.cluster.commits import Position
+from rmctl.store.cluster.commits import CommitPosition
 from rmctl.store.cluster.postgres.driver import LOCK, NO_RESPONSE, LockTimedOut, TimedOut, Unavailable
 from rmctl.store.cluster.postgres.engine import SNAPSHOT, WRITE
 from rmctl.store.cluster.postgres.hosts import Hosts, find_head
@@ -81,7 +81,7 @@ class PostgresConnection(SharedConnection):
             self._reconnect()
             return self._begin(read)
 
-    def begin_verified(self, known: Position) -> int:
+    def begin_verified(self, known: CommitPosition) -> int:
         """Begin a snapshot that includes the commit `known`, and return the number of the snapshot's last commit.
 
         Switches to another host if necessary.

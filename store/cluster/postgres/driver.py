@@ -14,7 +14,7 @@ from psycopg.adapt import Dumper, Loader
 from psycopg.errors import LockNotAvailable
 from psycopg.pq import TransactionStatus
 
-from rmctl.store.cluster.postgres.pipeline import Pipeline, Result
+from rmctl.store.cluster.postgres.pipeline import Pipeline, PipelineResult
 
 log = structlog.get_logger("rmctl.store")
 T = TypeVar("T")
@@ -131,15 +131,15 @@ class Driver(psycopg.Connection[Any]):
                 if monotonic() > deadline:
                     raise LockTimedOut(f"another transaction has held the write lock for {seconds:g} s") from None
 
-    def execute(self, sql: str, parameters: Sequence[Any] | None = None) -> Result:  # type: ignore[override]
+    def execute(self, sql: str, parameters: Sequence[Any] | None = None) -> PipelineResult:  # type: ignore[override]
         """Run one statement. While the transaction is deferring writes, this only queues it."""
         return self._submit(sql, () if parameters is None else (parameters,))
 
-    def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> Result:
+    def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> PipelineResult:
         """Like `execute`, once per row. There must be at least one row."""
         return self._submit(sql, rows)
 
-    def _submit(self, sql: str, rows: Iterable[Sequence[Any]]) -> Result:
+    def _submit(self, sql: str, rows: Iterable[Sequence[Any]]) -> PipelineResult:
         result = self.statements.submit(sql, *rows)
         return result if self.statements.deferring else result.wait()
 

@@ -15,7 +15,7 @@ import psycopg
 from psycopg.conninfo import conninfo_attempts
 from psycopg.errors import ConnectionTimeout, UndefinedTable
 
-from rmctl.store.cluster.commits import Position
+from rmctl.store.cluster.commits import CommitPosition
 from rmctl.store.cluster.postgres.driver import NO_RESPONSE, SESSION, Driver, TimedOut, Unavailable
 from rmctl.store.cluster.postgres.url import hosts_of, parameters_of
 from rmctl.store.db.transaction import describe_error
@@ -38,7 +38,7 @@ class SharedSessions(Unavailable):
 
 
 @dataclass(frozen=True)
-class Candidate:
+class HostCandidate:
     """An open connection to one host, and the state of that host's data."""
 
     parameters: Parameters
@@ -57,7 +57,7 @@ class Hosts:
         self.timeout_seconds = timeout_seconds
         self.store = ""
         """The ID of the expected store, if known."""
-        self.durable: Callable[[], Position] | None = None
+        self.durable: Callable[[], CommitPosition] | None = None
         """Returns the newest commit that the server has acted on. None until the store is open."""
         self.current = ""
         """The display name of the selected host."""
@@ -72,7 +72,7 @@ class Hosts:
         """Connect to the best host. Raises psycopg.Error if no host is usable."""
         attempts: list[Parameters] = list(conninfo_attempts(self._parameters))
         attempts.sort(key=lambda parameters: parameters != self._chosen)
-        candidates: list[Candidate] = []
+        candidates: list[HostCandidate] = []
         errors: dict[str, psycopg.Error] = {}
         best = None
         try:
@@ -97,7 +97,7 @@ class Hosts:
         """Make the next connection compare all hosts again, since the database may have failed over."""
         self._chosen = None
 
-    def _choose(self, candidates: list[Candidate], errors: dict[str, psycopg.Error]) -> Candidate:
+    def _choose(self, candidates: list[HostCandidate], errors: dict[str, psycopg.Error]) -> HostCandidate:
         """Select the most recent primary. If it has lost commits, the writer detects that and stops the server."""
         if not candidates:
             raise _combine(errors)
@@ -115,7 +115,7 @@ class Hosts:
         self._chosen, self._timeline = best.parameters, best.timeline
         return best
 
-    def _inspect(self, parameters: Parameters) -> Candidate:
+    def _inspect(self, parameters: Parameters) -> HostCandidate:
         with ExitStack() as undo:
             driver = undo.enter_context(closing(Driver.open(parameters, self.timeout_seconds)))
             driver.timeout_message = POOL_FULL
@@ -128,12 +128,12 @@ class Hosts:
             with suppress(UndefinedTable):  # an empty database
                 ((store, revision),) = driver.execute(CONTENT).fetchall()
                 up_to_date = self.durable is None or find_head(driver, self.durable()) is not None
-            candidate = Candidate(parameters, driver, store or "", _timeline(driver), revision, up_to_date)
+            candidate = HostCandidate(parameters, driver, store or "", _timeline(driver), revision, up_to_date)
             undo.pop_all()
         return candidate
 
 
-def find_head(driver: Driver, known: Position) -> int | None:
+def find_head(driver: Driver, known: CommitPosition) -> int | None:
     """Return the host's newest commit number, or None if it lacks the commit `known`.
 
     A commit that has already been trimmed from the log does not count as missing.

@@ -1,8 +1,8 @@
 """Queues a connection's statements, and sends them in one round trip when a result is needed."""
 
 # 1. `submit` converts a statement's parameters and queues it. Nothing is sent.
-# 2. Reading any `Result` sends the whole queue in libpq's pipeline mode, and receives all of its results. Between
-#    round trips the connection is idle and not in pipeline mode, so psycopg's own cursors can use it too.
+# 2. Reading any `PipelineResult` sends the whole queue in libpq's pipeline mode, and receives all of its results.
+#    Between round trips the connection is idle and not in pipeline mode, so psycopg's own cursors can use it too.
 # 3. After an error, PostgreSQL skips the rest of the queue. If the failed statement's caller has already moved on,
 #    the write buffer aborts the transaction, and the writer reruns it with every statement awaited.
 #
@@ -39,10 +39,10 @@ class Execution(NamedTuple):
     prepare: bool
     values: Sequence[Buffer | None] | None
     formats: Sequence[int] | None
-    result: Result
+    result: PipelineResult
 
 
-class Result:
+class PipelineResult:
     """The part of a DB-API cursor that the store uses. The first access waits for the statement to run."""
 
     __slots__ = ("_pipeline", "changed", "is_ready", "last", "rows")
@@ -54,7 +54,7 @@ class Result:
         self.rows: Iterator[tuple[Any, ...]] = iter(())
         self.last: PGresult | None = None
 
-    def wait(self) -> Result:
+    def wait(self) -> PipelineResult:
         if not self.is_ready:
             self._pipeline.drain(self)
             if not self.is_ready:
@@ -102,18 +102,18 @@ class Pipeline:
         """Whether callers may move on without a statement's result, because the transaction is rerun if it fails."""
         return self.buffer is not None and self.buffer.deferring
 
-    def submit(self, sql: str, *rows: Sequence[Any]) -> Result:
+    def submit(self, sql: str, *rows: Sequence[Any]) -> PipelineResult:
         """Queue a statement once per row of parameters. Without rows it is queued once, and never prepared."""
         if len(self._queue) >= MAX_QUEUED:
             self.drain()
-        result = Result(self)
+        result = PipelineResult(self)
         executions = [self._bind(sql, row, result) for row in rows]
         self._queue += executions or [
             Execution((sql.encode(), ()), prepare=False, values=None, formats=None, result=result)
         ]
         return result
 
-    def _bind(self, sql: str, row: Sequence[Any], result: Result) -> Execution:
+    def _bind(self, sql: str, row: Sequence[Any], result: PipelineResult) -> Execution:
         text, formats = _numbered(sql, len(row))
         transformer = self._transformer
         values = transformer.dump_sequence(row, formats)
@@ -138,7 +138,7 @@ class Pipeline:
         """Drop the queued statements, because their transaction is being rolled back."""
         self._queue, self._checks = [], []
 
-    def drain(self, awaited: Result | None = None) -> None:
+    def drain(self, awaited: PipelineResult | None = None) -> None:
         """Run the queued statements in one round trip, and raise the first error.
 
         While deferring, the error becomes RetryTransaction unless it belongs to `awaited` and nothing was skipped.
@@ -163,7 +163,7 @@ class Pipeline:
             raise self.buffer.abort() from error
         raise error
 
-    def _run(self, queue: list[Execution]) -> tuple[Result | None, psycopg.Error | None]:
+    def _run(self, queue: list[Execution]) -> tuple[PipelineResult | None, psycopg.Error | None]:
         """Fill in the results up to the first error. Return that error, and the result that it belongs to."""
         parsed: dict[Signature, bytes] = {}
         replies: list[PGresult] = []
@@ -217,7 +217,7 @@ class Pipeline:
 
     def _deliver(
         self, queue: Iterable[Execution], parsed: dict[Signature, bytes], replies: Iterator[PGresult]
-    ) -> Result | None:
+    ) -> PipelineResult | None:
         """Match the successful replies with their commands, and return the first result that lacks a reply."""
         for signature, prepare, _, _, result in queue:
             if prepare and signature in parsed:

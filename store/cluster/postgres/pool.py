@@ -11,7 +11,7 @@ import psycopg
 import structlog
 from sqlalchemy.exc import DBAPIError
 
-from rmctl.store.cluster.health import Health
+from rmctl.store.cluster.health import WriterHealth
 from rmctl.store.cluster.postgres.connection import PostgresConnection
 from rmctl.store.db.transaction import describe_error
 from rmctl.store.environment import Environment
@@ -28,7 +28,7 @@ class Pool:
     """
 
     def __init__(
-        self, connect: Callable[[], PostgresConnection], size: int, environment: Environment, health: Health
+        self, connect: Callable[[], PostgresConnection], size: int, environment: Environment, health: WriterHealth
     ) -> None:
         self._connect = connect
         self._size = size

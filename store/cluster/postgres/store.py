@@ -14,7 +14,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rmctl.store import changes
 from rmctl.store.cluster.clock import DatabaseClock
-from rmctl.store.cluster.health import TIMEOUT_SECONDS, Health
+from rmctl.store.cluster.health import TIMEOUT_SECONDS, WriterHealth
 from rmctl.store.cluster.postgres import schema
 from rmctl.store.cluster.postgres.connection import CHANNEL, PostgresConnection
 from rmctl.store.cluster.postgres.driver import LockTimedOut, Unavailable
@@ -69,7 +69,7 @@ class PostgresStore(SharedStore):
         self._durable = 0
         """The number of a commit that is known to survive a database crash."""
         self._open = OpenSnapshot()
-        health = Health(limits.timeout_seconds)
+        health = WriterHealth(limits.timeout_seconds)
         self._reading = Pool(self._open_connection, limits.connections - RESERVED_CONNECTIONS, environment, health)
         self._flushing = Pool(self._open_connection, 1, environment, health)
         super().__init__(engine, environment, watches, directory=lock.path.parent, lock=lock, health=health)

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from rmctl.controllers.definitions.ipc.guard import MARK_LIMIT
-from rmctl.controllers.definitions.ipc.leftovers import Mark, publish_lease, reap
+from rmctl.controllers.definitions.ipc.leftovers import RunnerMark, publish_lease, reap
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.definitions.server import fairness
@@ -360,13 +360,13 @@ def test_an_orphaned_runner_is_killed_but_a_process_that_reused_its_pid_is_not(t
 
 @pytest.mark.req("T51")
 def test_only_processes_with_a_recorded_mark_are_killed(tmp_path: Path) -> None:
-    def start(mark: Mark) -> psutil.Popen:
+    def start(mark: RunnerMark) -> psutil.Popen:
         """`preexec_fn` would run gRPC's fork handlers in the child, which can abort it."""
         process = psutil.Popen(["sleep", "3600"])
         resource.prlimit(process.pid, MARK_LIMIT, (mark.value, resource.RLIM_INFINITY))
         return process
 
-    ours, of_another_server = start(Mark(tmp_path / "ours")), start(Mark(tmp_path / "theirs"))
+    ours, of_another_server = start(RunnerMark(tmp_path / "ours")), start(RunnerMark(tmp_path / "theirs"))
     (tmp_path / "ours" / "mark-junk").touch()
     assert reap(tmp_path / "ours") == 1
     assert (ours.poll(), of_another_server.poll()) == (-signal.SIGKILL, None)

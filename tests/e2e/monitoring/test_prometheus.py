@@ -72,7 +72,7 @@ class Scrapes(NamedTuple):
 def scrapes() -> Scrapes:
     backup = backups.VerifiedBackup("0001", 1, {}, 1, "00")
     fine = scrape(lambda tx: backups.record_backup(tx, backup, "elsewhere"))
-    lost = roster.Member("1", "second", "host:/data", "0.4.0", 0.0, state="lost")
+    lost = roster.ClusterMember("1", "second", "host:/data", "0.4.0", 0.0, state="lost")
     with mock.patch.object(roster, "list_all", return_value=(lost,)):  # only a shared store has a roster
         return Scrapes(fine, scrape(break_all, make_late, add_volume, add_route, ready=False))
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.cli.client.transport.address import parse_address
-from rmctl.cli.client.transport.http import Client
+from rmctl.cli.client.transport.http import ApiClient
 from rmctl.cli.errors import ApiStatusError
 from tests.support.fleet import SLEEPER, Fleet, Process, a_fleet
 from tests.support.waiting import until
@@ -116,7 +116,7 @@ def test_a_watch_from_before_the_restore_must_relist(site: Site, tmp_path: Path)
     site.stop()
     assert site.rmctl("restore", str(file), "--replace").code == 0
     site.start()
-    client = Client(parse_address(f"unix:{site.fleet.directory}/rmctl.sock"))
+    client = ApiClient(parse_address(f"unix:{site.fleet.directory}/rmctl.sock"))
     path = "/apis/rmctl/v1/namespaces/default/bundles"
     with pytest.raises(ApiStatusError) as refused:
         next(client.stream(path, {"watch": "1", "resourceVersion": seen}))

@@ -12,8 +12,8 @@ from typing import NamedTuple
 import httpx
 import pytest
 
-from rmctl.cli.client.transport.address import Address
-from rmctl.cli.client.transport.http import Client, ClientCredentials
+from rmctl.cli.client.transport.address import ServerAddress
+from rmctl.cli.client.transport.http import ApiClient, ClientCredentials
 from rmctl.cli.errors import ApiStatusError, Unreachable
 from tests.support import postgres
 from tests.support.fleet import SLEEPER
@@ -37,8 +37,8 @@ class Balanced(NamedTuple):
     port: int
     access: ClientCredentials
 
-    def client(self) -> closing[Client]:
-        return closing(Client(Address("https", BALANCER, self.port), self.access, keepalive_seconds=0.2))
+    def client(self) -> closing[ApiClient]:
+        return closing(ApiClient(ServerAddress("https", BALANCER, self.port), self.access, keepalive_seconds=0.2))
 
     def other_client(self, **headers: str) -> httpx.Client:
         return httpx.Client(
@@ -82,7 +82,7 @@ def test_every_server_certificate_is_valid_for_the_load_balancer_address(balance
 
 def test_a_name_missing_from_the_certificate_suggests_the_public_names_setting(balanced: Balanced) -> None:
     with haproxy("127.0.0.10", balanced.ports, idle_seconds=60) as port, pytest.raises(Unreachable) as raised:
-        Client(Address("https", "127.0.0.10", port), balanced.access).get("/version")
+        ApiClient(ServerAddress("https", "127.0.0.10", port), balanced.access).get("/version")
     assert raised.value.hint.startswith("add 127.0.0.10 to the `publicNames` setting on every server")
 
 

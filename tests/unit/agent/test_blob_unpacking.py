@@ -17,7 +17,7 @@ from rmctl.agent.files import blob_cache, unpacking
 from rmctl.agent.files.blob_cache import BlobCache
 from rmctl.agent.files.job_files import FileLocations
 from rmctl.agent.files.unpacking import write_all
-from rmctl.agent.start_request import Deferred, JobFile
+from rmctl.agent.start_request import CommandDeferred, JobFile
 from rmctl.api.proto import agent_pb2 as wire
 from tests.support.archives import Packed, directory, member, packed, symlink
 from tests.support.waiting import until
@@ -198,13 +198,13 @@ async def test_a_download_is_shared_retried_and_cached(tmp_path: Path, monkeypat
         await tasks.start(cache.watch, source)
         monkeypatch.setattr(blob_cache, "WAIT_SECONDS", 60)
         monkeypatch.setattr(blob_cache, "FAILURE_SECONDS", 0)
-        failure = Deferred(f"cannot download {subject}: the server is stopping", 5, "DOWNLOAD_FAILED")
+        failure = CommandDeferred(f"cannot download {subject}: the server is stopping", 5, "DOWNLOAD_FAILED")
         assert (await cache.ensure("lab", files), os.listdir(tmp_path)) == (failure, [])  # noqa: PTH208
         await anyio.wait_all_tasks_blocked()
         monkeypatch.setattr(blob_cache, "WAIT_SECONDS", 0)
         await cache.ensure("lab", files)
         await stalled.wait()
-        assert await cache.ensure("lab", files) == Deferred(f"downloading {subject}, 1.0 KiB of 2.0 KiB", 0)
+        assert await cache.ensure("lab", files) == CommandDeferred(f"downloading {subject}, 1.0 KiB of 2.0 KiB", 0)
         monkeypatch.setattr(blob_cache, "WAIT_SECONDS", 60)
         resumed.set()
         assert [await cache.ensure("lab", files), await cache.ensure("lab", files)] == [None, None]

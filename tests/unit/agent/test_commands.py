@@ -14,7 +14,7 @@ from rmctl.agent.server.commands import CommandExecutor
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
-from rmctl.agent.start_request import Applied, Deferred, Outcome
+from rmctl.agent.start_request import Applied, CommandDeferred, Outcome
 from rmctl.api.proto import agent_pb2 as wire
 
 pytestmark = pytest.mark.anyio
@@ -53,4 +53,6 @@ async def test_a_stop_that_cannot_be_journaled_is_executed_and_reported_as_defer
 
 def test_a_full_disk_is_reported_with_the_path_of_the_failed_write() -> None:
     error = OSError(errno.ENOSPC, "No space left on device", "/data/jobs")
-    assert Deferred.after(error, "No space left", 5) == Deferred("No space left: /data/jobs", 5, "DISK_FULL")
+    assert CommandDeferred.after(error, "No space left", 5) == CommandDeferred(
+        "No space left: /data/jobs", 5, "DISK_FULL"
+    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.agent.errors import InvalidSettings
-from rmctl.agent.server.addresses import Target, target
+from rmctl.agent.server.addresses import ServerTarget, target
 from rmctl.agent.server.identity import Token, load_credential, parse_token
 
 DIGEST = "0f" * 32
@@ -14,18 +14,18 @@ DIGEST = "0f" * 32
 @pytest.mark.parametrize(
     ("address", "expected"),
     [
-        ("unix:/run/agents.sock", Target("unix:/run/agents.sock")),
-        ("unix:///run/agents.sock", Target("unix:/run/agents.sock")),
-        ("127.0.0.1:7071", Target("127.0.0.1:7071")),
-        ("[::1]:7071", Target("[::1]:7071")),
-        ("localhost:7071", Target("localhost:7071")),
-        ("10.0.0.1:7071", Target("10.0.0.1:7071", "10.0.0.1", 7071)),
-        ("[fd00::1]:7071", Target("[fd00::1]:7071", "fd00::1", 7071)),
-        ("127.0.0.1.example.org:1", Target("127.0.0.1.example.org:1", "127.0.0.1.example.org", 1)),
-        ("tls://127.0.0.1:7071", Target("127.0.0.1:7071", "127.0.0.1", 7071)),
+        ("unix:/run/agents.sock", ServerTarget("unix:/run/agents.sock")),
+        ("unix:///run/agents.sock", ServerTarget("unix:/run/agents.sock")),
+        ("127.0.0.1:7071", ServerTarget("127.0.0.1:7071")),
+        ("[::1]:7071", ServerTarget("[::1]:7071")),
+        ("localhost:7071", ServerTarget("localhost:7071")),
+        ("10.0.0.1:7071", ServerTarget("10.0.0.1:7071", "10.0.0.1", 7071)),
+        ("[fd00::1]:7071", ServerTarget("[fd00::1]:7071", "fd00::1", 7071)),
+        ("127.0.0.1.example.org:1", ServerTarget("127.0.0.1.example.org:1", "127.0.0.1.example.org", 1)),
+        ("tls://127.0.0.1:7071", ServerTarget("127.0.0.1:7071", "127.0.0.1", 7071)),
     ],
 )
-def test_remote_and_tls_scheme_addresses_are_dialed_over_tls(address: str, expected: Target):
+def test_remote_and_tls_scheme_addresses_are_dialed_over_tls(address: str, expected: ServerTarget):
     """A target has a host only if it uses TLS."""
     assert target(address) == expected
 

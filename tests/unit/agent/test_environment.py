@@ -8,7 +8,7 @@ import pytest
 
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.jobs.environment import build, fill, gpu_notice, resolve_references, with_secrets
-from rmctl.agent.start_request import Probe
+from rmctl.agent.start_request import ProbeRequest
 from tests.unit.agent.orders import an_order
 
 GPU, MIG = (f"{kind}-0123abcd-0123-4567-89ab-0123456789ab" for kind in ("GPU", "MIG"))
@@ -38,7 +38,7 @@ def test_an_unknown_reference_is_rejected_with_its_field_path(text: str):
 
 
 def test_references_are_expanded_in_command_environment_and_probes():
-    probe = Probe(http="http://${node.address}:8201/")
+    probe = ProbeRequest(http="http://${node.address}:8201/")
     order = an_order(command=("a", "${param.n}"), env={"B": "${param.n}"}, parameters={"n": "1"}, readiness=probe)
     resolved = resolve_references(order, "10.0.0.9")
     assert resolved.readiness is not None
@@ -50,7 +50,7 @@ def test_references_are_expanded_in_command_environment_and_probes():
 
 
 def test_an_ipv6_address_is_bracketed_only_in_urls():
-    probe = Probe(http="http://${node.address}:8201/")
+    probe = ProbeRequest(http="http://${node.address}:8201/")
     resolved = resolve_references(an_order(command=("serve", "${node.address}"), readiness=probe), "::1")
     assert resolved.readiness is not None
     assert (resolved.command, resolved.readiness.http) == (("serve", "::1"), "http://[::1]:8201/")

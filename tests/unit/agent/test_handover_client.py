@@ -14,7 +14,7 @@ import pytest
 from anyio import to_thread
 
 from rmctl.agent.files.directories import InstanceDirectory
-from rmctl.agent.jobs.handover import Handover as AgentSide
+from rmctl.agent.jobs.handover import HandoverSocket
 from rmctl.agent.start_request import Applied, Outcome
 from rmctl.handover import Handover
 from tests.architecture.tree import ROOT
@@ -28,11 +28,11 @@ async def ignore(_payload: str) -> None:
 
 
 async def run_handover(
-    directory: Path, job: Callable[[Handover], Any], command: Callable[[AgentSide], Any], **kind: Any
+    directory: Path, job: Callable[[Handover], Any], command: Callable[[HandoverSocket], Any], **kind: Any
 ) -> Any:
     """Run a job in a thread concurrently with a server command, and return both results."""
     (directory / "i1").mkdir()
-    agent = AgentSide(InstanceDirectory(directory / "i1"), directory / "sockets" / "i1", ignore, **kind)
+    agent = HandoverSocket(InstanceDirectory(directory / "i1"), directory / "sockets" / "i1", ignore, **kind)
     assert await agent.open()
     results: dict[str, Any] = {}
     client = Handover(str(directory / "sockets" / "i1"))
@@ -66,7 +66,7 @@ async def test_the_position_is_computed_lazily_from_the_payload(tmp_path: Path):
         while not payloads:
             handover.checkpoint(position)
 
-    async def move(agent: AgentSide) -> Outcome:
+    async def move(agent: HandoverSocket) -> Outcome:
         paused = await agent.pause(1, "p")
         await agent.resume(1)
         return paused
@@ -88,7 +88,7 @@ async def test_a_job_that_connects_during_a_pause_responds_at_its_next_checkpoin
             handover.checkpoint(lambda payload: payloads.append(payload) or "2")
         return position
 
-    async def move(agent: AgentSide) -> Outcome:
+    async def move(agent: HandoverSocket) -> Outcome:
         paused = await agent.pause(1, "p")
         await agent.resume(1)
         return paused
@@ -103,7 +103,7 @@ async def test_an_oversized_payload_raises_value_error(tmp_path: Path):
             handover.start("x" * 65537)
         return str(raised.value)
 
-    async def nothing(_agent: AgentSide) -> None: ...
+    async def nothing(_agent: HandoverSocket) -> None: ...
 
     await run_handover(tmp_path, job, nothing, takes_over=True)
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from rmctl.agent.jobs.probes import ProbeHealth, after_liveness_probe, after_readiness_probe, after_time
-from rmctl.agent.start_request import Probe
+from rmctl.agent.start_request import ProbeRequest
 
-PROBE = Probe(tcp=80, period_seconds=5, grace_seconds=60, failures=3)
+PROBE = ProbeRequest(tcp=80, period_seconds=5, grace_seconds=60, failures=3)
 BAD = "tcp 80 refuses"
 
 

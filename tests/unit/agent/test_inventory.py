@@ -19,7 +19,7 @@ from rmctl.api.agents.messages import hello_of
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import inventory_from_wire
 from rmctl.controllers.kinds.node.controller import NodeController
-from rmctl.controllers.kinds.node.view import NodeView
+from rmctl.controllers.kinds.node.view import ObservedNode
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.resources.devices import Device
@@ -171,7 +171,7 @@ def test_the_inventory_is_stored_and_shown_in_the_node_status(tmp_path: Path):
     store.close()
     assert stored == facts
     node = Node(Ref("node", "a"), "u", 1, 1, NodeSpec(pool="local"), NodeStatus())
-    status = NodeController().decide(node, NodeView(facts=stored), Facts(now=1.0)).status
+    status = NodeController().decide(node, ObservedNode(facts=stored), Facts(now=1.0)).status
     assert isinstance(status, NodeStatus)
     assert status.capacity["cores"].total == 4
     assert (status.capabilities, status.images) == (("devices.limits", "nvenc"), ("registry.example/encoder:3",))

@@ -18,13 +18,13 @@ from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.jobs.handover import (
     MAX_INVALID_LINES,
     MAX_LINE_BYTES,
-    Handover,
     HandoverProgress,
+    HandoverSocket,
     remove_sockets,
     socket_path,
     trim_handover_payloads,
 )
-from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
+from rmctl.agent.start_request import Applied, CommandDeferred, CommandRejected, Outcome
 from rmctl.resources.records.agent_report import Instance
 
 pytestmark = pytest.mark.anyio
@@ -62,8 +62,8 @@ class Agent:
         self._settings = settings
         self.handover = self.make()
 
-    def make(self) -> Handover:
-        return Handover(self.directory, self.path, self._report, **self._settings)
+    def make(self) -> HandoverSocket:
+        return HandoverSocket(self.directory, self.path, self._report, **self._settings)
 
     async def _report(self, payload: str) -> None:
         self.reported.append(payload)
@@ -142,7 +142,9 @@ async def test_a_source_pauses_and_resumes_its_output(tmp_path: Path):
 async def test_a_target_is_ready_applies_a_position_and_then_starts(tmp_path: Path):
     agent = Agent(tmp_path, takes_over=True)
     rejected = await agent.handover.apply("7")
-    assert rejected == Rejected("HANDOVER_NOT_READY", "this instance has not reported that it is ready to take over")
+    assert rejected == CommandRejected(
+        "HANDOVER_NOT_READY", "this instance has not reported that it is ready to take over"
+    )
     async with agent.serving(), agent.job() as job:
         assert await job.exchange({"type": "ready", "payload": "p"}) == {"type": "takeOver"}
         while not agent.reported:
@@ -156,19 +158,19 @@ async def test_a_target_is_ready_applies_a_position_and_then_starts(tmp_path: Pa
 
 async def test_a_target_that_has_not_taken_over_is_not_paused(tmp_path: Path):
     outcome = await Agent(tmp_path, takes_over=True).handover.pause(1, "")
-    assert outcome == Rejected("HANDOVER_NOT_READY", "this instance has not taken over the output yet")
+    assert outcome == CommandRejected("HANDOVER_NOT_READY", "this instance has not taken over the output yet")
 
 
 async def test_apply_is_deferred_until_the_target_confirms(tmp_path: Path):
     agent = Agent(tmp_path, takes_over=True, response_timeout_seconds=0.0)
     agent.handover.progress = HandoverProgress(ready="p")
     outcome = await agent.handover.apply("7")
-    assert outcome == Deferred("the job has not confirmed the takeover yet", 1.0)
+    assert outcome == CommandDeferred("the job has not confirmed the takeover yet", 1.0)
 
 
 async def test_pause_and_resume_apply_only_to_their_own_migration(tmp_path: Path):
     agent = Agent(tmp_path)
-    over = [Rejected("HANDOVER_MOVE_OVER", f"move {move} of this job has already ended") for move in (1, 2)]
+    over = [CommandRejected("HANDOVER_MOVE_OVER", f"move {move} of this job has already ended") for move in (1, 2)]
     async with agent.source() as job:
         await agent.handover.resume(1)
         assert await agent.handover.pause(1, "") == over[0]
@@ -210,7 +212,7 @@ async def test_a_pause_is_rejected_if_the_job_never_connected(tmp_path: Path):
     agent = Agent(tmp_path, response_timeout_seconds=0.0)
     reason = f"the job cannot hand over: it has not connected to its RM_JOB_SOCKET; {OVERLAP}"
     async with agent.serving():
-        assert await agent.handover.pause(1, "") == Rejected("HANDOVER_NOT_CONNECTED", reason)
+        assert await agent.handover.pause(1, "") == CommandRejected("HANDOVER_NOT_CONNECTED", reason)
     assert agent.make().progress == HandoverProgress(over=1)
 
 
@@ -218,7 +220,7 @@ async def test_a_job_resumes_after_the_pause_times_out(tmp_path: Path):
     agent = Agent(tmp_path, response_timeout_seconds=0.0)
     async with agent.source() as job:
         outcome = await agent.handover.pause(1, "")
-        assert outcome == Rejected(
+        assert outcome == CommandRejected(
             "HANDOVER_NO_ANSWER",
             (
                 "the job did not pause its output within 0 s and was resumed: "
@@ -254,7 +256,7 @@ async def test_an_invalid_response_is_rejected_with_the_reason_and_ends_the_paus
     async with agent.source() as job:
         outcome, _ = await run_with_reply(agent.handover.pause(1, ""), line, job)  # type: ignore[arg-type]
         reason = f"the job sent an invalid response to `pause` and was resumed: {fault}"
-        assert outcome == Rejected("HANDOVER_INVALID_ANSWER", reason)
+        assert outcome == CommandRejected("HANDOVER_INVALID_ANSWER", reason)
         assert await job.receive() == {"type": "error", "message": fault}
         assert await job.receive() == {"type": "start"}
 
@@ -328,7 +330,7 @@ async def test_a_containers_socket_directory_survives_an_agent_restart(tmp_path:
     data.mkdir()
     own_socket, other = (socket_path(data, name, in_container=True) for name in ("i1", "i2"))
     assert len(str(own_socket)) == len(str(socket_path(data, "i1")))
-    first = Handover(InstanceDirectory(tmp_path), own_socket, report, in_container=True)
+    first = HandoverSocket(InstanceDirectory(tmp_path), own_socket, report, in_container=True)
     assert await first.open()
     assert first._server is not None
     first._server.close()  # as when the agent is killed
@@ -337,7 +339,7 @@ async def test_a_containers_socket_directory_survives_an_agent_restart(tmp_path:
     socket_path(data, "i3").touch()
     remove_sockets(data, ["i1"])
     assert list(own_socket.parent.parent.iterdir()) == [own_socket.parent]
-    second = Handover(InstanceDirectory(tmp_path), own_socket, report, in_container=True)
+    second = HandoverSocket(InstanceDirectory(tmp_path), own_socket, report, in_container=True)
     assert await second.open()
     modes = [path.stat().st_mode & 0o777 for path in (own_socket.parent.parent, own_socket.parent, own_socket)]
     assert (own_socket.parent.stat().st_ino, modes) == (mounted, [0o700, 0o755, 0o666])

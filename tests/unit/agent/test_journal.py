@@ -15,8 +15,8 @@ import anyio
 import pytest
 from anyio import to_thread
 
-from rmctl.agent.server.journal import Entry, Journal
-from rmctl.agent.start_request import Applied, Rejected
+from rmctl.agent.server.journal import Journal, JournalEntry
+from rmctl.agent.start_request import Applied, CommandRejected
 
 pytestmark = pytest.mark.anyio
 
@@ -35,8 +35,8 @@ async def a_journal(path: Path) -> Journal:
 async def test_a_reopened_journal_restores_commands_results_and_reports(tmp_path: Path):
     await a_journal(tmp_path / "journal")
     reopened = Journal(tmp_path / "journal")
-    assert reopened.find("e1") == Entry("start", "f1", "i1", Applied(4711))
-    assert reopened.find("e2") == Entry("stop", "f2", "i1", None)
+    assert reopened.find("e1") == JournalEntry("start", "f1", "i1", Applied(4711))
+    assert reopened.find("e2") == JournalEntry("stop", "f2", "i1", None)
     assert reopened.reports_after(0) == [(1, {"n": 1}), (2, {"n": 2})]
     assert (reopened.was_stopped("i1"), reopened.was_stopped("i2"), reopened.start_of("i1")) == (True, False, "e1")
 
@@ -80,7 +80,7 @@ async def test_a_corrupt_line_is_quarantined_and_the_rest_are_loaded(tmp_path: P
     lines[1] = lines[1].replace(b"start", b"stort")
     path.write_bytes(b"".join(lines))
     reopened = Journal(path)
-    assert (reopened.find("e1"), reopened.find("e2")) == (None, Entry("stop", "f2", "i1"))
+    assert (reopened.find("e1"), reopened.find("e2")) == (None, JournalEntry("stop", "f2", "i1"))
     assert (tmp_path / "journal.damaged").read_bytes() == lines[1]
 
 
@@ -89,11 +89,11 @@ async def test_compaction_retains_pending_and_recently_completed_commands(tmp_pa
     await journal.record_command("open", "start", "f", "i")
     for number in range(5):
         await journal.record_command(f"e{number}", "start", "f", f"i{number}")
-        await journal.record_result(f"e{number}", Rejected("CODE", "words"))
+        await journal.record_result(f"e{number}", CommandRejected("CODE", "words"))
     journal.close()
     reopened = Journal(tmp_path / "journal", max_commands=2)
-    assert (reopened.find("e2"), reopened.find("open")) == (None, Entry("start", "f", "i"))
-    assert reopened.find("e3") == Entry("start", "f", "i3", Rejected("CODE", "words"))
+    assert (reopened.find("e2"), reopened.find("open")) == (None, JournalEntry("start", "f", "i"))
+    assert reopened.find("e3") == JournalEntry("start", "f", "i3", CommandRejected("CODE", "words"))
 
 
 @contextmanager
@@ -118,7 +118,11 @@ async def test_a_full_disk_leaves_no_partial_line(tmp_path: Path, free_bytes: in
     await journal.record_command("e2", "start", "f2", "i2")
     journal.close()
     reopened = Journal(path)
-    assert (reopened.find("e1"), reopened.find("e2"), reopened.corrupt_lines) == (None, Entry("start", "f2", "i2"), [])
+    assert (reopened.find("e1"), reopened.find("e2"), reopened.corrupt_lines) == (
+        None,
+        JournalEntry("start", "f2", "i2"),
+        [],
+    )
 
 
 @pytest.mark.parametrize("padding", range(0, 200, 25))

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from rmctl.agent.errors import InvalidSpec
-from rmctl.agent.start_request import Probe, from_document, from_wire
+from rmctl.agent.start_request import ProbeRequest, from_document, from_wire
 from rmctl.api.proto import agent_pb2 as wire
 
 
@@ -28,7 +28,7 @@ def a_start() -> wire.Start:
 
 
 def test_unset_probe_fields_get_the_manifest_defaults():
-    assert from_wire(a_start()).readiness == Probe(tcp=8101, period_seconds=5, grace_seconds=60, failures=3)
+    assert from_wire(a_start()).readiness == ProbeRequest(tcp=8101, period_seconds=5, grace_seconds=60, failures=3)
 
 
 def test_a_start_request_round_trips_through_its_document():

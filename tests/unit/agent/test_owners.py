@@ -23,7 +23,7 @@ from rmctl.agent.jobs.permissions import Permissions, authorize
 from rmctl.agent.jobs.program_check import Layout, check_as_owner
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.shim.accounts import Account, acting_as
-from rmctl.agent.start_request import Applied, Rejected, from_document
+from rmctl.agent.start_request import Applied, CommandRejected, from_document
 from rmctl.cli.agent_options import check_owner_options
 from rmctl.cli.errors import UsageError
 from rmctl.resources.records.effect import NO_PROGRAM
@@ -80,7 +80,7 @@ def test_an_owner_node_runs_only_containers_without_an_owner() -> None:
 async def test_an_ordinary_node_rejects_an_owner(tmp_path: Path) -> None:
     async with a_node(tmp_path) as node:
         problem = "node-a does not run jobs as their owner; start its agent with --run-as-owner"
-        assert await node.supervisor.start(an_order(owner="ana"), {}) == Rejected(NO_PROGRAM, problem)
+        assert await node.supervisor.start(an_order(owner="ana"), {}) == CommandRejected(NO_PROGRAM, problem)
 
 
 @pytest.mark.anyio

@@ -25,7 +25,7 @@ from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.pinning import OLDER_AGENT, Pinning, assign
 from rmctl.agent.jobs.probes import run_probe
 from rmctl.agent.jobs.supervisor import Supervisor
-from rmctl.agent.start_request import Applied, Probe, StartRequest
+from rmctl.agent.start_request import Applied, ProbeRequest, StartRequest
 from rmctl.agent.streams.exec import execute
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import instance_from_wire, instance_to_wire
@@ -234,7 +234,7 @@ async def test_probes_and_exec_run_on_the_jobs_cpus_even_after_an_agent_restart(
             (cpu,) = affinity(instance)
             executed = await execute(instance, wire.Exec(argv=["sh", "-c", SHOW_CPUS], timeout_seconds=60))
             assert executed.output == f"{cpu} {cpu}\n".encode()
-            probe = Probe(exec=("sh", "-c", f'[ "$({SHOW_CPUS})" = "{cpu} {cpu}" ]'))
+            probe = ProbeRequest(exec=("sh", "-c", f'[ "$({SHOW_CPUS})" = "{cpu} {cpu}" ]'))
             assert await run_probe(probe, instance.target) is None
             assert await to_thread.run_sync(os.sched_getaffinity, 0) == ALLOWED
 

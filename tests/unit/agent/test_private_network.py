@@ -21,7 +21,7 @@ from rmctl.agent.containers.podman import translate_settings
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.jobs.containers import settings_of
 from rmctl.agent.jobs.probes import NO_ROUTE, ProbeTarget, run_probe
-from rmctl.agent.start_request import Container, PrivateNetwork, Probe
+from rmctl.agent.start_request import Container, PrivateNetwork, ProbeRequest
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.cli.agent_options import parse_network_range
 from rmctl.cli.errors import UsageError
@@ -113,7 +113,7 @@ async def test_only_an_unpublished_port_is_probed_at_the_containers_address(
     ports = (f"{container_port}/tcp",) if published else ()
     target = ProbeTarget(Path(), {}, "127.0.0.1", 0, private_address=IPv4Address("127.0.4.3"), host_ports=ports)
     expected = f"tcp {container_port}: {result}" if isinstance(result, str) else result
-    assert await run_probe(Probe(tcp=container_port), target) == expected
+    assert await run_probe(ProbeRequest(tcp=container_port), target) == expected
 
 
 @pytest.mark.parametrize("text", ["", "10.213.0.1/16", "10.213.0.0/25", "10.0.0.0/7", "127.0.0.0/16", "fd00::/16"])

@@ -18,7 +18,7 @@ import pytest
 
 from rmctl.agent.jobs.probes import Inconclusive, ProbeTarget, run_probe
 from rmctl.agent.logs.masking import Mask
-from rmctl.agent.start_request import Probe
+from rmctl.agent.start_request import ProbeRequest
 from tests.support.agent_world import gone
 from tests.support.lan import a_certificate
 
@@ -59,7 +59,7 @@ class Server6(HTTPServer):
 async def test_a_probe_leaves_no_process_behind(tmp_path: Path, start: str, code: int) -> None:
     target = ProbeTarget(tmp_path, {"PATH": os.defpath}, "127.0.0.1", 0)
     script = f"{start}\nuntil [ -e pid ]; do :; done; exit {code}"
-    assert await run_probe(Probe(exec=("sh", "-c", script)), target) == (
+    assert await run_probe(ProbeRequest(exec=("sh", "-c", script)), target) == (
         f"sh exited with code {code}" if code else None
     )
     with anyio.fail_after(60):
@@ -71,7 +71,7 @@ async def test_an_http_probe_works_over_ipv4_and_ipv6(tmp_path: Path, server: ty
     with server((address, 0), Page) as pages:
         Thread(target=pages.handle_request, daemon=True).start()
         target = ProbeTarget(tmp_path, {}, address, pages.server_address[1])
-        assert await run_probe(Probe(http="/"), target) is None
+        assert await run_probe(ProbeRequest(http="/"), target) is None
 
 
 async def test_a_secret_in_a_url_is_encoded_and_left_out_of_the_message(tmp_path: Path) -> None:
@@ -79,7 +79,7 @@ async def test_a_secret_in_a_url_is_encoded_and_left_out_of_the_message(tmp_path
         Thread(target=pages.handle_request, daemon=True).start()
         references = {"node.address": "127.0.0.1", "env.TOKEN": "a b/c"}
         target = ProbeTarget(tmp_path, {}, "127.0.0.1", pages.server_port, references=references)
-        assert await run_probe(Probe(http="/?token=${env.TOKEN}"), target) == (
+        assert await run_probe(ProbeRequest(http="/?token=${env.TOKEN}"), target) == (
             f"http://127.0.0.1:{pages.server_port}/?token=${{env.TOKEN}} returned HTTP 418"
         )
 
@@ -89,12 +89,12 @@ async def test_the_timeout_covers_the_whole_response(tmp_path: Path) -> None:
         Thread(target=pages.handle_request, daemon=True).start()
         url = f"http://127.0.0.1:{pages.server_port}/"
         with anyio.fail_after(60):
-            probe = Probe(http=url, timeout_seconds=0.1)
+            probe = ProbeRequest(http=url, timeout_seconds=0.1)
             assert await run_probe(probe, ProbeTarget(tmp_path, {}, "127.0.0.1", 0)) == f"{url} timed out"
 
 
 async def test_an_exec_probe_fails_after_its_timeout(tmp_path: Path) -> None:
-    probe = Probe(exec=("sleep", "2"), timeout_seconds=0.05)
+    probe = ProbeRequest(exec=("sleep", "2"), timeout_seconds=0.05)
     assert await run_probe(probe, ProbeTarget(tmp_path, {"PATH": os.defpath}, "127.0.0.1", 0)) == "sleep timed out"
 
 
@@ -102,11 +102,13 @@ async def test_a_loopback_port_is_probed_on_the_loopback_address(tmp_path: Path)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         target = ProbeTarget(tmp_path, {}, "127.0.0.31", port, loopback_ports=(f"{port}/tcp",))
-        assert await run_probe(Probe(tcp=port), target) is None
+        assert await run_probe(ProbeRequest(tcp=port), target) is None
 
 
-@pytest.mark.parametrize("probe", [Probe(exec=("true",)), Probe(tcp=1), Probe(http="/")], ids=["exec", "tcp", "http"])
-async def test_a_probe_is_inconclusive_if_the_agent_is_out_of_descriptors(tmp_path: Path, probe: Probe) -> None:
+@pytest.mark.parametrize(
+    "probe", [ProbeRequest(exec=("true",)), ProbeRequest(tcp=1), ProbeRequest(http="/")], ids=["exec", "tcp", "http"]
+)
+async def test_a_probe_is_inconclusive_if_the_agent_is_out_of_descriptors(tmp_path: Path, probe: ProbeRequest) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         port = closed.getsockname()[1]
@@ -160,14 +162,16 @@ async def test_an_https_probe_sends_its_headers_and_accepts_any_certificate(tmp_
     tls.sni_callback = lambda _socket, name, _context: names.append(name)
     references = {"node.address": "127.0.0.1", "env.KEY": "hunter22\n"}
     with one_request(HostCheck, tls) as port:
-        probe = Probe(http=f"https://${{node.address}}:{port}/", headers={"Host": "shop.test", "X-Key": "${env.KEY}"})
+        probe = ProbeRequest(
+            http=f"https://${{node.address}}:{port}/", headers={"Host": "shop.test", "X-Key": "${env.KEY}"}
+        )
         result = await run_probe(probe, ProbeTarget(tmp_path, {}, "127.0.0.1", 0, references=references))
     assert (result, names) == (None, ["shop.test"])
 
 
 async def test_the_timeout_covers_the_whole_https_response(tmp_path: Path, tls) -> None:
     with one_request(EndlessHeader, tls) as port, anyio.fail_after(60):
-        probe = Probe(http=f"https://127.0.0.1:{port}/", timeout_seconds=0.2)
+        probe = ProbeRequest(http=f"https://127.0.0.1:{port}/", timeout_seconds=0.2)
         assert await run_probe(probe, ProbeTarget(tmp_path, {}, "127.0.0.1", 0)) == f"{probe.http} timed out"
 
 
@@ -185,7 +189,7 @@ async def test_a_failure_shows_the_beginning_of_the_body(tmp_path: Path, body: b
     references = {"node.address": "127.0.0.1", "env.KEY": "pass word/1"}
     with one_request(failing_with(body)) as port:
         target = ProbeTarget(tmp_path, {}, "127.0.0.1", port, references=references, mask=Mask(["pass word/1"]))
-        result = await run_probe(Probe(http="/?key=${env.KEY}"), target)
+        result = await run_probe(ProbeRequest(http="/?key=${env.KEY}"), target)
     assert result == f'http://127.0.0.1:{port}/?key=${{env.KEY}} returned HTTP 503: "{shown}"'
 
 
@@ -194,13 +198,13 @@ async def test_a_container_is_shown_only_the_responses_from_its_own_ports(tmp_pa
     with one_request(failing_with(b"details")) as port:
         ports = (f"{port}/tcp",) if is_own else ()
         target = ProbeTarget(tmp_path, {}, "127.0.0.1", 0, wrapper=("runner",), host_ports=ports)
-        result = await run_probe(Probe(http=f"http://127.0.0.1:{port}/"), target)
+        result = await run_probe(ProbeRequest(http=f"http://127.0.0.1:{port}/"), target)
     assert result.endswith('503: "details"' if is_own else "503")
 
 
 @pytest.mark.parametrize("secret", ["hunter\n22", "hunter\r22", "hunter€22"])
 async def test_a_header_that_cannot_be_sent_is_named_without_its_value(tmp_path: Path, secret: str) -> None:
-    probe = Probe(http="/", headers={"Accept": "*/*", "Authorization": "Bearer ${env.T}"})
+    probe = ProbeRequest(http="/", headers={"Accept": "*/*", "Authorization": "Bearer ${env.T}"})
     references = {"node.address": "127.0.0.1", "env.T": secret}
     result = await run_probe(probe, ProbeTarget(tmp_path, {}, "127.0.0.1", 0, references=references))
     assert result == "cannot send the header Authorization: its value has a line break or a character outside Latin-1"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.start_request import Applied, JobFile, Rejected
+from rmctl.agent.start_request import Applied, CommandRejected, JobFile
 from rmctl.resources.records.effect import NO_PATH, NO_PROGRAM
 from tests.support.archives import member, packed, symlink
 from tests.support.supervised_node import Node, a_node
@@ -79,7 +79,7 @@ async def test_a_program_that_only_the_previous_files_provide_is_missing(tmp_pat
 async def test_an_instance_is_not_prepared_without_its_program(tmp_path: Path) -> None:
     async with a_node(tmp_path) as node:
         outcome = await node.supervisor.start(an_order(command=("pyhton3",)), {}, prepare=True)
-        assert (outcome, node.supervisor.instances()) == (Rejected(NO_PROGRAM, f"pyhton3: {MISSING}"), ())
+        assert (outcome, node.supervisor.instances()) == (CommandRejected(NO_PROGRAM, f"pyhton3: {MISSING}"), ())
 
 
 @pytest.mark.parametrize(
@@ -103,5 +103,9 @@ async def test_a_start_is_rejected_without_a_required_path(tmp_path: Path, path:
         if not problem:
             await node.exit_of(order.instance)
 
-    assert outcome == Rejected(NO_PATH, problem.format(f"{home}/{path}")) if problem else isinstance(outcome, Applied)
+    assert (
+        outcome == CommandRejected(NO_PATH, problem.format(f"{home}/{path}"))
+        if problem
+        else isinstance(outcome, Applied)
+    )
     assert ((home / "file").read_text(), (home / "new").exists()) == ("kept", False)

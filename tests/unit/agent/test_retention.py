@@ -12,10 +12,16 @@ from pathlib import Path
 import pytest
 
 from rmctl.agent.volumes import restic
-from rmctl.agent.volumes.helper import Failed
+from rmctl.agent.volumes.helper import OperationFailed
 from rmctl.resources.records.copies import CopyRef, Snapshot
 from rmctl.resources.records.copy_requests import BackUp, Repository
-from rmctl.resources.records.retention import KEEP_RECENT, MAX_REMOVALS, Candidate, removal_event, select_expired
+from rmctl.resources.records.retention import (
+    KEEP_RECENT,
+    MAX_REMOVALS,
+    RetentionCandidate,
+    removal_event,
+    select_expired,
+)
 from tests.support.restic import PASSWORD, add_snapshot, create_repository, snapshots_in
 
 NOW = datetime(2024, 1, 10, 3, 5, tzinfo=UTC)
@@ -23,12 +29,12 @@ TAKEN = Snapshot("new", NOW.timestamp(), 1, "files", "origin")
 WEEK_AND_MONTH = {"daily": 7, "weekly": 4}
 
 
-def scheduled(*days: float) -> list[Candidate]:
-    return [Candidate(NOW - timedelta(days=age), f"scheduled {age:g}") for age in days]
+def scheduled(*days: float) -> list[RetentionCandidate]:
+    return [RetentionCandidate(NOW - timedelta(days=age), f"scheduled {age:g}") for age in days]
 
 
-def manual(*days: float) -> list[Candidate]:
-    return [Candidate(NOW - timedelta(days=age), f"manual {age:g}", is_manual=True) for age in days]
+def manual(*days: float) -> list[RetentionCandidate]:
+    return [RetentionCandidate(NOW - timedelta(days=age), f"manual {age:g}", is_manual=True) for age in days]
 
 
 @pytest.mark.parametrize(
@@ -56,12 +62,12 @@ def manual(*days: float) -> list[Candidate]:
         "no rule",
     ],
 )
-def test_expired_backups(backups: list[Candidate], keep: dict[str, int], expired: list[str]) -> None:
+def test_expired_backups(backups: list[RetentionCandidate], keep: dict[str, int], expired: list[str]) -> None:
     assert [backup.id for backup in select_expired(backups, keep, NOW)] == expired
 
 
 def test_a_backlog_is_removed_in_parts_that_fit_a_result_and_an_event() -> None:
-    backups = [Candidate(NOW - timedelta(hours=age), f"{age:08x}") for age in range(2000)]
+    backups = [RetentionCandidate(NOW - timedelta(hours=age), f"{age:08x}") for age in range(2000)]
     removed = tuple((backup.id, backup.at.timestamp()) for backup in select_expired(backups, {"last": 1}, NOW))
     assert (len(removed), removed[0][0]) == (MAX_REMOVALS, backups[-1].id)
     assert removal_event(removed).message.endswith(" and 495 more")
@@ -84,7 +90,7 @@ class Shell:
         command = ["bash", "-euo", "pipefail", "-c", script, "helper", *arguments]
         result = subprocess.run(command, env=os.environ | variables, capture_output=True, check=False)
         if result.returncode:
-            raise Failed(f"cannot {action}: {result.stderr.decode()}")
+            raise OperationFailed(f"cannot {action}: {result.stderr.decode()}")
         return result.stdout
 
     def add(self, days: float, *tags: str, host: str = "origin") -> str:
@@ -143,7 +149,7 @@ async def test_an_unknown_rule_removes_nothing(shell: Shell) -> None:
 def test_scheduled_backups_expire_as_in_restic(shell: Shell, keep: dict[str, int]) -> None:
     """Whether the oldest stays while a rule is not filled depends on restic's version."""
     ages = [step * 0.7 for step in range(90) if step % 11]
-    backups = [Candidate(NOW - timedelta(days=age), shell.add(age, "good")) for age in (0, *ages)]
+    backups = [RetentionCandidate(NOW - timedelta(days=age), shell.add(age, "good")) for age in (0, *ages)]
     flags = [f"--keep-{rule}={count}" for rule, count in keep.items()]
     (group,) = json.loads(shell.call("preview", 'restic forget --dry-run --json "$@"', *flags, KEEP_RECENT))
     oldest = {backups[-1].id} if keep.get("monthly") == 24 else set()

@@ -20,7 +20,7 @@ from rmctl.agent.server.commands import CommandExecutor
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
-from rmctl.agent.start_request import Applied, Container, Deferred, Probe, Rejected, StartRequest
+from rmctl.agent.start_request import Applied, CommandDeferred, CommandRejected, Container, ProbeRequest, StartRequest
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.records.effect import STOPPED_FIRST
@@ -72,7 +72,9 @@ async def test_an_instance_that_is_superseded_during_a_slow_start_never_runs(tmp
             await prepare(request)
 
         monkeypatch.setattr(node.supervisor.job_data, "prepare", reconnect_meanwhile)
-        assert await node.supervisor.start(order, {}) == Rejected(STOPPED_FIRST, "this instance is no longer needed")
+        assert await node.supervisor.start(order, {}) == CommandRejected(
+            STOPPED_FIRST, "this instance is no longer needed"
+        )
         assert ((await node.exit_of(order.instance)).cause, node.files) == ("stopped", [])
 
 
@@ -148,7 +150,7 @@ async def test_a_new_job_waits_for_a_deleted_job_with_the_same_name_to_stop(tmp_
         await node.supervisor.start(old, {})
         assert node.supervisor.list_job_directories() == [("default", JOB, "old")]
         waiting = await node.supervisor.start(touching("new"), {})
-        assert waiting == Deferred("a deleted job with the same name is still stopping", 1.0)
+        assert waiting == CommandDeferred("a deleted job with the same name is still stopping", 1.0)
         await node.exit_of(old.instance)
         await node.run(touching("new"))
         assert node.files == ["new1"]
@@ -165,7 +167,7 @@ async def test_data_that_cannot_be_removed_is_remembered_and_blocks_a_new_job(tm
         outcomes = [await node.supervisor.forget("default", JOB, "old"), await node.supervisor.start(touching("n"), {})]
         assert node.supervisor.list_job_directories() == [("default", JOB, "old")]
     for outcome in outcomes:
-        assert isinstance(outcome, Deferred)
+        assert isinstance(outcome, CommandDeferred)
         assert outcome.detail.startswith(f"cannot remove the data of the deleted job {JOB}: ")
 
 
@@ -186,7 +188,7 @@ LINGERING = "(trap '' TERM; touch lingers; exec sleep 1000) & until [ -e lingers
 @pytest.mark.slow
 async def test_a_job_that_has_exited_does_not_become_ready_while_its_shim_cleans_up(tmp_path: Path) -> None:
     """Its probe succeeds only once the main process is gone."""
-    probe = Probe(exec=("sh", "-c", "test -s pid && ! kill -0 $(cat pid)"), period_seconds=0.05)
+    probe = ProbeRequest(exec=("sh", "-c", "test -s pid && ! kill -0 $(cat pid)"), period_seconds=0.05)
     async with a_node(tmp_path) as node:
         await node.run(replace(touching("a", then=f"{LINGERING}; echo $$ >pid; exit 1"), readiness=probe))
     assert [report.state for report in node.reports] == ["running", "exited"]
@@ -194,7 +196,7 @@ async def test_a_job_that_has_exited_does_not_become_ready_while_its_shim_cleans
 
 @pytest.mark.slow
 async def test_a_job_that_exits_on_its_reload_signal_is_not_ready_while_its_shim_cleans_up(tmp_path: Path) -> None:
-    probe = Probe(exec=("test", "-e", "lingers"), period_seconds=0.05)
+    probe = ProbeRequest(exec=("test", "-e", "lingers"), period_seconds=0.05)
     order = replace(touching("a", then=f"{LINGERING}; wait"), readiness=probe)
     async with a_node(tmp_path) as node:
         await node.supervisor.start(order, {})

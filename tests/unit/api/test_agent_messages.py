@@ -10,9 +10,9 @@ import pytest
 
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.jobs.environment import build
-from rmctl.agent.start_request import JobFile, Probe, files_from_wire, from_wire
+from rmctl.agent.start_request import JobFile, ProbeRequest, files_from_wire, from_wire
 from rmctl.api.agents.messages import (
-    Malformed,
+    MalformedAgentMessage,
     command_to_wire,
     hello_of,
     parse_log_tail,
@@ -82,14 +82,14 @@ def test_a_utilization_cap_outside_its_range_is_read_as_one(cap: float, read: fl
 @pytest.mark.req("B105")
 @pytest.mark.parametrize("data", [b"\xff\xff", b"\x0a\x05ab", b"\x0a\x04\x0a\x02\xff\xfe"])
 def test_undecodable_bytes_are_rejected(data: bytes):
-    with pytest.raises(Malformed, match=r"^not a valid rmctl\.agent\.v1 message"):
+    with pytest.raises(MalformedAgentMessage, match=r"^not a valid rmctl\.agent\.v1 message"):
         parse_message(data)
 
 
 @pytest.mark.req("B105")
 @pytest.mark.parametrize("data", [b"", wire.Up().SerializeToString(), b"\xfa\x7f\x01x"])
 def test_an_empty_or_unknown_message_is_rejected(data: bytes):
-    with pytest.raises(Malformed, match=r"^message: unknown message type"):
+    with pytest.raises(MalformedAgentMessage, match=r"^message: unknown message type"):
         parse_message(data)
 
 
@@ -126,13 +126,13 @@ def test_an_empty_or_unknown_message_is_rejected(data: bytes):
 def test_an_invalid_hello_is_rejected_with_the_field_name(change: Callable[[wire.Hello], Any], expected_error: str):
     message = a_hello()
     change(message)
-    with pytest.raises(Malformed) as raised:
+    with pytest.raises(MalformedAgentMessage) as raised:
         hello_of(message, NOW)
     assert str(raised.value).startswith(expected_error)
 
 
 def test_a_report_sequence_number_must_be_positive():
-    with pytest.raises(Malformed, match=r"report\.seq: expected 1 or more"):
+    with pytest.raises(MalformedAgentMessage, match=r"report\.seq: expected 1 or more"):
         parse_report(wire.Report(instance=instance_to_wire(INSTANCE)), "node-a", NOW)
 
 
@@ -140,7 +140,7 @@ def test_a_log_tail_is_limited_to_64_kib():
     message = wire.LogTail(job_uid="u", instance_id="i", bytes=b"x" * 65536)
     assert len(parse_log_tail(message, NOW).text) == 65536
     message.bytes += b"x"
-    with pytest.raises(Malformed, match=r"log_tail\.bytes: at most 65536"):
+    with pytest.raises(MalformedAgentMessage, match=r"log_tail\.bytes: at most 65536"):
         parse_log_tail(message, NOW)
 
 
@@ -162,7 +162,7 @@ def test_a_result_message_is_parsed_into_an_effect_result(message: wire.Result, 
 @pytest.mark.req("B105")
 @pytest.mark.parametrize("outcome", [0, 99])
 def test_an_unknown_outcome_is_rejected(outcome: Any):
-    with pytest.raises(Malformed, match=r"result\.outcome: "):
+    with pytest.raises(MalformedAgentMessage, match=r"result\.outcome: "):
         parse_result(wire.Result(outcome=outcome), "ref")
 
 
@@ -192,7 +192,10 @@ def test_a_start_command_round_trips_from_server_to_agent():
     assert (message.effect_id, message.fingerprint, dict(message.start.secret_env)) == ("e", "f", {"KEY": "s"})
     assert (request.command, request.working_dir, request.env) == (("serve", "${param.port}"), "sub", {"A": "b"})
     assert request.parameters == {"port": "8101", "share": "0.5", "whole": "2", "on": "true", "name": "x"}
-    assert (request.readiness, request.liveness) == (Probe(tcp=8101, period_seconds=2), Probe(exec=("true",)))
+    assert (request.readiness, request.liveness) == (
+        ProbeRequest(tcp=8101, period_seconds=2),
+        ProbeRequest(exec=("true",)),
+    )
     assert (request.capacity_milli, request.cores, request.memory_mib, request.ports) == (500, 1, 64, ("8101/tcp",))
     assert (request.stop_grace_seconds, request.on_disconnect, request.attempt) == (7, "stop", 3)
 
@@ -232,9 +235,9 @@ def test_handover_payloads_are_limited_to_64_kib():
     instance = instance_to_wire(replace(INSTANCE, handover="x" * 65536))
     assert parse_report(wire.Report(seq=1, instance=instance), "node-a", NOW)[1].handover == "x" * 65536
     instance.handover += "x"
-    with pytest.raises(Malformed, match=r"^report\.instance\.handover: at most 65536 bytes"):
+    with pytest.raises(MalformedAgentMessage, match=r"^report\.instance\.handover: at most 65536 bytes"):
         parse_report(wire.Report(seq=1, instance=instance), "node-a", NOW)
-    with pytest.raises(Malformed, match=r"^result\.position: at most 65536 bytes"):
+    with pytest.raises(MalformedAgentMessage, match=r"^result\.position: at most 65536 bytes"):
         parse_result(wire.Result(outcome=wire.Result.APPLIED, position="x" * 65537), "ref")
 
 
@@ -262,7 +265,7 @@ def test_stop_and_forget_commands_identify_their_target():
 def test_driver_names_must_be_valid_labels(driver: wire.Driver, expected_error: str):
     hello = a_hello()
     hello.inventory.drivers.append(driver)
-    with pytest.raises(Malformed, match=f"^{expected_error}"):
+    with pytest.raises(MalformedAgentMessage, match=f"^{expected_error}"):
         hello_of(hello, NOW)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.agents.messages import Malformed, parse_notice
+from rmctl.api.agents.messages import MalformedAgentMessage, parse_notice
 from rmctl.api.agents.reports import AgentFacts
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.fleet import interruptions
@@ -75,7 +75,7 @@ def test_wire_notice_kinds_map_to_interruption_kinds(message: wire.Notice, docum
 
 @pytest.mark.parametrize(("field", "value"), [("deadline", -1.0), ("deadline", float("nan")), ("at", float("inf"))])
 def test_an_invalid_timestamp_is_rejected_with_the_field_name(field: str, value: float) -> None:
-    with pytest.raises(Malformed, match=rf"^notice\.{field}: must be between"):
+    with pytest.raises(MalformedAgentMessage, match=rf"^notice\.{field}: must be between"):
         parse_notice(wire.Notice(kind="spotInterruption", **{field: value}))
 
 

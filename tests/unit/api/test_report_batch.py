@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from rmctl.api.agents.batching import Batcher
-from rmctl.api.agents.reports import Report, ReportResult
+from rmctl.api.agents.reports import ReportResult, SequencedReport
 from rmctl.api.agents.service import store_reports
 from rmctl.resources.records.agent_report import Instance
 
@@ -25,11 +25,13 @@ class Stream:
         self.results.append((0, "acknowledged"))
 
 
-def a_report(node: str, seq: int) -> Report:
-    return Report(node, seq, Instance("u", "i", "primary", node, 1, "ready"))
+def a_report(node: str, seq: int) -> SequencedReport:
+    return SequencedReport(node, seq, Instance("u", "i", "primary", node, 1, "ready"))
 
 
-async def write_in_turns(rounds: Sequence[Sequence[tuple[Stream, Report]]], failing: Report) -> list[list[str]]:
+async def write_in_turns(
+    rounds: Sequence[Sequence[tuple[Stream, SequencedReport]]], failing: SequencedReport
+) -> list[list[str]]:
     """Add each round's reports while the previous round is being written, and return the batches."""
     writes: list[list[str]] = []
     remaining = list(rounds)
@@ -39,7 +41,7 @@ async def write_in_turns(rounds: Sequence[Sequence[tuple[Stream, Report]]], fail
         for stream, report in remaining.pop(0) if remaining else ():
             batch.add((report, stream))
 
-    async def write(reports: Sequence[Report]) -> list[ReportResult]:
+    async def write(reports: Sequence[SequencedReport]) -> list[ReportResult]:
         writes.append([f"{report.node} {report.seq}" for report in reports])
         add()
         if not batch._pending:

@@ -9,7 +9,7 @@ import pytest
 
 from rmctl.api.http.operations.spec_checks import MAX_PROBLEMS_PER_CHECK, check_specs
 from rmctl.api.http.services import Caller
-from rmctl.cli.diagnosis import Finding, stored_specs
+from rmctl.cli.diagnosis import DoctorFinding, stored_specs
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.pool import Tier
 from rmctl.resources.records.agent_report import Driver
@@ -201,8 +201,8 @@ def test_an_address_whose_nodes_disagree_about_its_router_id_is_listed(fleet):
     ("facts", "expected"),
     [
         ({}, []),
-        ({"specProblems": {"gpus": []}}, [Finding("ok", "specs", "no known problems")]),
-        ({"specProblems": {"gpus": [], "newer": ["text"]}}, [Finding("warn", "newer", "text")]),
+        ({"specProblems": {"gpus": []}}, [DoctorFinding("ok", "specs", "no known problems")]),
+        ({"specProblems": {"gpus": [], "newer": ["text"]}}, [DoctorFinding("warn", "newer", "text")]),
     ],
     ids=["an older server", "no problems", "a newer server"],
 )

@@ -12,7 +12,7 @@ from rmctl.agent.start_request import from_wire
 from rmctl.api.agents.messages import command_to_wire
 from rmctl.controllers.kinds.job.core import effects
 from rmctl.controllers.kinds.job.core.instances import InstanceId
-from rmctl.controllers.providers.agent_driver import AgentDriver, Connections, Stream
+from rmctl.controllers.providers.agent_driver import AgentDriver, Connections, NodeStream
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.job import Clock, JobStatus, Run
 from rmctl.resources.names import Ref
@@ -58,7 +58,7 @@ def full() -> Effect:
 
 @pytest.mark.parametrize("build", [minimal, full])
 def test_start_request_formats_are_stable(build: Callable[[], Effect], golden: Callable[[str, str], None]):
-    effect, connections, stream = build(), Connections(), Mock(Stream)
+    effect, connections, stream = build(), Connections(), Mock(NodeStream)
     assert effect.request == json.loads(canonical(effect.request))
     record = EffectRecord(
         **vars(effect),

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from rmctl.api.stream_calls import BURST_SECONDS, RateLimit
-from rmctl.resources.streams import Connect, Exec, Malformed, StreamRequest, parse_request, request_document
+from rmctl.resources.streams import Connect, Exec, MalformedStream, StreamRequest, parse_request, request_document
 
 
 @pytest.mark.parametrize("request_", [Exec(("sh", "\udcff"), tty=True, timeout_seconds=1.5), Connect(22)])
@@ -27,7 +27,7 @@ def test_a_request_survives_the_wire(request_: StreamRequest) -> None:
     ],
 )
 def test_an_invalid_request_names_its_field(document: object, error: str) -> None:
-    with pytest.raises(Malformed, match=error):
+    with pytest.raises(MalformedStream, match=error):
         parse_request(document)
 
 

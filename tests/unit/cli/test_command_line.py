@@ -8,7 +8,7 @@ import pytest
 
 from rmctl.cli.client.kinds import KINDS, KindName, find_kind
 from rmctl.cli.client.targets import jobs, named_targets, nodes, parse_job_reference, targets
-from rmctl.cli.client.transport.address import Address, parse_address
+from rmctl.cli.client.transport.address import ServerAddress, parse_address
 from rmctl.cli.client.waiting import READY, CreatedGoal, DeletedGoal, JsonPathGoal, WaitCondition, parse_goal
 from rmctl.cli.errors import CliError, UnknownKind
 from rmctl.cli.flags import Flags, split
@@ -168,16 +168,16 @@ def test_the_kind_is_optional_for_start_and_cordon() -> None:
 @pytest.mark.parametrize(
     ("text", "address"),
     [
-        ("unix:/run/a.sock", Address("unix", "/run/a.sock")),
-        ("unix:///run/a.sock", Address("unix", "/run/a.sock")),
-        ("unix:a.sock", Address("unix", "a.sock")),
-        ("/run/a.sock", Address("unix", "/run/a.sock")),
-        ("127.0.0.1:80", Address("http", "127.0.0.1", 80)),
-        ("fleet.example:443", Address("https", "fleet.example", 443)),
-        ("http://[::1]:8080", Address("http", "[::1]", 8080)),
+        ("unix:/run/a.sock", ServerAddress("unix", "/run/a.sock")),
+        ("unix:///run/a.sock", ServerAddress("unix", "/run/a.sock")),
+        ("unix:a.sock", ServerAddress("unix", "a.sock")),
+        ("/run/a.sock", ServerAddress("unix", "/run/a.sock")),
+        ("127.0.0.1:80", ServerAddress("http", "127.0.0.1", 80)),
+        ("fleet.example:443", ServerAddress("https", "fleet.example", 443)),
+        ("http://[::1]:8080", ServerAddress("http", "[::1]", 8080)),
     ],
 )
-def test_an_address_determines_the_scheme(text: str, address: Address) -> None:
+def test_an_address_determines_the_scheme(text: str, address: ServerAddress) -> None:
     assert parse_address(text) == address
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.cli.compose.conversion import convert, load_findings
 from rmctl.cli.compose.loader import load, load_name
-from rmctl.cli.compose.nodes import Node, Origin, Part, Scalar, Variable, entries_of, find, items_of, plain
+from rmctl.cli.compose.nodes import Node, Part, Scalar, Variable, VariableOrigin, entries_of, find, items_of, plain
 from rmctl.cli.compose.project import Project
 from rmctl.cli.manifests.compose import read_project_file
 from tests.compose.cases import DIRECTORY, Case
@@ -84,20 +84,20 @@ A=1
 
 def test_the_words_of_a_command_name_the_variables_in_them() -> None:
     text = APP + """    command: run --db "$URL" ${MODE:-fast}\n--- .env\nURL=db://u:$PW@db\n--- shell\nPW=a b\n"""
-    url, password = Variable("URL", Origin.ENV_FILE), Variable("PW", Origin.SHELL)
+    url, password = Variable("URL", VariableOrigin.ENV_FILE), Variable("PW", VariableOrigin.SHELL)
     assert [parts(word) for word in items_of(app(text, "command"))] == [
         (Part("run"),),
         (Part("--db"),),
         (Part("db://u:", (url,)), Part("a b", (url, password)), Part("@db", (url,))),
-        (Part("fast", (Variable("MODE", Origin.DEFAULT),)),),
+        (Part("fast", (Variable("MODE", VariableOrigin.DEFAULT),)),),
     ]
 
 
 def test_inherited_and_env_file_variables_name_their_origin() -> None:
     text = APP + "    env_file: a.env\n    environment: [B, C=c$B]\n--- a.env\nA=a\n--- shell\nB=b\n"
-    inherited = Part("b", (Variable("B", Origin.SHELL),))
+    inherited = Part("b", (Variable("B", VariableOrigin.SHELL),))
     assert {name: parts(value) for name, value in entries_of(app(text, "environment")).items()} == {
-        "A": (Part("a", (Variable("A", Origin.ENV_FILE),)),),
+        "A": (Part("a", (Variable("A", VariableOrigin.ENV_FILE),)),),
         "B": (inherited,),
         "C": (Part("c"), inherited),
     }

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from rmctl.cli.client.transport.address import Address
+from rmctl.cli.client.transport.address import ServerAddress
 from rmctl.cli.client.transport.contexts import Context, find_context
 from rmctl.cli.commands.config import reachable_address
 from rmctl.cli.commands.open import _proxy
@@ -119,14 +119,14 @@ def test_reissuing_a_kubeconfig_warns_that_the_old_token_is_revoked(api: FakeApi
 @pytest.mark.parametrize(
     ("listener", "called", "expected"),
     [
-        ("https://0.0.0.0:7443", Address("https", "manager.example", 7443), "https://manager.example:7443"),
-        ("https://[::]:7443", Address("https", "[2001:db8::1]", 7443), "https://[2001:db8::1]:7443"),
-        ("https://10.0.0.5:7443", Address("https", "manager.example", 7443), "https://10.0.0.5:7443"),
-        ("https://0.0.0.0:7443", Address("http", "127.0.0.1", 7443), f"https://{os.uname().nodename}:7443"),
+        ("https://0.0.0.0:7443", ServerAddress("https", "manager.example", 7443), "https://manager.example:7443"),
+        ("https://[::]:7443", ServerAddress("https", "[2001:db8::1]", 7443), "https://[2001:db8::1]:7443"),
+        ("https://10.0.0.5:7443", ServerAddress("https", "manager.example", 7443), "https://10.0.0.5:7443"),
+        ("https://0.0.0.0:7443", ServerAddress("http", "127.0.0.1", 7443), f"https://{os.uname().nodename}:7443"),
     ],
 )
 def test_a_kubeconfig_uses_the_context_host_for_a_wildcard_listener(
-    listener: str, called: Address, expected: str
+    listener: str, called: ServerAddress, expected: str
 ) -> None:
     assert reachable_address(listener, called) == expected
 

@@ -9,7 +9,7 @@ import pytest
 
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.transport.http import Client
+from rmctl.cli.client.transport.http import ApiClient
 from rmctl.cli.client.waiting import READY, WaitTracker
 from rmctl.cli.client.watching import WatchChange
 from rmctl.cli.errors import Unreachable
@@ -77,16 +77,16 @@ def test_a_plan_for_an_empty_pool_suggests_adding_a_node(api: FakeApi, rmctl: Rm
 
 def test_server_status_can_wait_for_the_socket(api: FakeApi, rmctl: Rmctl, monkeypatch: pytest.MonkeyPatch) -> None:
     api.on("GET server", Response({"pid": 7}))
-    connect, failures = Client._connect, [errno.ECONNREFUSED, errno.ENOENT, errno.ENOENT]
+    connect, failures = ApiClient._connect, [errno.ECONNREFUSED, errno.ENOENT, errno.ENOENT]
 
-    def connect_late(client: Client) -> object:
+    def connect_late(client: ApiClient) -> object:
         if not failures:
             return connect(client)
         error = Unreachable("not yet")
         error.errno = failures.pop()
         raise error
 
-    monkeypatch.setattr(Client, "_connect", connect_late)
+    monkeypatch.setattr(ApiClient, "_connect", connect_late)
     assert [rmctl("server", "status", *flags).code for flags in ((), ("--wait",))] == [4, 0]
 
 

@@ -12,8 +12,8 @@ from threading import Thread
 
 import pytest
 
-from rmctl.cli.client.transport.address import Address
-from rmctl.cli.client.transport.http import MAX_IDLE_SECONDS, Client, ClientCredentials
+from rmctl.cli.client.transport.address import ServerAddress
+from rmctl.cli.client.transport.http import MAX_IDLE_SECONDS, ApiClient, ClientCredentials
 from rmctl.cli.errors import Unreachable
 from rmctl.cli.server.composition import _config
 from tests.support.lan import a_certificate
@@ -34,16 +34,18 @@ class Server:
         self._context, authority = None, None
         if scheme == "unix":
             self.listener = socket.create_server(str(directory / "sock"), family=socket.AF_UNIX)
-            address = Address(scheme, str(directory / "sock"))
+            address = ServerAddress(scheme, str(directory / "sock"))
         else:
             self.listener = socket.create_server(("127.0.0.1", 0))
-            address = Address(scheme, "localhost", self.listener.getsockname()[1])
+            address = ServerAddress(scheme, "localhost", self.listener.getsockname()[1])
         if scheme == "https":
             authority = directory / "server.pem"
             authority.write_text("".join(a_certificate("localhost")))
             self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             self._context.load_cert_chain(authority)
-        self.client = Client(address, ClientCredentials(authority=authority and str(authority)), now=lambda: self.time)
+        self.client = ApiClient(
+            address, ClientCredentials(authority=authority and str(authority)), now=lambda: self.time
+        )
         Thread(target=self._accept, daemon=True).start()
 
     def close_idle_connection(self) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from rmctl.cli.manifests import archives
 from rmctl.cli.manifests.archives import Archive, CannotPack
-from rmctl.resources.archives import Entry, list_entries
+from rmctl.resources.archives import ArchiveEntry, list_entries
 from rmctl.resources.records.blobs import MIB
 
 PINNED = "sha256:1e818be2eb2a9aea2d64a1b182b8681ac55b416b13361316e511d203f7d425b4"
@@ -30,7 +30,7 @@ def git(directory: Path, *arguments: str) -> None:
     subprocess.run(["git", *arguments], cwd=directory, check=True, capture_output=True)
 
 
-def entries(archive: Archive) -> list[Entry]:
+def entries(archive: Archive) -> list[ArchiveEntry]:
     output = io.BytesIO()
     archive.compress(output, MIB)
     output.seek(0)
@@ -62,13 +62,13 @@ def test_executable_bits_symlinks_and_unusual_names_are_preserved(tmp_path: Path
     archive = Archive(tmp_path, "src")
     assert (archive.file_count, archive.ignored) == (4, ["pipe"])
     assert entries(archive) == [
-        Entry("data", "symlink", target="/mnt//data/"),
-        Entry("empty", "directory"),
-        Entry(names[0], "file"),
-        Entry("run", "file", executable=True),
-        Entry(names[2], "file"),
+        ArchiveEntry("data", "symlink", target="/mnt//data/"),
+        ArchiveEntry("empty", "directory"),
+        ArchiveEntry(names[0], "file"),
+        ArchiveEntry("run", "file", executable=True),
+        ArchiveEntry(names[2], "file"),
     ]
-    assert entries(Archive(tmp_path / "run", "run")) == [Entry(".", "file", executable=True)]
+    assert entries(Archive(tmp_path / "run", "run")) == [ArchiveEntry(".", "file", executable=True)]
 
 
 def test_a_work_tree_sends_tracked_unignored_and_explicitly_named_files(tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ def test_a_file_that_changes_before_the_upload_updates_the_digest(tmp_path: Path
     archive = Archive(write(tmp_path, "log"), "src")
     before = archive.digest
     (tmp_path / "log").write_text("rewritten and longer")
-    assert (entries(archive), archive.digest != before) == ([Entry("log", "file")], True)
+    assert (entries(archive), archive.digest != before) == ([ArchiveEntry("log", "file")], True)
     (tmp_path / "log").write_text("")
     with pytest.raises(CannotPack, match="src: log shrank while it was being read; try again"):
         entries(archive)

@@ -215,7 +215,7 @@ def test_followed_output_ends_if_the_job_was_deleted_during_an_outage(api, rmctl
 def test_a_stream_whose_keepalives_stop_counts_as_lost(api):
     """The header is repeated, and its first value promises a body that never arrives."""
     api.on(LOG, Response("", headers={"Content-Length": "1", "Rmctl-Keepalive-Mark": "mark"}))
-    client = http.Client(parse_address(api.address), keepalive_seconds=0.01 - http.RESPONSE_TIMEOUT_SECONDS)
+    client = http.ApiClient(parse_address(api.address), keepalive_seconds=0.01 - http.RESPONSE_TIMEOUT_SECONDS)
     with pytest.raises(Unreachable, match="it has gone silent"):
         list(client.stream(f"{ROOT}/namespaces/default/jobs/shop.primary.web/log", {}))
 

@@ -11,8 +11,8 @@ from threading import Thread
 
 import pytest
 
-from rmctl.cli.client.transport.address import Address, parse_addresses
-from rmctl.cli.client.transport.http import Client
+from rmctl.cli.client.transport.address import ServerAddress, parse_addresses
+from rmctl.cli.client.transport.http import ApiClient
 from rmctl.cli.errors import Unreachable, UsageError
 
 
@@ -44,8 +44,8 @@ def a_server(path: Path, *, is_ready: bool = True, dies: bool = False) -> Iterat
             server.shutdown()
 
 
-def a_client(directory: Path) -> closing[Client]:
-    return closing(Client(parse_addresses(f"unix:{directory}/absent,unix:{directory}/a,unix:{directory}/b")))
+def a_client(directory: Path) -> closing[ApiClient]:
+    return closing(ApiClient(parse_addresses(f"unix:{directory}/absent,unix:{directory}/a,unix:{directory}/b")))
 
 
 @pytest.mark.parametrize(("is_ready", "expected"), [(True, ([], ["POST"])), (False, (["POST"], []))])
@@ -83,7 +83,9 @@ def test_the_error_names_every_address(tmp_path: Path) -> None:
 
 
 def test_a_list_is_parsed_and_a_socket_path_may_contain_commas() -> None:
-    assert parse_addresses("https://one:7443, two:7443") == [Address("https", name, 7443) for name in ("one", "two")]
-    assert parse_addresses("unix:/a,b/rmctl.sock") == [Address("unix", "/a,b/rmctl.sock")]
+    assert parse_addresses("https://one:7443, two:7443") == [
+        ServerAddress("https", name, 7443) for name in ("one", "two")
+    ]
+    assert parse_addresses("unix:/a,b/rmctl.sock") == [ServerAddress("unix", "/a,b/rmctl.sock")]
     with pytest.raises(UsageError, match='"two"'):
         parse_addresses("one:7443,two")

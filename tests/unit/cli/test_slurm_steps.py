@@ -6,7 +6,7 @@ import pytest
 
 from rmctl.cli.errors import CliError
 from rmctl.cli.slurm.layout import demand_of, tasks_of
-from rmctl.cli.slurm.ledger import Claim, Ledger
+from rmctl.cli.slurm.ledger import Ledger, StepClaim
 from rmctl.cli.slurm.request import merge
 from rmctl.cli.slurm.sbatch import required_paths
 from rmctl.cli.slurm.srun import one_off_flags, read_programs
@@ -37,7 +37,7 @@ class Job:
                     (task["node"], task["gpus"]) for task in tasks_of(options, self.job, demand, grant)
                 ]
 
-        self.claims.append(Claim(demand, notify))
+        self.claims.append(StepClaim(demand, notify))
         self.ledger.add(self.claims[-1])
         return self.tasks.get(index)
 

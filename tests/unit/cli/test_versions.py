@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.cli.commit import find_commit
-from rmctl.cli.diagnosis import Finding, _redundancy, agents, server_clock
+from rmctl.cli.diagnosis import DoctorFinding, _redundancy, agents, server_clock
 from rmctl.resources.version import VERSION
 from tests.support.cli_objects import a_node, a_pool
 from tests.support.cli_runs import Rmctl
@@ -69,13 +69,15 @@ def test_doctor_does_not_mistake_a_slow_response_for_clock_skew(sent: float, rec
 def test_doctor_names_the_outdated_agents() -> None:
     versions = {"a": "0.9.0", "b": "0.10.0", "c": "0.11.0", "d": ""}
     newer, finding = agents({"version": "0.10.0", "agents": versions})
-    assert newer == Finding("warn", "agents", "1 of 4 newer than the server (0.10.0): c (0.11.0); upgrade the server")
+    assert newer == DoctorFinding(
+        "warn", "agents", "1 of 4 newer than the server (0.10.0): c (0.11.0); upgrade the server"
+    )
     assert (finding.state, finding.told.partition(";")[0]) == (
         "warn",
         "2 of 4 older than the server (0.10.0): a (0.9.0), d (unknown)",
     )
     assert list(agents({"version": "0.2.0", "agents": {"a": "0.2.0"}})) == [
-        Finding("ok", "agents", "1 of 1 up to date")
+        DoctorFinding("ok", "agents", "1 of 1 up to date")
     ]
     assert list(agents({"version": "0.1.0"})) == []
 
@@ -99,8 +101,8 @@ def test_doctor_groups_the_nodes_that_have_the_same_problem_with_limits() -> Non
     problems = {"a": "old units", "b": "cgroup v1", "c": "old units"}
     facts = {"version": "0.3.0", "agents": dict.fromkeys(problems, "0.3.0"), "cgroupProblems": problems}
     assert list(agents(facts))[:-1] == [
-        Finding("warn", "limits", "b: cgroup v1"),
-        Finding("warn", "limits", "a, c: old units"),
+        DoctorFinding("warn", "limits", "b: cgroup v1"),
+        DoctorFinding("warn", "limits", "a, c: old units"),
     ]
 
 

@@ -16,7 +16,7 @@ from rmctl.api.http.pages.runs import run_detail
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.services import Caller
 from rmctl.cli.commands.records import _run_rows
-from rmctl.cli.diagnosis import Finding, database
+from rmctl.cli.diagnosis import DoctorFinding, database
 from rmctl.cli.views.wire import ReferenceClock
 from rmctl.controllers.definitions.sdk.context import Cancellation
 from rmctl.controllers.definitions.sdk.workflows import execute
@@ -250,7 +250,9 @@ def test_doctor_reports_why_runs_have_no_worker() -> None:
             trial._store.write(lambda tx: workflow_runs.record_obstacle(tx, run.run_id, "file is not a database"))
         with trial._store.read() as tx:
             findings = [finding for finding in database(diagnosis.content(tx)) if finding.what == "child runs"]
-        assert findings == [Finding("FAIL", "child runs", "1 in progress without a worker: file is not a database")]
+        assert findings == [
+            DoctorFinding("FAIL", "child runs", "1 in progress without a worker: file is not a database")
+        ]
         assert trial.run() == 1
         trial._store.write(lambda tx: workflow_runs.begin(tx, run.run_id, "store"))
         with trial._store.read() as tx:

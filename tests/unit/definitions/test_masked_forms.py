@@ -10,7 +10,7 @@ from urllib.parse import quote, quote_plus, urlencode
 
 import pytest
 
-from rmctl.controllers.definitions.ipc.channel import Channel, mask
+from rmctl.controllers.definitions.ipc.channel import MessageChannel, mask
 from rmctl.resources.canonical_json import Document
 
 PLAIN = "correct-horse"
@@ -21,8 +21,8 @@ def received(message: Document, *secrets: str) -> Document | None:
     """Send a message as a runner would, and return what the server receives."""
     mine, theirs = socket.socketpair()
     with mine, theirs:
-        Channel(theirs).send(message)
-        return Channel(mine, secrets=secrets).receive()
+        MessageChannel(theirs).send(message)
+        return MessageChannel(mine, secrets=secrets).receive()
 
 
 @pytest.mark.req("T57", "S19")

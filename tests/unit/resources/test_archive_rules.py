@@ -9,7 +9,7 @@ import tarfile
 import pytest
 
 from rmctl.resources import archives
-from rmctl.resources.archives import Entry, InvalidArchive, list_entries, read_entries
+from rmctl.resources.archives import ArchiveEntry, InvalidArchive, list_entries, read_entries
 from tests.support.archives import Packed, directory, member, packed, symlink
 
 ONE = packed(member("a", b"1"))
@@ -18,10 +18,10 @@ ONE = packed(member("a", b"1"))
 def test_entries_are_normalized_and_follow_their_parent_directories() -> None:
     blob = packed(directory("./"), member("./a/b/run", b"x" * 300_000, mode=0o4700), symlink("link", "/data"))
     assert [(entry, b"".join(content)) for entry, content in read_entries(io.BytesIO(blob.data), blob.digest)] == [
-        (Entry("a", "directory"), b""),
-        (Entry("a/b", "directory"), b""),
-        (Entry("a/b/run", "file", executable=True), b"x" * 300_000),
-        (Entry("link", "symlink", target="/data"), b""),
+        (ArchiveEntry("a", "directory"), b""),
+        (ArchiveEntry("a/b", "directory"), b""),
+        (ArchiveEntry("a/b/run", "file", executable=True), b"x" * 300_000),
+        (ArchiveEntry("link", "symlink", target="/data"), b""),
     ]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.resources.status.health import Health, WireCondition, assess
+from rmctl.resources.status.health import ResourceHealth, WireCondition, assess
 
 
 @pytest.mark.parametrize(
@@ -12,4 +12,6 @@ from rmctl.resources.status.health import Health, WireCondition, assess
 )
 def test_only_an_unready_custom_resource_explains_its_deletion_with_its_own_reason(kind, status, is_shown) -> None:
     ready = WireCondition("Ready", status, "HasDependents", "a database depends on it")
-    assert assess(kind, [ready], deleting=True) == Health(kind, "False", "Deleting", ready.message if is_shown else "")
+    assert assess(kind, [ready], deleting=True) == ResourceHealth(
+        kind, "False", "Deleting", ready.message if is_shown else ""
+    )

@@ -7,7 +7,7 @@ from typing import Any
 from rmctl.controllers.fleet.incident_text import describe
 from rmctl.resources.conditions import Cause, condition, merge, within_project
 from rmctl.resources.names import Ref
-from rmctl.resources.status.health import Health
+from rmctl.resources.status.health import ResourceHealth
 from rmctl.resources.status.incidents import Link, State, find_incidents
 
 N1, V1, EDGE = Ref("node", "n1"), Ref("node", "v1"), Ref("edge", "default")
@@ -17,7 +17,7 @@ ROUTE, PROXY = Ref("route", "www", "shop"), Ref("job", "rmctl-edge.primary.n1", 
 
 
 def state(ref: Ref, reason: str, cause: Ref | None = None, **fields: Any) -> State:
-    health = Health(ref.kind, "False", reason, f"message of {ref.name}")
+    health = ResourceHealth(ref.kind, "False", reason, f"message of {ref.name}")
     return State(ref, health, 100.0, cause=cause and Link(cause), uid=ref.name)._replace(**fields)
 
 
@@ -72,12 +72,12 @@ def test_something_that_is_missing_is_a_root_although_it_has_no_status() -> None
     secret = Ref("secret", "db", "shop")
     starting = state(DB, "Starting", is_problem=False)._replace(cause=Link(secret, "Missing"))
     (incident,) = find_incidents([starting])
-    assert incident.roots == (State(secret, Health("secret", "False", "Missing"), 100.0),)
+    assert incident.roots == (State(secret, ResourceHealth("secret", "False", "Missing"), 100.0),)
     assert incident.effects == (starting,)
 
 
 def test_dangling_references_and_cycles_are_harmless() -> None:
-    assert grouped(state(DB, "NoFit", N1), State(N1, Health("node", "True", "Connected"))) == [([DB], [])]
+    assert grouped(state(DB, "NoFit", N1), State(N1, ResourceHealth("node", "True", "Connected"))) == [([DB], [])]
     assert grouped(state(DB, "NoFit", N1)) == [([DB], [])]
     assert grouped(state(DB, "NoFit", DB)) == [([DB], [])]
     cycle = (state(SHOP, "NoFit", DB), state(DB, "NoFit", WEB), state(WEB, "NoFit", DB))

@@ -11,7 +11,7 @@ from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources.uncordoning import uncordon
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.kinds.node.controller import NodeController
-from rmctl.controllers.kinds.node.view import NodeView
+from rmctl.controllers.kinds.node.view import ObservedNode
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.resources.kinds.node import NodeStatus, Terminate
@@ -37,7 +37,7 @@ def test_a_concurrently_placed_job_prevents_terminating_a_single_use_instance(tm
     used = NodeStatus(single_use="ch/primary/encode", provider_id="eu/i-1")
     node = store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=used))
     store.write(lambda tx: ledger.set_capacity(tx, "m1", POOL.name, {"vcpu": (4000, 4000)}))
-    decision = NodeController().decide(node, NodeView(facts=facts()), Facts(1_000_000.0))
+    decision = NodeController().decide(node, ObservedNode(facts=facts()), Facts(1_000_000.0))
     late = Allocation("u.1.1", "u", Ref("job", "ch.primary.web", "default"), "u.1.1", POOL.name, "m1", 1000)
 
     store.write(lambda tx: ledger.reserve(tx, late))
@@ -60,7 +60,7 @@ def test_an_uncordon_wins_the_race_against_termination(tmp_path):
     drain = store.write(lambda tx: drains.request(tx, "m1", {})).drain
     ready = drain.status.model_copy(update={"phase": "terminating"})
     drain = store.write(lambda tx: resources.replace_status(tx, drain, ready))
-    decision = NodeController().decide(node, NodeView(facts=facts(), drain=drain), Facts(1_000_000.0))
+    decision = NodeController().decide(node, ObservedNode(facts=facts(), drain=drain), Facts(1_000_000.0))
     assert [effect.kind for effect in decision.effects] == ["TerminateMachine"]
 
     store.write(lambda tx: uncordon(tx, "m1", WriteOptions("test"), "ana", abort_moves=False))
@@ -96,7 +96,7 @@ def test_only_an_expired_forced_drain_terminates_an_instance_with_jobs(tmp_path,
         spec = {"timeoutMs": 1000, **({"force": True, "reason": "test"} if force else {})}
         drain = store.write(lambda tx, spec=spec: drains.request(tx, "m1", spec)).drain
         status = drain.status.model_copy(update={"phase": "terminating", "force": force, "ends_at": 1_001.0})
-        view = NodeView(facts=facts(), drain=replace(drain, status=status), allocations=[an_allocation()])
+        view = ObservedNode(facts=facts(), drain=replace(drain, status=status), allocations=[an_allocation()])
         decision = NodeController().decide(node, view, Facts(1_002.0))
         terminated.append(bool(decision.effects))
         assert not decision.guards

@@ -336,7 +336,7 @@ def test_every_server_sees_the_usage_that_any_of_them_has_stored(a: PostgresStor
 def enroll(store: PostgresStore, clock: FakeClock, name: str = "", duties: tuple[str, ...] = ()) -> Membership:
     clock.time += 1
     membership, home = join(store, clock), store.directory.name
-    membership.enroll(roster.Member(store.server, name or home, home, "", clock.now(), duties=list(duties)))
+    membership.enroll(roster.ClusterMember(store.server, name or home, home, "", clock.now(), duties=list(duties)))
     return membership
 
 
@@ -368,9 +368,9 @@ def test_a_database_outage_or_a_clean_stop_is_no_lost_server(a, b, clock) -> Non
 def test_a_restart_does_not_hide_a_lost_server_of_the_same_name(a, b, clock) -> None:
     first, _ = enroll(a, clock, "host"), enroll(b, clock, "host")
     outlive(first, clock)
-    a.write(lambda tx: roster.enroll(tx, roster.Member("next run", "host", "a", "", clock.now())))
+    a.write(lambda tx: roster.enroll(tx, roster.ClusterMember("next run", "host", "a", "", clock.now())))
     assert states(a) == [("b", "lost"), ("a", "running")]
-    a.write(lambda tx: roster.enroll(tx, roster.Member("rebuilt", "host", "c", "", clock.now())))
+    a.write(lambda tx: roster.enroll(tx, roster.ClusterMember("rebuilt", "host", "c", "", clock.now())))
     assert states(a) == [("a", "running"), ("c", "running")]
 
 

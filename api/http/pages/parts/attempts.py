@@ -17,7 +17,7 @@ OUTPUT_LINES = 12
 MIN_BAR_WIDTH = 2.0
 
 
-class Attempt(NamedTuple):
+class AttemptRow(NamedTuple):
     """One attempt. `bar` positions it on a timeline that begins when the first attempt started."""
 
     number: int
@@ -30,14 +30,14 @@ class Attempt(NamedTuple):
     bar: Segment
 
 
-def list_attempts(tx: Tx, uid: str, page: str) -> tuple[Attempt, ...]:
+def list_attempts(tx: Tx, uid: str, page: str) -> tuple[AttemptRow, ...]:
     """Return a job's attempts, newest first. `page` is the URL of the job's page."""
     started = (instance for instance in nodes.list_instances(tx, uid=uid) if instance.state != "prepared")
     instances = sorted(started, key=_started_at, reverse=True)
     first = min(map(_started_at, instances), default=tx.now)
     scale = WIDTH / max(tx.now - first, 1.0)
     log, separator, query = log_url(page).partition("?")
-    attempts: list[Attempt] = []
+    attempts: list[AttemptRow] = []
     for instance in instances:
         start, number = _started_at(instance), instance.attempt
         seconds = (tx.now if instance.alive else max(instance.at, start)) - start
@@ -48,7 +48,7 @@ def list_attempts(tx: Tx, uid: str, page: str) -> tuple[Attempt, ...]:
         # Attempt numbers start over at 1 after a restart, and a log link opens the newest attempt with that number.
         is_reused = any(newer.number == number for newer in attempts)
         href = "" if is_reused else f"{log}?attempt={number}{'&' if separator else ''}{query}"
-        attempts.append(Attempt(number, href, instance.node, start, format_duration(seconds), ended, look, bar))
+        attempts.append(AttemptRow(number, href, instance.node, start, format_duration(seconds), ended, look, bar))
     return tuple(attempts)
 
 

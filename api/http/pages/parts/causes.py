@@ -13,7 +13,7 @@ from rmctl.controllers.fleet.incident_text import PREDICATES, describe_effects, 
 from rmctl.controllers.fleet.status_index import StatusSnapshot
 from rmctl.resources.commands import command
 from rmctl.resources.names import to_display_name
-from rmctl.resources.records.problem import Problem
+from rmctl.resources.records.problem import ProblemCondition
 from rmctl.resources.registry import stored_kind
 from rmctl.resources.status.incidents import Harm, Incident, State
 from rmctl.store.cluster import roster
@@ -24,13 +24,13 @@ MAX_NAMED_MEMBERS = 3
 MAX_NAMED_EFFECTS = 6
 
 
-class Member(NamedTuple):
+class IncidentRoot(NamedTuple):
     name: str
     href: str
     message: str
 
 
-class Cause(NamedTuple):
+class IncidentCard(NamedTuple):
     """An incident. Its roots are the members. `title` applies to each; `detail` is their shared message, if any."""
 
     title: str
@@ -39,7 +39,7 @@ class Cause(NamedTuple):
     look: str
     since: float
     number: int
-    members: tuple[Member, ...]
+    members: tuple[IncidentRoot, ...]
     href: str
     command: str
     """The `rmctl why` command for the first member."""
@@ -47,7 +47,7 @@ class Cause(NamedTuple):
     """An ID that is stable as members join and leave the group."""
     impact: str
     """A sentence about what is down or degraded."""
-    effects: tuple[Member, ...]
+    effects: tuple[IncidentRoot, ...]
     """The first of the affected resources. The message is their reason."""
     more_effects: int
 
@@ -56,25 +56,25 @@ class Cause(NamedTuple):
         return self.number - len(self.members)
 
 
-def causes(lines: StatusSnapshot, now: float) -> tuple[Cause, ...]:
+def causes(lines: StatusSnapshot, now: float) -> tuple[IncidentCard, ...]:
     """Return the causes, most harmful first."""
     return tuple(_cause(incident, lines) for incident in lines.incidents(now))
 
 
-def lost_servers(tx: Tx) -> tuple[Cause, ...]:
+def lost_servers(tx: Tx) -> tuple[IncidentCard, ...]:
     return tuple(map(_lost_server, roster.list_problems(tx)))
 
 
-def _lost_server(problem: Problem) -> Cause:
+def _lost_server(problem: ProblemCondition) -> IncidentCard:
     name, detail = problem.ref.name, f"{problem.ref} {problem.message}"
-    return Cause(
+    return IncidentCard(
         title=f"Server {name} is lost",
         detail=detail,
         reason=problem.reason,
         look="bad",
         since=problem.since,
         number=1,
-        members=(Member(name, HOME, detail),),
+        members=(IncidentRoot(name, HOME, detail),),
         href=HOME,
         command=command("why", problem.ref),
         key=problem.uid,
@@ -84,7 +84,7 @@ def _lost_server(problem: Problem) -> Cause:
     )
 
 
-def _cause(incident: Incident, lines: StatusSnapshot) -> Cause:
+def _cause(incident: Incident, lines: StatusSnapshot) -> IncidentCard:
     roots, first = incident.roots, incident.roots[0]
     kind, reason = first.ref.kind, first.health.reason
     is_listed = first.uid in lines.unsettled
@@ -92,14 +92,14 @@ def _cause(incident: Incident, lines: StatusSnapshot) -> Cause:
     by_message = {message: root for root, message in reversed(described)}
     described.sort(key=lambda pair: by_message[pair[1]] is not pair[0])  # distinct messages first
     members = tuple(
-        Member(to_display_name(kind, root.ref.name), _address(explained_by(incident, root, lines)), message)
+        IncidentRoot(to_display_name(kind, root.ref.name), _address(explained_by(incident, root, lines)), message)
         for root, message in described[:MAX_NAMED_MEMBERS]
     )
     href = members[0].href
     if is_listed and len(roots) > 1:
         href = f"{HOME}/{stored_kind(kind).plural}?{urlencode({'state': reason})}"
     effects = sorted(incident.effects, key=lambda effect: effect.ref.kind == "job")[:MAX_NAMED_EFFECTS]
-    return Cause(
+    return IncidentCard(
         describe_roots(incident),
         members[0].message if len(by_message) == 1 else "",
         reason,
@@ -111,7 +111,7 @@ def _cause(incident: Incident, lines: StatusSnapshot) -> Cause:
         command("why", explained_by(incident, first, lines).ref),
         hashlib.sha256(repr((kind, reason, kind == "job" and incident.harm == Harm.DOWN)).encode()).hexdigest()[:12],
         describe_effects(incident),
-        tuple(Member(str(effect.ref), _address(effect), effect.health.reason) for effect in effects),
+        tuple(IncidentRoot(str(effect.ref), _address(effect), effect.health.reason) for effect in effects),
         len(incident.effects) - len(effects),
     )
 
@@ -129,7 +129,7 @@ def _address(state: State) -> str:
     return page_url(*state.ref)
 
 
-def headline(ranked: Sequence[Cause]) -> str:
+def headline(ranked: Sequence[IncidentCard]) -> str:
     """Name the most harmful cause and its impact, and count the roots of the others."""
     first, others = ranked[0], sum(cause.number for cause in ranked[1:])
     rest = f"{others:,} more {'resource needs' if others == 1 else 'resources need'} attention."

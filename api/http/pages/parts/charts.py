@@ -69,7 +69,7 @@ def _claimed_parts(shares: Sequence[JobShare], extent: float) -> list[Segment]:
     return parts
 
 
-class Mark(NamedTuple):
+class AxisMark(NamedTuple):
     x: float
     label: str
 
@@ -77,8 +77,8 @@ class Mark(NamedTuple):
 class RestartChart(NamedTuple):
     """A chart of the last hour: a mark per restart, an axis in minutes, and a label for screen readers."""
 
-    marks: tuple[Mark, ...]
-    scale: tuple[Mark, ...]
+    marks: tuple[AxisMark, ...]
+    scale: tuple[AxisMark, ...]
     label: str
     width: float = HOUR_WIDTH
     height: int = 34
@@ -89,9 +89,11 @@ def restart_chart(restarts: Sequence[float], now: float, ceiling: int) -> Restar
     recent = [at for at in sorted(restarts) if 0 <= now - at <= HOUR]
     if not recent:
         return None
-    marks = tuple(Mark(round((1 - (now - at) / HOUR) * HOUR_WIDTH, 1), f"{format_age(now - at)} ago") for at in recent)
+    marks = tuple(
+        AxisMark(round((1 - (now - at) / HOUR) * HOUR_WIDTH, 1), f"{format_age(now - at)} ago") for at in recent
+    )
     scale = tuple(
-        Mark(round((1 - minutes / 60) * HOUR_WIDTH, 1), f"-{minutes}m" if minutes else "now")
+        AxisMark(round((1 - minutes / 60) * HOUR_WIDTH, 1), f"-{minutes}m" if minutes else "now")
         for minutes in AXIS_MINUTES
     )
     times = ", ".join(mark.label for mark in marks)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from rmctl.api.http.pages.parts.charts import Bar, JobShare, bar
 from rmctl.api.http.pages.parts.columns import CustomColumn
-from rmctl.api.http.pages.parts.marks import Mark, read_marks
+from rmctl.api.http.pages.parts.marks import StatusMark, read_marks
 from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presentation import as_shown, read_tiers
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers
@@ -32,7 +32,7 @@ from rmctl.store.resource_rows import AnyResource, resource_of
 MAX_JOBS_PER_NODE = 8
 
 
-class Entry(NamedTuple):
+class ResourceEntry(NamedTuple):
     """A `rmctl get resources` row, plus the URL of the resource's page and the CSS class for its state."""
 
     name: str
@@ -43,13 +43,13 @@ class Entry(NamedTuple):
     detail: str
     href: str
     look: str
-    marks: tuple[Mark, ...] = ()
+    marks: tuple[StatusMark, ...] = ()
 
 
-class Row(NamedTuple):
+class ListRow(NamedTuple):
     """A list row. `entry` holds the displayed values, and `line` the sort keys."""
 
-    entry: Entry
+    entry: ResourceEntry
     line: StatusEntry
     look: str
     columns: tuple[str, ...] = ()
@@ -101,21 +101,21 @@ def read_resources(tx: Tx, lines: Iterable[StatusEntry]) -> list[tuple[StatusEnt
     return [stored[uid] for uid in uids if uid in stored]
 
 
-def read_rows(tx: Tx, lines: Iterable[StatusEntry], named: Sequence[CustomColumn] = ()) -> tuple[Row, ...]:
+def read_rows(tx: Tx, lines: Iterable[StatusEntry], named: Sequence[CustomColumn] = ()) -> tuple[ListRow, ...]:
     stored = read_resources(tx, lines)
     return tuple(
-        Row(entry, line, line.look(tx.now), tuple(column.read(resource) for column in named))
+        ListRow(entry, line, line.look(tx.now), tuple(column.read(resource) for column in named))
         for (line, resource), entry in zip(stored, entries(tx, [resource for _, resource in stored]), strict=True)
     )
 
 
-def entries(tx: Tx, stored: Sequence[AnyResource]) -> tuple[Entry, ...]:
+def entries(tx: Tx, stored: Sequence[AnyResource]) -> tuple[ResourceEntry, ...]:
     tiers = read_tiers(tx) if any(isinstance(resource, Node) for resource in stored) else NO_TIERS
     shown = zip(as_shown(tx, stored), read_marks(tx, stored), strict=True)
     return tuple(_entry(resource, tx.now, tiers)._replace(marks=marks) for resource, marks in shown)
 
 
-def _entry(resource: AnyResource, now: float, tiers: Tiers) -> Entry:
+def _entry(resource: AnyResource, now: float, tiers: Tiers) -> ResourceEntry:
     presenter = present(resource, now)
     ready, reason, where, detail = presenter.summary(tiers)
     if presenter.ready.is_unready:
@@ -123,7 +123,7 @@ def _entry(resource: AnyResource, now: float, tiers: Tiers) -> Entry:
     else:
         look = "good" if ready == "True" else "idle"
     age = format_age(now - int(resource.created_at))
-    return Entry(presenter.title, ready, reason, age, where, detail, page_url(*resource.ref), look)
+    return ResourceEntry(presenter.title, ready, reason, age, where, detail, page_url(*resource.ref), look)
 
 
 def node_capacities(tx: Tx, stored: Iterable[AnyResource]) -> tuple[NodeCapacityRow, ...]:

@@ -10,7 +10,7 @@ from rmctl.api.http.pages.render import page_url
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.messages import counted
-from rmctl.controllers.planning.loss_forecast import MAX_NAMED, Forecast, Forecaster, describe_casualties
+from rmctl.controllers.planning.loss_forecast import MAX_NAMED, Forecaster, LossForecast, describe_casualties
 from rmctl.controllers.planning.survival import Case, SurvivalCheck
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.records.loss_terms import describe_assumed_loss
@@ -66,7 +66,7 @@ def read_losses(tx: Tx, fleet: Fleet | None, pools: Sequence[str], forecaster: F
     return Losses(tuple(map(_row, forecasts)), len(cases) - len(forecasts))
 
 
-def _row(forecast: Forecast) -> NodeLoss:
+def _row(forecast: LossForecast) -> NodeLoss:
     node = forecast.case.subject
     if down := len(forecast.broken) + len(forecast.uncovered):
         look, verdict = "bad", f"{down} would stay down"
@@ -77,7 +77,7 @@ def _row(forecast: Forecast) -> NodeLoss:
     return NodeLoss(node, page_url("node", node), look, verdict, ". ".join(_details(forecast)) or "it runs no services")
 
 
-def _details(forecast: Forecast) -> Iterator[str]:
+def _details(forecast: LossForecast) -> Iterator[str]:
     clauses = list(describe_casualties((*forecast.broken, *forecast.uncovered)))
     yield from clauses[:MAX_CLAUSES]
     if clauses[MAX_CLAUSES:]:

@@ -16,14 +16,14 @@ from rmctl.store.errors import Corrupt
 from rmctl.store.resource_rows import AnyResource
 
 
-class Mark(NamedTuple):
+class StatusMark(NamedTuple):
     """Lists show only `text`. A header continues with `detail`."""
 
     text: str
     detail: str = ""
 
 
-def read_marks(tx: Tx, stored: Sequence[AnyResource]) -> list[tuple[Mark, ...]]:
+def read_marks(tx: Tx, stored: Sequence[AnyResource]) -> list[tuple[StatusMark, ...]]:
     """Return each resource's marks, in order."""
     owners = {resource.uid: resource for resource in stored if isinstance(resource, Bundle)}
     jobs = [job for job in stored if isinstance(job, Job)]
@@ -36,18 +36,18 @@ def read_marks(tx: Tx, stored: Sequence[AnyResource]) -> list[tuple[Mark, ...]]:
     return [tuple(_marks(resource, owners.get(resource.owner or ""), tx.now)) for resource in stored]
 
 
-def _marks(resource: AnyResource, owner: Bundle | None, now: float) -> Iterator[Mark]:
+def _marks(resource: AnyResource, owner: Bundle | None, now: float) -> Iterator[StatusMark]:
     if isinstance(resource, Bundle):
         if role := _active_role(resource):
-            yield Mark(f"{role} active")
+            yield StatusMark(f"{role} active")
         if (protection := protection_of(resource)) is not None and protection.until > now:
-            yield Mark("protected", f"until {rfc3339(protection.until)}")
+            yield StatusMark("protected", f"until {rfc3339(protection.until)}")
     elif isinstance(resource, Job):
         if role := _active_role(owner):
-            yield Mark("active" if resource.spec.role == role else "standby", "replica")
+            yield StatusMark("active" if resource.spec.role == role else "standby", "replica")
         if (protection := resource.status.protection) is not None:
             holder = "" if protection.by == str(resource.ref) else f", by {protection.by}"
-            yield Mark("protected", f"until {rfc3339(protection.until)}{holder}")
+            yield StatusMark("protected", f"until {rfc3339(protection.until)}{holder}")
 
 
 def _active_role(bundle: Bundle | None) -> str:

@@ -31,7 +31,7 @@ class JobVersion(NamedTuple):
     runs: str
 
 
-class Change(NamedTuple):
+class VersionRow(NamedTuple):
     """A spec generation and the fields it changed, as (field, before, after)."""
 
     generation: int
@@ -69,7 +69,7 @@ def _version(bundle: Bundle, job: Job) -> JobVersion:
     return JobVersion("new" if spec.entry in bundle.status.rollout.groups else "current", runs)
 
 
-def list_changes(tx: Tx, resource: AnyResource) -> tuple[Change, ...]:
+def list_changes(tx: Tx, resource: AnyResource) -> tuple[VersionRow, ...]:
     """Return the spec's history, newest first, unless it has never changed. A bundle's jobs have no history."""
     history = generations.of(tx, resource.uid)
     if len(history) < 2:
@@ -85,7 +85,9 @@ def list_changes(tx: Tx, resource: AnyResource) -> tuple[Change, ...]:
             "" if new.undone_at is None else f"undone by {new.undone_by}",
         )
         outcome = ", ".join(filter(None, outcomes))
-        changes.append(Change(new.number, new.written_by, new.at or 0.0, fields, problem or "", outcome, is_current))
+        changes.append(
+            VersionRow(new.number, new.written_by, new.at or 0.0, fields, problem or "", outcome, is_current)
+        )
     return tuple(changes)
 
 

@@ -17,7 +17,7 @@ from rmctl.resources.kinds.job_fields.parameters import parameter_text
 from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import are_planned
 from rmctl.resources.records.task_report import Task, TaskBatch
-from rmctl.resources.records.task_rows import MAX_STORED_OUTPUTS, Attempt, Slot, TaskRow
+from rmctl.resources.records.task_rows import MAX_STORED_OUTPUTS, Slot, TaskAttempt, TaskRow
 
 BATCH_SECONDS = 1.0
 """The amount of work in a full batch."""
@@ -55,15 +55,15 @@ class Dispenser:
     def take(self, slot: Slot, size: int) -> tuple[Slot, TaskBatch] | None:
         """Assign up to `size` tasks to the slot. Returns None, and requeues the job, if none is available yet."""
         array, counts = self._array, self._array.ledger.counts
-        attempts: list[Attempt] = []
+        attempts: list[TaskAttempt] = []
         tasks: list[Task] = []
         requeued, issued = counts.requeued, counts.issued
         is_failing = slot.node in array.progress.failing_nodes
         while len(tasks) < size and self._bytes < MAX_BYTES_PER_RECONCILE and not self._is_paused:
             if rows := self._requeued if is_failing else self._last_retries or self._requeued:
-                attempt, requeued = Attempt(*rows.popleft()[:3]), requeued - 1
+                attempt, requeued = TaskAttempt(*rows.popleft()[:3]), requeued - 1
             elif (is_failing or not requeued) and issued < array.tasks.size:
-                attempt, issued = Attempt(array.tasks.first + issued, 1), issued + 1
+                attempt, issued = TaskAttempt(array.tasks.first + issued, 1), issued + 1
             else:
                 break
             values = array.tasks.parameters_of(attempt.task)

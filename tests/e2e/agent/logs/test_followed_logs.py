@@ -10,8 +10,8 @@ from itertools import islice
 import pytest
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.transport.address import Address
-from rmctl.cli.client.transport.http import Client
+from rmctl.cli.client.transport.address import ServerAddress
+from rmctl.cli.client.transport.http import ApiClient
 from tests.support.fleet import a_fleet
 from tests.support.waiting import until
 
@@ -71,7 +71,7 @@ def test_a_cursor_leads_through_every_attempt_that_has_run_since():
         manifest = bundle("shop", command=command, readiness={"exec": ["test", "-e", "up"], "periodSeconds": 0.1})
         assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=manifest).code == 0
         until(lambda: fleet.rmctl("logs", "shop").out)
-        client = Client(Address("unix", str(fleet.directory / "rmctl.sock"), 0))
+        client = ApiClient(ServerAddress("unix", str(fleet.directory / "rmctl.sock"), 0))
         with closing(client.stream(path, query)) as lines:
             assert next(lines) == b"started\n"
             cursor = next(lines).decode().removeprefix("AT ").strip()

@@ -14,7 +14,7 @@ import pytest
 from rmctl.cli.client.transport.stream import open_stream
 from rmctl.cli.errors import ApiStatusError, Unreachable
 from rmctl.resources import streams
-from rmctl.resources.streams import Channel, Connect, Exec, Exit, Frame
+from rmctl.resources.streams import Connect, Exec, Exit, Frame, StreamChannel
 from tests.support import postgres
 from tests.support import stream_scenarios as scenarios
 from tests.support.fleet import SLEEPER, Fleet, Process, a_fleet
@@ -197,9 +197,9 @@ def test_a_bad_request_or_frame_gets_one_error(site: Site) -> None:
         assert raised.value.code == 426
         connection, _ = client.upgrade(path, body, streams.PROTOCOL)
     with connection:
-        connection.sendall(Frame(Channel.STATUS, b"{}").encode())
+        connection.sendall(Frame(StreamChannel.STATUS, b"{}").encode())
         received = bytearray()
-        while (frame := streams.take_frame(received, streams.FROM_AGENT)) in (None, Frame(Channel.PING)):
+        while (frame := streams.take_frame(received, streams.FROM_AGENT)) in (None, Frame(StreamChannel.PING)):
             received += connection.recv(4096) if frame is None else b""
     assert streams.parse_status(frame.data).message == "frame type 3: expected one of 0, 4, 9, 255"
 

@@ -15,7 +15,7 @@ from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, resources
-from rmctl.store.capacity.capacity_audit import Finding
+from rmctl.store.capacity.capacity_audit import CapacityFinding
 from tests.simulation.cloud import Fault, Odds
 from tests.support.cloud_sites import Reply
 from tests.support.cloud_stage import FLEET, Clouds, CloudStage, cloud_stage
@@ -58,9 +58,9 @@ def test_an_orphaned_instance_is_adopted_as_a_node(stage: CloudStage) -> None:
     """The node gets the name and UID that its agent was started with, so that its join token stays valid."""
     machine = launch_orphan(stage)
     message = f"{machine} was launched by this server but has no node"
-    assert audit(stage).compare() == (Finding("orphan", "m7", message),)
+    assert audit(stage).compare() == (CapacityFinding("orphan", "m7", message),)
     assert nodes(stage).keys() == {"m1"}
-    assert audit(stage).settle() == (Finding("orphan", "m7", f"{message}: adopted as node/m7"),)
+    assert audit(stage).settle() == (CapacityFinding("orphan", "m7", f"{message}: adopted as node/m7"),)
     node = nodes(stage)["m7"]
     assert (node.uid, node.spec.pool, node.spec.tier, node.spec.region) == (LOST_UID, "local", "cloud", stage.region)
     assert launch_of(stage, node) == ("applied", machine)
@@ -78,7 +78,7 @@ def test_an_orphan_whose_name_is_taken_is_adopted_under_a_new_name(stage: CloudS
 
 def test_another_fleets_instances_are_reported_but_not_touched(stage: CloudStage) -> None:
     machine = launch_orphan(stage, fleet="theirs")
-    expected = (Finding("foreign", "m7", f"{machine} belongs to another fleet (theirs) and is ignored"),)
+    expected = (CapacityFinding("foreign", "m7", f"{machine} belongs to another fleet (theirs) and is ignored"),)
     assert audit(stage).compare() == audit(stage).settle() == expected
     assert (nodes(stage).keys(), len(stage.world.live_instances), stage.world.calls["terminate"]) == ({"m1"}, 1, 0)
 
@@ -95,7 +95,7 @@ def test_a_node_whose_instance_was_terminated_externally_is_marked_as_ended(stag
         del stage.world.instances[instance.id]
         assert audit(stage).settle() == ()
         stage.clock.time += SETTLE_SECONDS
-    expected = (Finding("ended", "m1", f"instance {machine} no longer exists"),)
+    expected = (CapacityFinding("ended", "m1", f"instance {machine} no longer exists"),)
     assert audit(stage).compare() == expected
     assert ENDED_ANNOTATION not in nodes(stage)["m1"].annotations
     assert audit(stage).settle() == expected

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http.resources.agent_log_reader import NodeOutput, OutputReader, Source
+from rmctl.api.http.resources.agent_log_reader import LogSource, NodeOutput, OutputReader
 from rmctl.api.http.resources.job_logs import has_earlier
 from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.records.effect import Applied
@@ -16,8 +16,8 @@ from rmctl.resources.records.effect import Applied
 LINE = b"[rmctl: 7 bytes of output skipped: no longer retained on the node]\n"
 
 
-def source(attempt: int, changed: float) -> Source:
-    return Source("db1", f"u.1.{attempt}", attempt, changed - 1, changed, 9)
+def source(attempt: int, changed: float) -> LogSource:
+    return LogSource("db1", f"u.1.{attempt}", attempt, changed - 1, changed, 9)
 
 
 def read(chunks: list[tuple[bytes, int]], mark: str) -> bytes:

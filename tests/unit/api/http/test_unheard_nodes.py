@@ -13,7 +13,7 @@ from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.pages.overview import overview
 from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.node import NodePresenter
-from rmctl.api.http.queries import Listing
+from rmctl.api.http.queries import ListQuery
 from rmctl.api.http.resources import lists, watches
 from rmctl.cli.views.wire import ready
 from rmctl.controllers.fleet.status_index import StatusIndex
@@ -35,7 +35,7 @@ from tests.support.cloud_stage import SeededClock
 NODE, BUNDLE, JOB = Ref("node", "m1"), Ref("bundle", "db", "default"), Ref("job", "db.primary.web", "default")
 SERVICE = Ref("node-service", "logs")
 INVENTORY = Inventory(4000, 4, 4096, drivers=(Driver("process"),))
-EVERYTHING = Listing(Selector(), Selector())
+EVERYTHING = ListQuery(Selector(), Selector())
 UNKNOWN, HEALTHY = ("Unknown", "NodeSilent"), ("True", "AllRunning")
 
 

@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.queries import Listing
+from rmctl.api.http.queries import ListQuery
 from rmctl.api.http.resources import watches
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
@@ -74,7 +74,7 @@ def apply_events(cache, events):
 def test_a_list_followed_by_a_watch_equals_a_fresh_list(store, before, between, after, labels, fields):
     """The `between` steps run after the list and before the watch starts."""
     project = f"p{next(PROJECTS)}"
-    listing = Listing(parse(labels), parse_fields(fields, ("metadata.name",)))
+    listing = ListQuery(parse(labels), parse_fields(fields, ("metadata.name",)))
 
     def step(steps):
         for name, tier in steps:
@@ -94,7 +94,7 @@ def test_a_list_followed_by_a_watch_equals_a_fresh_list(store, before, between, 
 
 
 def test_a_watch_on_a_compacted_revision_must_relist(store):
-    watch = watches.Watch(BUNDLES, "late", Listing(parse(""), parse_fields("", ())), snapshot=True)
+    watch = watches.Watch(BUNDLES, "late", ListQuery(parse(""), parse_fields("", ())), snapshot=True)
     with store.read() as tx:
         position, _ = watches.start(tx, watch)
     for tier in ("web", "db", "web", "db"):
@@ -105,7 +105,7 @@ def test_a_watch_on_a_compacted_revision_must_relist(store):
 
 
 def test_a_node_field_selector_emits_added_and_deleted_as_a_job_moves(store):
-    listing = Listing(parse(""), parse_fields("status.node=n1", ("status.node",)))
+    listing = ListQuery(parse(""), parse_fields("status.node=n1", ("status.node",)))
     watch = watches.Watch(BY_NAME["job"], "placed", listing, snapshot=True)
     ref = Ref("job", "b.primary.web", "placed")
     spec = {"pool": "local", "bundle": "b", "role": "primary", "index": 0, **a_job_entry()}
@@ -128,7 +128,7 @@ def test_a_node_field_selector_emits_added_and_deleted_as_a_job_moves(store):
 
 
 def test_a_resumed_node_watch_reports_a_job_whose_final_status_has_no_node(store):
-    listing = Listing(parse(""), parse_fields("status.node=n1", ("status.node",)))
+    listing = ListQuery(parse(""), parse_fields("status.node=n1", ("status.node",)))
     ref = Ref("job", "b.primary.web", "finalized")
     spec = {"pool": "local", "bundle": "b", "role": "primary", "index": 0, **a_job_entry()}
     job = store.write(lambda tx: resources.create(tx, ref, spec, status=JobStatus(node="n1"), finalizers=("stop",)))
@@ -148,7 +148,7 @@ def test_a_node_field_selector_matches_an_array_by_its_slots(store, selector: st
     spec = {"pool": "local", "bundle": "b", "role": "primary", "index": 0, **a_job_entry(tasks={"total": 2})}
     status = JobStatus.model_validate({"tasks": {"nodes": ["n1", "n2"]}})
     store.write(lambda tx: resources.find(tx, ref) or resources.create(tx, ref, spec, status=status))
-    listing = Listing(parse(""), parse_fields(f"status.node{selector}", ("status.node",)))
+    listing = ListQuery(parse(""), parse_fields(f"status.node{selector}", ("status.node",)))
     with store.read() as tx:
         _, documents = watches.start(tx, watches.Watch(BY_NAME["job"], "slots", listing, snapshot=True))
     assert len(documents) == listed

@@ -17,7 +17,7 @@ from rmctl.cli.views.summary import summary_from_condition
 from rmctl.resources.conditions import condition
 from rmctl.resources.model import updated
 from rmctl.resources.reasons import DECLARATIONS, CommonReason, JobReason, rows_of
-from rmctl.resources.status.health import CHANGE_GRACE_SECONDS, Health, health_of
+from rmctl.resources.status.health import CHANGE_GRACE_SECONDS, ResourceHealth, health_of
 from rmctl.resources.wire import to_wire
 from tests.support.alert_stage import AlertStage
 from tests.support.builders import a_job_entry
@@ -106,7 +106,7 @@ def test_the_nature_of_every_reason_of_every_kind_decides_when_it_is_a_problem()
     for kind, declaration in DECLARATIONS.items():
         for names, meaning in (*rows_of(declaration), *rows_of(CommonReason)):
             for name in names:
-                health = Health(kind, "True" if meaning.nature == "healthy" else "False", name)
+                health = ResourceHealth(kind, "True" if meaning.nature == "healthy" else "False", name)
                 is_problem = [health.needs_attention(seconds) for seconds in (0, CHANGE_GRACE_SECONDS)]
                 actual = "now" if is_problem[0] else "later" if is_problem[1] else "never"
                 if (health.nature, actual) != (meaning.nature, when.get(meaning.nature, "now")):
@@ -115,8 +115,10 @@ def test_the_nature_of_every_reason_of_every_kind_decides_when_it_is_a_problem()
 
 
 def test_a_custom_kind_keeps_its_own_reasons():
-    natures = [Health("lease", "False", reason).nature for reason in ("Queued", "Completed", "Starting", "Mine")]
-    assert (natures, Health("lease", "True", "Lost").nature) == (
+    natures = [
+        ResourceHealth("lease", "False", reason).nature for reason in ("Queued", "Completed", "Starting", "Mine")
+    ]
+    assert (natures, ResourceHealth("lease", "True", "Lost").nature) == (
         ["blocked", "blocked", "changing", "blocked"],
         "healthy",
     )

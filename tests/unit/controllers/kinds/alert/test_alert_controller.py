@@ -8,7 +8,7 @@ import pytest
 
 from rmctl.resources.kinds.alert import AlertSpec, WatchedProblem
 from rmctl.resources.names import Ref
-from rmctl.resources.records.problem import Problem
+from rmctl.resources.records.problem import ProblemCondition
 from rmctl.resources.validation import Invalid, parse
 from tests.support.alert_stage import CHAT, OPS, AlertStage
 
@@ -62,7 +62,7 @@ def test_a_lost_node_and_the_affected_bundles_are_reported_together():
     watch = AlertStage(scope="all")
     watch.run()
     watch.after(100).problem("site")
-    lost = Problem(Ref("node", "m1"), "u-m1", "Ready", "Lost", "is lost", watch.now, {})
+    lost = ProblemCondition(Ref("node", "m1"), "u-m1", "Ready", "Lost", "is lost", watch.now, {})
     watch.problems.append(lost)
     watch.problems.append(lost._replace(uid="u-m2", ref=Ref("node", "m2"), reason="Silent"))
     assert watch.after(29).run() == []
@@ -297,7 +297,9 @@ def test_many_incidents_are_resolved_ten_per_message():
 @pytest.mark.parametrize("output", ["\x1b[31m0 rows\x1b[0m", "\x1b]0;title\x070 rows", "0 rows\x08\x9b"])
 def test_a_message_has_none_of_the_terminal_codes_in_a_programs_output(watch, output):
     site = Ref("bundle", "site", "default")
-    watch.problems.append(Problem(site, "u-site", "Available", "NoCopyRunning", f"failed: {output}", watch.now, {}))
+    watch.problems.append(
+        ProblemCondition(site, "u-site", "Available", "NoCopyRunning", f"failed: {output}", watch.now, {})
+    )
     (sent,) = watch.after(30).run()
     assert sent.request["text"].endswith(": failed: 0 rows\n  rmctl why bundle/site")
     assert sent.request["items"][0]["message"] == "failed: 0 rows"

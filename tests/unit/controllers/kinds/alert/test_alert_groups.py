@@ -9,7 +9,7 @@ import pytest
 from rmctl.controllers.messages import fix_and_restart
 from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.names import Ref
-from rmctl.resources.records.problem import Problem, Root
+from rmctl.resources.records.problem import ProblemCondition, Root
 from tests.support.alert_stage import CHAT, OPS, AlertStage
 
 PAGER = CHAT | {"format": "pagerduty"}
@@ -29,7 +29,7 @@ def job_problem(watch: AlertStage, name: str, condition: str, reason: str, *, cr
     ref, labels = Ref("job", f"site.primary.{name}", "default"), {SCHEDULE_LABEL: "true"} if cron else {}
     watch.resolve(ref.name)
     watch.problems += [
-        Problem(ref, f"j-{name}", type_, why, "exit 1", watch.now, labels, owner="u-site")
+        ProblemCondition(ref, f"j-{name}", type_, why, "exit 1", watch.now, labels, owner="u-site")
         for type_, why in {"Ready": "Recovering", condition: reason}.items()
     ]
 
@@ -127,7 +127,7 @@ def test_the_text_states_the_cause_once_and_its_commands_name_the_project(watch)
     for number in range(11):
         message, unready = fix_and_restart("web: exit 1", Ref("bundle", "b", "shop")), "web failed: exit 1"
         ref = Ref("bundle", f"b{number}", "shop")
-        watch.problems.append(Problem(ref, ref.name, "Stalled", "RestartCeiling", message, 0.0, {}, unready))
+        watch.problems.append(ProblemCondition(ref, ref.name, "Stalled", "RestartCeiling", message, 0.0, {}, unready))
     mail, _ = watch.run()
     lines = mail.request["text"].splitlines()
     assert [*lines[:2], lines[-1]] == [

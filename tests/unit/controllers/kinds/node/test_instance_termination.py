@@ -11,7 +11,7 @@ from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION
 from rmctl.controllers.fleet.changes import Block, RequestDrain, RequireVacant
 from rmctl.controllers.fleet.node_loss import mass_failure
 from rmctl.controllers.kinds.node.controller import NodeController
-from rmctl.controllers.kinds.node.view import NodeView
+from rmctl.controllers.kinds.node.view import ObservedNode
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources import conditions
 from rmctl.resources.instants import rfc3339
@@ -43,7 +43,7 @@ def launch_effects(state: Any = "applied", key: str = "run/1") -> dict[str, Effe
 def decide(node: Node, now: float = NOW, **view_fields: Any) -> Decision:
     pool = a_pool_resource(tiers=[{**TIER, "candidateInstanceTypes": [SHAPE], "machine": {"image": "ami-1"}}])
     return NodeController().decide(
-        node, NodeView(**{"pool": pool, "effects": launch_effects(), **view_fields}), Facts(now)
+        node, ObservedNode(**{"pool": pool, "effects": launch_effects(), **view_fields}), Facts(now)
     )
 
 

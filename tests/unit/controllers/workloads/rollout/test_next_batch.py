@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.controllers.workloads.rollout.batches import Failure, Policy
+from rmctl.controllers.workloads.rollout.batches import JobCrash, Policy
 from rmctl.resources.kinds.rollout import Halt, RolloutProgress, Suspension
 from tests.support.rollout_stage import RolloutStage
 
@@ -74,8 +74,8 @@ def test_a_crash_in_an_unchanged_group_does_not_count() -> None:
 def test_an_excused_crash_stays_excused() -> None:
     stage = RolloutStage.of("a b").change()
     stage.run()
-    stage.set("a", failure=Failure(1, "exit 1", excused=True)).run()
-    assert stage.set("a", failure=Failure(1, "exit 1")).ready("a").run() == ("b",)
+    stage.set("a", failure=JobCrash(1, "exit 1", excused=True)).run()
+    assert stage.set("a", failure=JobCrash(1, "exit 1")).ready("a").run() == ("b",)
 
 
 def test_a_change_of_another_group_does_not_release_a_version_that_has_crashed() -> None:

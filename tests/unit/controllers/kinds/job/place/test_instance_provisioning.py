@@ -8,7 +8,7 @@ import pytest
 
 from rmctl.controllers.fleet.changes import Block
 from rmctl.controllers.kinds.node.controller import NodeController
-from rmctl.controllers.kinds.node.view import NodeView
+from rmctl.controllers.kinds.node.view import ObservedNode
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement import Spare
@@ -204,7 +204,7 @@ def test_type_with_overstated_capacity_is_avoided_in_every_zone(allocations, has
     shape = {**SHAPE, "totalCapacity": 4, "totalCores": 4}
     pool = a_pool_resource(tiers=[{**TIER, "candidateInstanceTypes": [shape]}])
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
-    waiting = NodeView(pool=pool, effects=started, allocations=allocations or [an_allocation(3000)])
+    waiting = ObservedNode(pool=pool, effects=started, allocations=allocations or [an_allocation(3000)])
     booting = a_machine(NodeController().decide(a_machine(), waiting, Facts(NOW)).status)
     booted = replace(waiting, facts=replace(facts(NOW, **has), node="spot-1"), allocations=allocations)
     decision = NodeController().decide(booting, booted, Facts(NOW))
@@ -256,7 +256,7 @@ def test_job_launches_another_instance_after_a_boot_timeout():
 
 
 def decided(node: Node, effects: dict[str, EffectRecord], now: float = NOW, **tier) -> Decision:
-    view = NodeView(pool=a_pool_resource(tiers=[{**TIER, **tier}]), effects=effects, agents="tls://server:7443")
+    view = ObservedNode(pool=a_pool_resource(tiers=[{**TIER, **tier}]), effects=effects, agents="tls://server:7443")
     return NodeController().decide(node, view, Facts(now))
 
 
@@ -285,7 +285,7 @@ def test_node_launches_its_instance_once_and_waits_for_it():
 
 
 def test_tier_without_a_region_launches_in_the_default_region():
-    view = NodeView(pool=a_pool_resource(tiers=[TIER]), agents="tls://server:7443", region="eu-west-1")
+    view = ObservedNode(pool=a_pool_resource(tiers=[TIER]), agents="tls://server:7443", region="eu-west-1")
     for named, region in ((None, "eu-west-1"), ("eu-central-1", "eu-central-1")):
         (launch,) = NodeController().decide(a_machine(region=named), view, Facts(NOW)).effects
         assert launch.request["region"] == region
@@ -317,7 +317,7 @@ def test_instance_of_a_lost_node_is_terminated_after_an_hour():
     status = NodeStatus(phase="lost", silent_since=NOW, lost_at=NOW, provider_id="eu/i-1")
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
     heard = replace(facts(NOW - 60, connected=False), node="spot-1")
-    view = NodeView(pool=a_pool_resource(tiers=[TIER]), effects=started, facts=heard)
+    view = ObservedNode(pool=a_pool_resource(tiers=[TIER]), effects=started, facts=heard)
     for seconds, kinds in ((3599, ["CheckMachine"]), (3601, ["CheckMachine", "TerminateMachine"])):
         decision = NodeController().decide(a_machine(status), view, Facts(NOW + seconds))
         assert [effect.kind for effect in decision.effects] == kinds
@@ -328,7 +328,7 @@ def test_deleted_node_terminates_its_instance_once_empty_without_a_cordon_or_dra
     """A job placed concurrently with the deletion keeps the instance alive, but the node accepts no new jobs."""
     node = replace(a_machine(NodeStatus(phase="running", provider_id="eu/i-1")), deletion_timestamp=NOW)
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
-    view = NodeView(pool=a_pool_resource(tiers=[TIER]), effects=started, facts=replace(facts(NOW), node="spot-1"))
+    view = ObservedNode(pool=a_pool_resource(tiers=[TIER]), effects=started, facts=replace(facts(NOW), node="spot-1"))
     used = NodeController().decide(node, replace(view, allocations=[an_allocation()]), Facts(NOW))
     assert (used.effects, used.guards, blocks_of(used)) == ((), (), (Block("spot-1", "terminating"),))
     empty = NodeController().decide(node, view, Facts(NOW))
@@ -349,7 +349,9 @@ def test_terminated_instance_is_lost_permanently():
     check = f"check/{round(heard.last_heartbeat * 1000)}"
     off, stale = ({**ended, key: record(key, "applied")} for key in (check, "check/1"))
     for effects, given_up in (({"run/1": ended["run/1"]}, False), (ended, False), (stale, False), (off, True)):
-        view = NodeView(pool=a_pool_resource(tiers=[TIER]), effects=effects, facts=heard, allocations=[an_allocation()])
+        view = ObservedNode(
+            pool=a_pool_resource(tiers=[TIER]), effects=effects, facts=heard, allocations=[an_allocation()]
+        )
         new_status = NodeController().decide(a_machine(status), view, Facts(NOW)).status
         assert (new_status.phase, new_status.given_up) == ("lost", given_up)
 
