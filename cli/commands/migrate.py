@@ -192,7 +192,8 @@ def _raise_if_failed(session: Session, migration: Document) -> None:
     """Raise UnschedulableError or Stalled if the job did not move, or is not ready on its new node."""
     migration_status = status(migration)
     job, reason = f"job/{migration['spec']['job']}", str(migration_status.get("reason") or "no reason was recorded")
-    if migration_status.get("reason") == NOT_READY:
+    # Servers up to 0.4 send only the text.
+    if migration_status.get("targetUnready", reason == NOT_READY):
         problem = f"{job} is running on {migration_status.get('targetNode')} but is not ready yet"
         raise Stalled(problem, hint=session.command("why", job))
     if migration_status.get("outcome") == "lost":

@@ -41,7 +41,6 @@ from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.records.allocation import BEING_REPLACED
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, LaunchBackoff, LaunchRequest
-from rmctl.resources.records.messages import NOT_READY
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
@@ -313,7 +312,7 @@ def _follow_moves(action: Action, view: ImprovementView) -> ActionStep:
         if any(each is not None and not each.status.is_finished for each in view.migrations):
             return ActionStep(action)
         for move, each in zip(action.moves, view.migrations, strict=True):
-            if each is None or each.status.outcome != "done" or each.status.reason == NOT_READY:
+            if each is None or each.status.outcome != "done" or each.status.target_unready:
                 has_failed = each is not None and each.status.target_node and not each.spec.abort and move in view.jobs
                 message = "its migration was deleted" if each is None else each.status.reason
                 return _abandon(action, view, "failed" if has_failed else "cancelled", message)

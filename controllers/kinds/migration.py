@@ -119,6 +119,7 @@ def _of_move(previous: MigrationStatus, job: Job, move: Move) -> MigrationStatus
                 PhaseTimes(name=step.name, started_at=step.started_at, ended_at=end, deadline=step.deadline)
                 for step, end in zip(move.steps, ends, strict=True)
             ),
+            "target_unready": move.target_unready,
             "outcome": move.phase if move.is_finished else None,
             "reason": move.reason,
             "position_stored": move.position_stored,

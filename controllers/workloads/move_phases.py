@@ -86,6 +86,11 @@ def next_phase(strategy: Strategy, phase: MovePhase, state: MoveState) -> tuple[
     return _before_commit(strategy, phase, state)
 
 
+def awaits_readiness(strategy: Strategy, phase: MovePhase, state: MoveState) -> bool:
+    """Return True if the source has been stopped first, and the target is not ready yet."""
+    return strategy == "stopThenStart" and phase == "startingTarget" and not _at_least(state.target, "ready")
+
+
 def _before_commit(strategy: Strategy, phase: MovePhase, state: MoveState) -> tuple[MovePhase, str]:
     target_ready = _at_least(state.target, REQUIRED_TARGET_STATE[strategy])
     if state.source_over:

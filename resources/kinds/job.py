@@ -36,6 +36,7 @@ from rmctl.resources.ports import is_range
 from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause, legacy_cause
+from rmctl.resources.records.messages import NOT_READY
 from rmctl.resources.resource import ManagedResource, Spec, Status
 
 REFUSAL_SECONDS = 3600.0
@@ -572,6 +573,15 @@ class Move(Frozen):
     """The migrations that were rejected because this move was in progress."""
     fingerprint: str = ""
     """For an update, the run fingerprint of the new instance."""
+    target_unready: bool | None = None
+    """True if the move ended as `done` before the new instance was ready."""
+
+    @model_validator(mode="after")
+    def _convert_legacy_reason(self) -> Self:
+        """Earlier releases stored only the text."""
+        if self.reason == NOT_READY and self.phase == "done":
+            vars(self)["target_unready"] = True
+        return self
 
     @property
     def is_replacement(self) -> bool:

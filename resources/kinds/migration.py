@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
@@ -10,6 +10,7 @@ from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.job import MOVE_ENDS, MovePhase
 from rmctl.resources.model import Bool, Frozen, Instant, Text
 from rmctl.resources.names import job_key
+from rmctl.resources.records.messages import NOT_READY
 from rmctl.resources.resource import ManagedResource, Spec, Status
 
 MIGRATION_FINALIZER = "rmctl/migration"
@@ -103,6 +104,15 @@ class MigrationStatus(Status):
     """Whether the old instance had ended when the move was aborted."""
     evicted: bool = False
     """Whether the job was evicted instead of moved, which is what `force` does to a run-to-completion job."""
+    target_unready: bool | None = None
+    """True if the move ended as `done` before the new instance was ready."""
+
+    @model_validator(mode="after")
+    def _convert_legacy_reason(self) -> Self:
+        """Earlier releases stored only the text."""
+        if self.reason == NOT_READY and self.phase == "done":
+            vars(self)["target_unready"] = True
+        return self
 
     @property
     def is_finished(self) -> bool:

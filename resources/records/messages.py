@@ -28,7 +28,8 @@ def abridged(names: Sequence[str], limit: int) -> str:
 
 
 NOT_READY = "it is not ready there yet"
-"""The reason for a move that completed before the job became ready. Clients compare against this exact text."""
+"""The reason for a move that completed before the job became ready. Do not reword it: clients up to 0.4
+compare against this text, and their servers stored no `targetUnready`."""
 
 
 def ask_administrator(command: str) -> str:

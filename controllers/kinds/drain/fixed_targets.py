@@ -9,7 +9,6 @@ from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.kinds.drain import DRAIN_ENDS, DRAIN_LABEL, Drain, DrainPhase, DrainStatus
 from rmctl.resources.model import updated
 from rmctl.resources.records.allocation import DRAINING
-from rmctl.resources.records.messages import NOT_READY
 from rmctl.resources.values import changed
 
 
@@ -36,7 +35,7 @@ def _find_problem(drain: Drain, status: DrainStatus, view: DrainView, now: float
         if job is None or job.deleting:
             continue
         own = [each for each in observed.migrations if each.labels.get(DRAIN_LABEL) == drain.uid]
-        if own and (own[-1].status.outcome == "lost" or own[-1].status.reason == NOT_READY):
+        if own and (own[-1].status.outcome == "lost" or own[-1].status.target_unready):
             return "failed", f"{job.ref} did not become ready on {own[-1].status.target_node}"
         if not observed.on_node:
             continue

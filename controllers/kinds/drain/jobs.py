@@ -101,7 +101,7 @@ def departed_job(observed: ObservedJob, node: str, previous: DrainedJob | None) 
     last = observed.migrations[-1] if observed.migrations else None
     if last is not None and last.status.outcome in (None, "done") and last.status.source_node == node:
         to = last.status.target_node
-        outcome = f"moved to {to}, but {NOT_READY}" if last.status.reason == NOT_READY else f"is running on {to}"
+        outcome = f"moved to {to}, but {NOT_READY}" if last.status.target_unready else f"is running on {to}"
         return entry(observed, "migrated", outcome, last.name)
     if last is not None and last.status.outcome == "lost" and observed.job is not None and observed.job.status.node:
         return entry(observed, "moved", f"is restarting on {observed.job.status.node}: {last.status.reason}")

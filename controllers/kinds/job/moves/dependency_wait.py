@@ -11,7 +11,6 @@ from rmctl.controllers.kinds.job.start.replica_restart import find_awaited
 from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.records.messages import NOT_READY
 
 
 def pace_move(builder: DecisionBuilder) -> DecisionBuilder:
@@ -43,7 +42,7 @@ def pace_move(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _discard_target(builder: DecisionBuilder) -> DecisionBuilder:
-    return gate.end_instance(move_record.end(builder, "done", NOT_READY), Request("notRunning")).builder
+    return gate.end_instance(move_record.end_unready(builder), Request("notRunning")).builder
 
 
 def _is_arriving(job: Job, node: str) -> bool:

@@ -199,6 +199,8 @@ def _advance_phases(builder: DecisionBuilder) -> DecisionBuilder:
                 builder = _switch(builder, move)
         if phase in ("aborted", "lost"):
             builder = _fail(builder, phase, reason, observed)
+        elif phase == "done" and move_phases.awaits_readiness(move.strategy, move.phase, observed):
+            builder = move_record.end_unready(builder)
         else:
             builder = move_record.end(builder, phase, reason) if phase == "done" else move_record.enter(builder, phase)
 

@@ -15,6 +15,7 @@ from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.pool import Disruption, MigrationDeadlines
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.messages import NOT_READY
 from rmctl.resources.status.endings import ENDED_PHASES
 
 STOP_MARGIN_SECONDS = 15.0
@@ -113,6 +114,11 @@ def end(builder: DecisionBuilder, phase: MovePhase, reason: str) -> DecisionBuil
     return gate.end_instance(
         builder, committed_request(builder), successor=lost, instance_id=None, instance_key=None
     ).builder
+
+
+def end_unready(builder: DecisionBuilder) -> DecisionBuilder:
+    """End the move as done, although the new instance is not ready."""
+    return end(with_fields(builder, target_unready=True), "done", NOT_READY)
 
 
 def committed_request(builder: DecisionBuilder) -> Request:

@@ -11,7 +11,7 @@ from rmctl.controllers.runtime.decision import Facts
 from rmctl.placement.node import Spare
 from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import Move, MoveStep
-from rmctl.resources.kinds.migration import MigrationSpec
+from rmctl.resources.kinds.migration import MigrationSpec, MigrationStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.validation import Invalid, parse
@@ -487,6 +487,15 @@ def test_move_completes_and_reports_a_new_instance_that_is_not_ready_in_time(mov
     moving.respond("begin/1/2", "applied").report("running", NEW).after(121).run()
     move = moving.job.status.move
     assert (move.phase, move.reason) == ("done", "it is not ready there yet")
+    assert move.target_unready
+
+
+@pytest.mark.parametrize(("phase", "expected"), [("done", True), ("aborted", None)])
+def test_an_unready_target_is_recognized_in_a_status_of_an_earlier_release(phase, expected):
+    stored = {"strategy": "stopThenStart", "reason": "it is not ready there yet"}
+    steps = [{"name": phase, "startedAt": "2026-01-01T00:00:00Z"}]
+    assert Move.model_validate({**stored, "migration": "m", "number": 1, "steps": steps}).target_unready is expected
+    assert MigrationStatus.model_validate({**stored, "phase": phase}).target_unready is expected
 
 
 def test_unschedulable_pinned_target_does_not_block_a_drain():
