@@ -15,7 +15,7 @@ from rmctl.agent.jobs import image_volumes
 from rmctl.agent.jobs.containers import mount_points
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.volume_copies import Copies
-from rmctl.agent.volumes.helper import Failed, Helper, Helpers
+from rmctl.agent.volumes.helper import Helper, Helpers, OperationFailed
 from rmctl.resources.records.image_volumes import MOUNT_PREFIX, is_below, mount_name, stored_name
 from rmctl.resources.records.messages import abridged
 
@@ -48,16 +48,18 @@ class Directory(NamedTuple):
 
     @classmethod
     def of(cls, instance: JobInstance, copy: str, path: str) -> Directory:
-        """An empty `path` stands for the mount point. Raises Failed."""
+        """An empty `path` stands for the mount point. Raises OperationFailed."""
         points = mount_points(instance.request, copy)
         for point in points:
             if path in ("", point) or is_below(path, point):
                 if path and (other := _find_cover(instance, point, path, points)):
                     mounted = f"{instance.request.job} mounts something else at {other}"
-                    raise Failed(f'dump.path "{path}" is not in the volume: {mounted}; back up that volume instead')
+                    raise OperationFailed(
+                        f'dump.path "{path}" is not in the volume: {mounted}; back up that volume instead'
+                    )
                 return cls(point, posixpath.relpath(path or point, point))
         mounted = f"at {' and '.join(points)}" if points else "nowhere"
-        raise Failed(f'dump.path "{path}" is not in the volume, which {instance.request.job} mounts {mounted}')
+        raise OperationFailed(f'dump.path "{path}" is not in the volume, which {instance.request.job} mounts {mounted}')
 
     def __str__(self) -> str:
         return posixpath.normpath(f"{self.mount_point}/{self.relative}")
@@ -78,7 +80,9 @@ def lines_of(output: bytes) -> set[str]:
     return set(output.decode(errors="replace").split("\n")) - {"", "."}
 
 
-async def find_mismatch(helper: Helper, directory: Directory, before: Collection[str], archived: set[str]) -> str:
+async def find_mismatch(
+    helper: Helper, directory: Directory, before: Collection[str], archived: set[str]
+) -> str | None:
     """Compare an archive's top-level names with the directory's, from `before` the dump and from now.
 
     A dump may add or skip a few files, as pg_basebackup does, but no directory that has any.
@@ -91,7 +95,7 @@ async def find_mismatch(helper: Helper, directory: Directory, before: Collection
     elif len(foreign) * 2 > len(archived):
         problem = f"its archive has {abridged(foreign, MAX_NAMED)}, which {directory} does not"
     else:
-        return ""
+        return None
     likely = await _find_likely_path(helper, directory, archived)
     return f"{problem}; set dump.path to {likely or 'the directory in the volume that the archive represents'}"
 
@@ -113,7 +117,7 @@ class Omissions(NamedTuple):
     copies: Copies
     helpers: Helpers
 
-    async def find(self, helper: Helper, copy: str, instances: Iterable[JobInstance]) -> str:
+    async def find(self, helper: Helper, copy: str, instances: Iterable[JobInstance]) -> str | None:
         """Check the `VOLUME` paths below the copy's mount points and, if the copy is empty, those above them."""
         ordered = sorted(instances, key=lambda instance: (instance.facts.alive, instance.facts.at))
         for instance in {instance.request.directory_name: instance for instance in ordered}.values():
@@ -124,7 +128,7 @@ class Omissions(NamedTuple):
                 if (is_hidden or is_bypassed) and await self._has_data(instance, path):
                     where = f"{path}, which is a separate VOLUME of the image {instance.request.image}"
                     return f"it lacks the data in {where}; {MOVE_TO_NAMED_VOLUME}"
-        return ""
+        return None
 
     async def _has_data(self, instance: JobInstance, path: str) -> bool:
         request = instance.request

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from rmctl.cli.errors import TimedOut
+from rmctl.cli.errors import WaitTimedOut
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import safe
 from rmctl.cli.views.wire import Document, integer
@@ -13,9 +13,9 @@ from rmctl.resources.quantities import format_price, format_spend
 
 
 def refuse_incomplete(*previews: Document) -> None:
-    """Raise TimedOut if the server could not finish a preview. Call it after printing what is known."""
+    """Raise WaitTimedOut if the server could not finish a preview. Call it after printing what is known."""
     for problem in filter(None, (preview.get("incomplete") for preview in previews)):
-        raise TimedOut(f"the preview is incomplete: {problem}")
+        raise WaitTimedOut(f"the preview is incomplete: {problem}")
 
 
 def launch_lines(plan: Document) -> Iterator[str]:
@@ -38,7 +38,7 @@ def _catalog_lines(plan: Document) -> Iterator[str]:
         if types := catalog.get("types"):
             count, first = integer(catalog.get("typeCount")), types[0]
             cheapest = f"{first.get('instanceType')} ({format_price(first.get('pricePerHour'))})"
-            parts.append(f"{count} instance type{'s' * (count != 1)}, starting with {cheapest}")
+            parts.append(f"{count} instance type{'s' if count != 1 else ''}, starting with {cheapest}")
         if catalog.get("image"):
             parts.append(f"image {catalog['image']}")
         if parts:

@@ -44,7 +44,7 @@ from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UN
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store.capacity import proposals, survival
 from rmctl.store.capacity.machines import clear_unavailable
-from rmctl.store.capacity.survival import Verdict
+from rmctl.store.capacity.survival import SurvivalVerdict
 from rmctl.store.catalogs import drop as drop_catalogs
 from rmctl.store.db.transaction import Tx
 
@@ -88,7 +88,7 @@ class PoolView:
     spares: SparePool | None = None
     recommendations: Sequence[Recommendation] = ()
     """The active rebalance recommendations."""
-    survival: Verdict | None = None
+    survival: SurvivalVerdict | None = None
     improvement: ImprovementView = field(default_factory=ImprovementView)
 
     @property
@@ -187,7 +187,7 @@ class PoolController:
         )
 
 
-def _survives(verdict: Verdict | None) -> Condition:
+def _survives(verdict: SurvivalVerdict | None) -> Condition:
     if verdict is None:
         return condition("Survives", None, "NotYet", "has not been checked against `survive` yet")
     return condition("Survives", verdict.holds, verdict.reason, verdict.message)
@@ -407,7 +407,8 @@ def _conditions(
             *([f"{counted(queued, 'job')} queued"] if queued else []),
             *([waiting] if waiting else []),
         ]
-        parts += [f"{abandoned} abandoned launch{'es' * (abandoned > 1)}"] if abandoned else []
+        if abandoned:
+            parts.append(f"{abandoned} abandoned launch{'es' if abandoned > 1 else ''}")
         parts += ["`survive` is not met"] if view.survival is not None and view.survival.holds is False else []
         if is_down:
             down = condition("Ready", False, "NodesUnavailable", ", ".join(parts) + all_notes)
@@ -434,9 +435,9 @@ def _conditions(
         yield condition("RemediationHeld", False, "NodesBack", "replacement of lost and unhealthy nodes has resumed")
 
 
-def _obstacle(tier: Tier, supply: Supply) -> str:
+def _obstacle(tier: Tier, supply: Supply) -> str | None:
     """Return why the tier cannot launch anything, ignoring the short wait for a new tier's catalog."""
-    return "" if supply.catalog(tier).awaits and not tier.lacks_machine else supply.obstacle(tier)
+    return None if supply.catalog(tier).awaits and not tier.lacks_machine else supply.obstacle(tier)
 
 
 def _shortage(pool: Pool, view: PoolView, tiers: Sequence[Tier]) -> Reason:

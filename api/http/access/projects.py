@@ -8,7 +8,7 @@ from typing import Any
 
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import Denied
-from rmctl.api.http.queries import Listing
+from rmctl.api.http.queries import ListQuery
 from rmctl.api.http.services import Caller
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
@@ -67,7 +67,7 @@ Bundle authors need pool names, labels and capacity. Messages are omitted becaus
 def denied(caller: Caller, action: str, *, hint: str = "") -> Denied:
     """Return the 403 for a project-scoped caller. `action` completes the phrase "may not …"."""
     names = sorted(caller.projects or ())
-    scope = f"project{'s' * (len(names) != 1)} {', '.join(names)}"
+    scope = f"project{'s' if len(names) != 1 else ''} {', '.join(names)}"
     return Denied(f'{caller.role} "{caller.name}" may not {action}: the token is limited to {scope}', hint=hint)
 
 
@@ -110,7 +110,7 @@ def check_spec(caller: Caller, spec: Spec) -> None:
             pass
 
 
-def restrict(listing: Listing, caller: Caller, kind: Kind) -> Listing:
+def restrict(listing: ListQuery, caller: Caller, kind: Kind) -> ListQuery:
     """Restrict a list or watch to the resources that the caller can see."""
     if caller.projects is None or kind.name in SHARED_KINDS:
         return listing

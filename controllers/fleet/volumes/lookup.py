@@ -97,7 +97,9 @@ def new_id(now: float, *salt: object) -> str:
 def old_engine_name(volume: Ref) -> str | None:
     """Return the engine volume that an older agent mounts for this volume, or None if it cannot mount it."""
     owner, _, name = volume.name.rpartition(".")
-    return legacy_name(volume.project, owner if owner.count(".") == 2 else f"{owner}.{SHARED}", name) if owner else None
+    if not owner:
+        return None
+    return legacy_name(volume.project, owner if owner.count(".") == 2 else f"{owner}.{SHARED}", name)
 
 
 def list_users(volume: Ref, reader: Reader) -> list[Job]:
@@ -117,14 +119,14 @@ def list_neighbors(job: Job, reader: Reader) -> list[Job]:
 
 
 @dataclass(frozen=True)
-class Group:
+class VolumeGroup:
     """Volumes and jobs that must all be on one node, because each job mounts a volume or is co-located with a job."""
 
     volumes: Sequence[Volume]
     jobs: Sequence[Job]
 
     @classmethod
-    def of(cls, volume: Volume, reader: Reader) -> Group:
+    def of(cls, volume: Volume, reader: Reader) -> VolumeGroup:
         volumes, pending = {volume.name: volume}, [volume]
         jobs: dict[str, Job] = {}
         while pending:
@@ -140,8 +142,8 @@ class Group:
     def volumes_on(self, node: str) -> list[Volume]:
         return [volume for volume in self.volumes if volume.node == node]
 
-    def move_problem(self, source: Site) -> str:
-        """Return why the group cannot leave the node, or an empty string."""
+    def move_problem(self, source: Site) -> str | None:
+        """Return why the group cannot leave the node, or None."""
         if not source.connected:
             return f"{source.name} is not connected"
         if source.is_old:
@@ -154,4 +156,4 @@ class Group:
             if job.spec.container is not None and job.spec.container.writable_directories:
                 return f"{job.ref} writes to the host directory {job.spec.container.writable_directories[0]}"
         bundles = sorted({job.spec.bundle for job in self.jobs if job.status.node is not None})
-        return f"bundles {bundles[0]} and {bundles[1]} are both running on it; stop one" if bundles[1:] else ""
+        return f"bundles {bundles[0]} and {bundles[1]} are both running on it; stop one" if bundles[1:] else None

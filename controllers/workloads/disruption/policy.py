@@ -305,11 +305,11 @@ def is_movable(job: Job, *, may_restart: bool = False) -> bool:
     return may_restart or not cost_of_move(job)
 
 
-def cost_of_move(job: Job) -> str:
-    """Return what the job's users would notice of a move, or an empty string."""
+def cost_of_move(job: Job) -> str | None:
+    """Return what the job's users would notice of a move, or None."""
     if job.spec.migration_strategy == "stopThenStart":
         return "it may be restarted"
-    return "its address's open connections may break" if job.spec.address and not job.spec.is_standby else ""
+    return "its address's open connections may break" if job.spec.address and not job.spec.is_standby else None
 
 
 def protection_in_force(job: Job, budget: Budget, now: float) -> Protection | None:
@@ -390,11 +390,11 @@ def awaits_older_instance(job: Job) -> bool:
     return job.status.deferred is not None and job.status.deferred.reason == "WaitingForNode"
 
 
-def find_start_problem(job: Job) -> str:
-    """Return why a job that is stopped now could not start again, as a clause to follow "because", or ""."""
+def find_start_problem(job: Job) -> str | None:
+    """Return why a job that is stopped now could not start again, as a clause to follow "because", or None."""
     deferred = job.status.deferred
     if deferred is None or not _is_update_blocked(job) or _can_restart_unchanged(job):
-        return ""
+        return None
     return f"its update is deferred: {deferred.message}"
 
 

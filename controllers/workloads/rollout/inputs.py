@@ -10,7 +10,7 @@ from rmctl.controllers.workloads.disruption.policy import is_protected, is_servi
 from rmctl.controllers.workloads.disruption.stop_time import longest_stop
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
-from rmctl.controllers.workloads.rollout.batches import Batch, Failure, Member, Policy, State
+from rmctl.controllers.workloads.rollout.batches import JobCrash, Policy, RolloutBatch, RolloutMember, State
 from rmctl.controllers.workloads.rollout.cause import Trail, undo_targets
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
@@ -80,19 +80,24 @@ def is_exempt_after_change(job: Job, desired: JobSpec) -> bool:
     return is_exempt(desired.model_copy(update={"active": job.document.get("active", desired.active)}))
 
 
-def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool = False) -> Member:
+def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool = False) -> RolloutMember:
     status = job.status
     observed = status.observed_generation == job.generation
     ready = conditions.find(status.conditions, "Ready")
-    state = "outdated" if outdated else _state(job) if observed else "unready"
+    if observed and not outdated:
+        state = _state(job)
+    else:
+        state = "outdated" if outdated else "unready"
     last = status.last_exit
     failure = None
     if last is not None and last.cause in FAILURE_CAUSES and status.consecutive_failures:
         is_old_run = status.run_fingerprint != run_fingerprint(job.spec)
-        failure = Failure(last.at, _describe_exit(last), excused or is_old_run)
-    waits_for = status.deferred.reason if status.deferred is not None else "" if ready is None else ready.reason
+        failure = JobCrash(last.at, _describe_exit(last), excused or is_old_run)
+    waits_for = "" if ready is None else ready.reason
+    if status.deferred is not None:
+        waits_for = status.deferred.reason
     gated = state == "unready" and observed and waits_for == "WaitingForJob"
-    return Member(
+    return RolloutMember(
         name=job.name,
         label=label,
         group=group,
@@ -106,7 +111,7 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
         stopped=is_service(job.spec) and not job.spec.active,
         ready_since=0.0 if ready is None or status.phase == "completed" else ready.last_transition_time,
         failure=failure,
-        stuck=_stuck(job) if state == "unready" and observed else "",
+        stuck=(_stuck(job) or "") if state == "unready" and observed else "",
         detail="" if ready is None or ready.status == "True" else ready.message.rstrip("."),
     )
 
@@ -122,24 +127,25 @@ def _state(job: Job) -> State:
     status = job.status
     if status.deferred is not None and status.deferred.cause != "move":
         reason = status.deferred.reason
-        is_busy = meaning_of("job", reason).awaits_turn or reason == PROTECTED
-        return "busy" if is_busy else "lastReady" if reason == "LastReady" else "unready"
+        if meaning_of("job", reason).awaits_turn or reason == PROTECTED:
+            return "busy"
+        return "lastReady" if reason == "LastReady" else "unready"
     ready = conditions.find(status.conditions, "Ready")
     is_ready = ready is not None and ready.status == "True" and status.run_fingerprint == run_fingerprint(job.spec)
     return "ready" if is_ready or status.cancellation is not None else "unready"
 
 
-def _stuck(job: Job) -> str:
+def _stuck(job: Job) -> str | None:
     status = job.status
     if status.cancellation is not None:
-        return ""
+        return None
     if status.verdict is not None:
         return status.verdict.message
     if status.deferred is not None and meaning_of("job", status.deferred.reason).nature == "needsOperator":
         return status.deferred.message.rstrip(".")
     stalled = conditions.find(status.conditions, "Stalled")
     if stalled is None or stalled.status != "True":
-        return ""
+        return None
     return job.blocker_for(stalled.reason) or stalled.message
 
 
@@ -150,7 +156,7 @@ def _describe_exit(last: LastExit) -> str:
     return f"{exit_status(last.code, last.signal)} after {format_duration(last.ran_seconds)}"
 
 
-def describe_wait(batch: Batch, policy: Policy, owner: Bundle | NodeService) -> str:
+def describe_wait(batch: RolloutBatch, policy: Policy, owner: Bundle | NodeService) -> str:
     """Describe what an active rollout is waiting for. Returns an empty string while its jobs are just starting."""
     member = batch.waiting_for
     if batch.progress.is_paused:

@@ -15,6 +15,7 @@ from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.pool import Disruption, MigrationDeadlines
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.messages import NOT_READY
 from rmctl.resources.status.endings import ENDED_PHASES
 
 STOP_MARGIN_SECONDS = 15.0
@@ -36,8 +37,8 @@ def migration_of(builder: DecisionBuilder) -> Migration | None:
     return next((migration for migration in builder.view.migrations if migration.name == name), None)
 
 
-def abort_reason(builder: DecisionBuilder) -> str:
-    """Return why the move should be aborted, or an empty string."""
+def abort_reason(builder: DecisionBuilder) -> str | None:
+    """Return why the move should be aborted, or None."""
     job, move, migration = builder.job, current_move(builder), migration_of(builder)
     if job.deleting:
         return "the job is being deleted"
@@ -54,7 +55,7 @@ def abort_reason(builder: DecisionBuilder) -> str:
         return f"the job has {'completed' if builder.status.phase == 'completed' else 'failed'}"
     if run_fingerprint(job.spec) != (move.fingerprint or builder.status.run_fingerprint):
         return "the job's spec has changed"
-    return ""
+    return None
 
 
 def with_fields(builder: DecisionBuilder, **fields: object) -> DecisionBuilder:
@@ -113,6 +114,11 @@ def end(builder: DecisionBuilder, phase: MovePhase, reason: str) -> DecisionBuil
     return gate.end_instance(
         builder, committed_request(builder), successor=lost, instance_id=None, instance_key=None
     ).builder
+
+
+def end_unready(builder: DecisionBuilder) -> DecisionBuilder:
+    """End the move as done, although the new instance is not ready."""
+    return end(with_fields(builder, target_unready=True), "done", NOT_READY)
 
 
 def committed_request(builder: DecisionBuilder) -> Request:
