@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from rmctl.agent.errors import PORT_TAKEN
 from rmctl.controllers.providers.agent_commands import RunTasks, StartJob, StartSlots
 from rmctl.controllers.providers.slot_commands import SlotCommand
-from rmctl.resources.records.effect import NO_CAPACITY, STOPPED_FIRST
+from rmctl.resources.records.effect import NO_CAPACITY, NO_PATH, STOPPED_FIRST
 from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.task_report import SlotProgress, Task, TaskBatch, TaskResult
 from rmctl.resources.records.task_rows import SLOT_KEY
@@ -116,6 +116,8 @@ def _start_slot(agent: SimAgent, start: StartJob, order: SlotCommand, *, is_stop
     if is_full and not is_stopped:
         world.rejected_for_capacity(agent, command)
     rejection = STOPPED_FIRST if is_stopped else NO_CAPACITY if is_full else PORT_TAKEN if world.refuses() else ""
+    if not is_stopped and any(agent.name not in world.mounts[path] for path in command.spec.required_paths):
+        rejection = NO_PATH
     process = machine.prepare(command)
     slot = process.slot = SimSlot(agent, process)
     if rejection:
