@@ -75,6 +75,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("manual", 2, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
         Suite("guides", 3, ("docs.page_commands", "--night")),
         Suite("proxies", 5, ("tests.proxy_versions",), in_background=True),
+        Suite("explore", 32, ("tests.explore", "--depth", "3"), in_background=True),
         Suite("failover", 4.5, ("tests.failover", "90", "10", str(seed))),
         Suite("executed", 4, (*pytest, "-n", "3", "tests/e2e"), {"RMCTL_EXEC": "1"}),
         Suite("tests", 24, (*pytest, "-n", "6", "--all", *shuffled, *some_files), {"RMCTL_WHOLE": "1"}),

@@ -1,0 +1,51 @@
+"""Every history of two events keeps the promises. The search forks, so it runs in a process of its own."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.explore.events import EVENTS
+from tests.explore.fleets import FLEETS
+from tests.support.forks import run_python
+
+pytestmark = pytest.mark.slow
+ROOT = Path(__file__).resolve().parents[2]
+A_FALSE_PROMISE = """
+from dataclasses import replace
+from tests.explore.fleets import FLEETS
+
+def nothing_stops(scene):
+    "A job that has crashed is never stopped."
+    return (str(each) for each in scene.attempts.stopped if scene.attempts.all[0].outcome == "failed")
+
+FLEETS["pinned"] = replace(FLEETS["pinned"], events="update crash0 lose0", always=(nothing_stops,))
+"""
+
+
+def explore(arguments: str, prelude: str = "") -> subprocess.CompletedProcess[str]:
+    code = f"import sys\nfrom tests.explore.__main__ import main\n{prelude}\nsys.exit(main(sys.argv[1:]))"
+    return run_python(code, *arguments.split(), cwd=ROOT)
+
+
+def test_no_two_events_break_a_promise_to_a_service_or_a_batch_job():
+    result = explore("pinned batch --depth 2")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_every_fleet_lists_only_known_events():
+    assert {name for fleet in FLEETS.values() for name in fleet.events.split()} <= EVENTS.keys()
+
+
+@pytest.mark.night
+def test_a_broken_promise_is_reported_with_a_command_that_replays_it():
+    search = explore("pinned --depth 3", A_FALSE_PROMISE)
+    assert search.returncode == 1
+    _, promise, command, *_ = search.stdout.splitlines()
+    assert promise == "  BROKEN: A job that has crashed is never stopped."
+    arguments, evidence = command.removeprefix("    ./dev explore ").split("    # ")
+    replay = explore(arguments, A_FALSE_PROMISE)
+    assert replay.returncode == 1
+    assert replay.stdout.endswith(f"{promise.strip()}\n  {evidence}\n")
