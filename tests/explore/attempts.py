@@ -23,7 +23,7 @@ class Attempt:
     started_beside: list[Attempt] = field(default_factory=list)
     """The job's live attempts that nothing had replaced when this one started."""
     known_failures: set[str] = field(default_factory=set)
-    """The versions whose failure the server had acknowledged when this attempt started."""
+    """The versions whose failure the server had acknowledged when this attempt ended or was replaced."""
     was_last_ready: bool = False
     """Whether no other job of its entry was ready when it was stopped."""
     is_cut_off: bool = False
@@ -109,9 +109,9 @@ class Attempts(Laws):
         self.all.append(attempt)
         self.started.append(attempt)
         self._log(f"machine  {attempt} started")
-        failures = (each for each in self.all if each.outcome == "failed")
-        attempt.known_failures = {each.version for each in failures if each.process.exit_acknowledged}
         for old in self.before(attempt):
+            if old.outcome == "running" and not old.is_replaced:
+                old.known_failures = self._list_known_failures()
             if old.process.alive and not old.is_replaced:
                 attempt.started_beside.append(old)
             # A start that was sent to another silent node arrives only when both nodes return.
@@ -123,8 +123,13 @@ class Attempts(Laws):
         if attempt is None:
             return
         attempt.outcome = outcome
+        if not attempt.is_replaced:
+            attempt.known_failures = self._list_known_failures()
         self._log(f"machine  {attempt} {outcome}")
         if outcome == "stopped":
             was_ready = process.facts.ready_at is not None and process.facts.ready
             attempt.was_last_ready = was_ready and all(each.entry != attempt.entry for each in self.ready())
             self.stopped.append(attempt)
+
+    def _list_known_failures(self) -> set[str]:
+        return {each.version for each in self.all if each.outcome == "failed" and each.process.exit_acknowledged}

@@ -85,7 +85,8 @@ def update_nofit(scene: Scene) -> None:
 
 def _release(scene: Scene, spec: Document, quality: str) -> None:
     entry = spec["jobs"][0]
-    entry["requirements"]["requiredCapacity"] = 64 if quality == "nofit" else 1
+    capacity = scene.fleet.app["jobs"][0]["requirements"]["requiredCapacity"]
+    entry["requirements"]["requiredCapacity"] = 64 if quality == "nofit" else capacity
     entry["parameters"]["version"] = f"{quality}-{scene.bundle.generation + 1}"
     entry["parameters"].pop("exits", None)
     if quality == "crash":

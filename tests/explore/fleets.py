@@ -15,6 +15,7 @@ SERVICE_ALWAYS = (promises.protection_holds, promises.failed_version_does_not_sp
 SERVICE_HEALED = (promises.service_returns, promises.good_version_arrives)
 RELEASES = "update update-crash update-nofit undo"
 PORT = {"requiredHostPorts": ["80/tcp"]}
+ONE_PER_NODE = {"requiredCapacity": 3}
 NO_RETRY = {"onRuntimeFailure": "drop"}
 
 
@@ -87,7 +88,7 @@ FLEETS = {
         others={"retried": finite_work("again", runToCompletion=True)},
     ),
     "array": finite_fleet(
-        finite_work("once", NO_RETRY | PORT, count=2, tasks={"total": 3}),
+        finite_work("once", NO_RETRY | ONE_PER_NODE, count=2, tasks={"total": 3}),
         others={"retried": finite_work("again", count=1, tasks={"total": 1, "retries": 3})},
     ),
     "gang": finite_fleet(finite_work("rank", NO_RETRY | PORT, gang=True, count=2)),

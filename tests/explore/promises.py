@@ -41,11 +41,11 @@ def failed_version_does_not_spread(scene: Scene) -> Iterator[str]:
     """A version that is known to crash is not given to a job that has a good one."""
     for attempt in scene.attempts.started:
         earlier = scene.attempts.before(attempt)
-        had_good = (
-            earlier and earlier[-1].version.startswith("good") and attempt.job not in scene.intent.down_at_release
-        )
-        if had_good and attempt.version.startswith("crash") and attempt.version in attempt.known_failures:
-            yield f"{attempt} was started after {earlier[-1].version}"
+        if not earlier or not attempt.version.startswith("crash"):
+            continue
+        old = earlier[-1]
+        if old.version.startswith("good") and attempt.version in old.known_failures:
+            yield f"{attempt} was started after {old.version}"
 
 
 def hold_runs_once(scene: Scene) -> Iterator[str]:
