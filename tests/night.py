@@ -66,6 +66,8 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("crash", 8, ("tests.crash", "1", "--agent-stride", "40")),
         # Each profile's share of `simulation` is too few seeds for the planner to take every kind of action.
         Suite("planner", 8, ("tests.simulation", "--seeds", "60", "0", str(seed), "planner"), in_background=True),
+        # The search keeps one core busy, so it starts well before the other suite that does.
+        Suite("explore", 35, ("tests.explore", "--depth", "3"), in_background=True),
         Suite("soak-agent", 5, ("tests.soak", "agent", "--jobs", "2000")),
         Suite("slurm", 5, ("tests.slurm",)),
         # This soak keeps one core busy. The suites below it tolerate that, and the next four need only the other core.
@@ -75,7 +77,6 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("manual", 2, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
         Suite("guides", 3, ("docs.page_commands", "--night")),
         Suite("proxies", 5, ("tests.proxy_versions",), in_background=True),
-        Suite("explore", 32, ("tests.explore", "--depth", "3"), in_background=True),
         Suite("failover", 4.5, ("tests.failover", "90", "10", str(seed))),
         Suite("executed", 4, (*pytest, "-n", "3", "tests/e2e"), {"RMCTL_EXEC": "1"}),
         Suite("tests", 24, (*pytest, "-n", "6", "--all", *shuffled, *some_files), {"RMCTL_WHOLE": "1"}),

@@ -80,7 +80,8 @@ FLEETS = {
     "volume": service_fleet(
         a_service(count=2, image="app:1", container={"volumes": {"/data": "data"}})
         | {"persistentVolumes": True, "update": {"maxUnavailable": 2}},
-        f"{RELEASES} protect1 backup0 backup1 move-volume1 crash1 silence0 lose1 reconnect",
+        # Whichever job pulls its image first is updated first, so most events are needed for both.
+        f"{RELEASES} protect1 backup0 backup1 move-volume0 move-volume1 crash0 crash1 lose0 lose1 reconnect",
         setup=set_up_backups,
     ),
     "batch": finite_fleet(

@@ -86,26 +86,20 @@ def _may_retry(attempt: Attempt) -> bool:
 
 
 def service_returns(scene: Scene) -> Iterator[str]:
-    """A job that has not started a bad version is still running the good one that it had."""
-    if scene.version.startswith("good"):
-        return
+    """A job ends up with one ready process, unless it has started a bad version or was down when one arrived."""
     for job in scene.wanted_jobs:
         latest = [attempt for attempt in scene.attempts.all if attempt.job == job][-1]
-        had_good = latest.version.startswith("good") and job not in scene.intent.down_at_release
-        if had_good and not scene.attempts.ready(job):
-            yield f"{job} is down"
+        has_good = latest.version.startswith("good") and job not in scene.intent.down_at_release
+        if (has_good or scene.version.startswith("good")) and (count := len(scene.attempts.ready(job))) != 1:
+            yield f"{job} has {count} ready processes"
 
 
 def good_version_arrives(scene: Scene) -> Iterator[str]:
-    """With a good version, every job has one ready process, which is up to date unless it is protected."""
-    if not scene.version.startswith("good"):
-        return
-    for job in scene.wanted_jobs:
-        ready = scene.attempts.ready(job)
-        if len(ready) != 1:
-            yield f"{job} has {len(ready)} ready processes"
-        elif job.startswith("app.") and job not in scene.intent.protected and ready[0].version != scene.version:
-            yield f"{ready[0]} has not been updated to {scene.version}"
+    """A version that never crashes reaches every job that is not protected."""
+    jobs = {job for job in scene.wanted_jobs if job.startswith("app.")} - scene.intent.protected
+    for attempt in scene.attempts.running():
+        if scene.is_version_sound and attempt.job in jobs and attempt.version != scene.version:
+            yield f"{attempt} has not been updated to {scene.version}"
 
 
 def addresses_are_current(scene: Scene) -> Iterator[str]:

@@ -119,6 +119,12 @@ class Scene:
         return self.entry["parameters"]["version"]
 
     @property
+    def is_version_sound(self) -> bool:
+        """Whether the version is good and has never crashed. Any crash may halt its rollout."""
+        crashed = {each.version for each in self.attempts.all if each.outcome == "failed"}
+        return self.version.startswith("good") and self.version not in crashed
+
+    @property
     def jobs(self) -> dict[str, Job]:
         return {job.name: job for job in self.world.watcher.jobs.values()}
 

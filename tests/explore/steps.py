@@ -62,13 +62,13 @@ def heal(scene: Scene) -> list[Breach]:
 
 
 def repair(scene: Scene) -> list[Breach]:
-    """Replace a bad version, and end every protection."""
-    is_good = scene.version.startswith("good")
-    if is_good and not scene.intent.protected:
+    """Replace a bad or halted version, and end every protection."""
+    needs_release = not scene.version.startswith("good") or scene.bundle.status.rollout.halt is not None
+    if not needs_release and not scene.intent.protected:
         return []
 
     def story() -> None:
-        if not is_good:
+        if needs_release:
             events.update(scene)
         events.unprotect(scene)
         _settle(scene)
