@@ -118,14 +118,15 @@ def restart(scene: Scene) -> None:
 @event(lambda scene: not scene.intent.removed)
 def shrink(scene: Scene, quality: str | None = None) -> None:
     """Remove the second member or the backup replica."""
-    is_backup_active = active_role(scene.bundle) == "backup"
+    is_reachable = any(not attempt.is_cut_off for attempt in scene.attempts.ready(scene.names[1]))
+    is_backup_serving = is_reachable and active_role(scene.bundle) == "backup"
     with scene.editing() as spec:
         spec.pop("resiliencePolicy", None)
         spec.pop("failover", None)
         spec["jobs"][0].pop("count", None)
         if quality is not None:
             _release(scene, spec, quality)
-    scene.intent.version_on_trial = scene.version if is_backup_active else ""
+    scene.intent.version_on_trial = scene.version if is_backup_serving else ""
     _note_removed_jobs(scene)
 
 

@@ -110,7 +110,7 @@ def addresses_are_current(scene: Scene) -> Iterator[str]:
 
 
 def removed_backup_serves(scene: Scene) -> Iterator[str]:
-    """An active backup that is removed stays active until the primary is ready with the new version."""
+    """A backup that is removed while it serves stays active until the primary is ready with the new version."""
     roles = {attempt.process.command.spec.role for attempt in scene.attempts.ready()}
     if scene.intent.version_on_trial == scene.version and roles and active_role(scene.bundle) not in roles:
         yield f"the {active_role(scene.bundle)} is active and down"

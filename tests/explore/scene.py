@@ -58,7 +58,7 @@ class Intent:
     down_at_release: set[str] = field(default_factory=set)
     """The jobs that had no good version to keep when the user last changed the version."""
     version_on_trial: str = ""
-    """The version that the primary had to pass when the user removed the active backup."""
+    """The version that the primary had to pass when the user removed a backup that was active and serving."""
     holds: bool = False
     """Whether the user relies on `onDisconnect: hold`."""
 
