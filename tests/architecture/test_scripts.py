@@ -38,7 +38,7 @@ def test_an_unknown_command_prints_usage(arguments: list[str]) -> None:
     """The usage text lists every command and is printed before anything is installed."""
     result = subprocess.run([str(ROOT / "dev"), *arguments], capture_output=True, text=True, check=False)
     listed = re.findall(r"^  (\w+)", result.stderr, re.MULTILINE)
-    expected = "bench check compose crash day defects demo docs failover fuzz golden lab mutants night overload"
+    expected = "bench check compose crash day defects demo docs explore failover fuzz golden lab mutants night overload"
     expected += " rmctl screenshot setup sim slurm soak streams test trace traffic transcripts volumes"
     assert (result.returncode, result.stdout, sorted(listed)) == (64, "", expected.split())
 

@@ -1,4 +1,4 @@
-"""Try every order of a few events on tiny fleets. Exits 1 if a history breaks a promise."""
+"""Try every order of a few events on tiny fleets, and exit 1 if a history breaks a promise."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What can happen to a fleet. A digit at the end of an event's name selects a job or a node."""
+"""What can happen to a fleet, where a digit at the end of an event's name selects a job or a node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The fleets that are searched. Each has two nodes, and lists the events and promises that are meaningful for it."""
+"""The two-node fleets that are searched, each with the events and promises that are meaningful for it."""
 
 from __future__ import annotations
 

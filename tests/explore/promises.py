@@ -1,4 +1,4 @@
-"""What a user may rely on. The promises ask the machines, and know nothing of the disruption rules."""
+"""What a user may rely on, judged by the machines and without the table of disruption rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A breadth-first search of a fleet's histories. A forked process serves as the snapshot of a state."""
+"""A breadth-first search of a fleet's histories, in which a forked process serves as the snapshot of a state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides when two histories have led to the same state. Times, IDs and counters are left out."""
+"""Decides when two histories have led to the same state, ignoring times, IDs and counters."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def fingerprint(scene: Scene) -> bytes:
 def _of_bundle(scene: Scene) -> tuple:
     bundle, rollout = scene.bundle, scene.bundle.status.rollout
     spec = (_of_version(scene, scene.version), scene.entry.get("onDisconnect"), bundle.generation > 1)
-    return spec, rollout.phase, rollout.updated, rollout.halt and rollout.halt.reason, active_role(bundle)
+    progress = (rollout.phase, rollout.updated, rollout.halt and rollout.halt.reason)
+    return spec, progress, scene.is_version_sound, active_role(bundle)
 
 
 def _of_job(scene: Scene, job: Job) -> tuple:

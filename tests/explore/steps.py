@@ -1,4 +1,4 @@
-"""The steps of a history: its events, then the healing and the repair. Each returns the promises that it broke."""
+"""A history's events, healing and repair, each of which returns the promises that it broke."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every history of two events keeps the promises. The search forks, so it runs in a process of its own."""
+"""Every history of two events keeps the promises."""
 
 from __future__ import annotations
 
@@ -17,15 +17,16 @@ A_FALSE_PROMISE = """
 from dataclasses import replace
 from tests.explore.fleets import FLEETS
 
-def nothing_stops(scene):
-    "A job that has crashed is never stopped."
-    return (str(each) for each in scene.attempts.stopped if scene.attempts.all[0].outcome == "failed")
+def nothing_starts(scene):
+    "A protected job never starts."
+    return (str(each) for each in scene.attempts.started if each.job in scene.intent.protected)
 
-FLEETS["pinned"] = replace(FLEETS["pinned"], events="update crash0 lose0", always=(nothing_stops,))
+FLEETS["pinned"] = replace(FLEETS["pinned"], events="update crash0 protect0", always=(nothing_starts,))
 """
 
 
 def explore(arguments: str, prelude: str = "") -> subprocess.CompletedProcess[str]:
+    """The search forks, so it needs a process without pytest's threads."""
     code = f"import sys\nfrom tests.explore.__main__ import main\n{prelude}\nsys.exit(main(sys.argv[1:]))"
     return run_python(code, *arguments.split(), cwd=ROOT)
 
@@ -41,11 +42,12 @@ def test_every_fleet_lists_only_known_events():
 
 @pytest.mark.night
 def test_a_broken_promise_is_reported_with_a_command_that_replays_it():
-    search = explore("pinned --depth 3", A_FALSE_PROMISE)
+    search = explore("pinned --depth 2", A_FALSE_PROMISE)
     assert search.returncode == 1
     _, promise, command, *_ = search.stdout.splitlines()
-    assert promise == "  BROKEN: A job that has crashed is never stopped."
+    assert promise == "  BROKEN: A protected job never starts."
     arguments, evidence = command.removeprefix("    ./dev explore ").split("    # ")
+    assert arguments == "pinned --replay protect0 crash0"
     replay = explore(arguments, A_FALSE_PROMISE)
     assert replay.returncode == 1
     assert replay.stdout.endswith(f"{promise.strip()}\n  {evidence}\n")
