@@ -76,7 +76,7 @@ def _find_obstacle(builder: DecisionBuilder, job: Job) -> tuple[DeferralReason, 
     deferred = job.status.deferred
     others = [builder.job, *(other for other in builder.view.sibling_jobs if other.uid != job.uid)]
     verdict = may_disrupt(job, others, Request("update"), builder.view.budget)
-    if isinstance(verdict, Wait) and verdict.reason in (PROTECTED, "NodeSilent", "Paused"):
+    if isinstance(verdict, Wait) and (verdict.reason in (PROTECTED, "NodeSilent") or verdict.subject.is_paused):
         return verdict.stored_as, f"and {explain(verdict, 'update')}"
     if deferred is None or job.status.observed_generation != job.generation:
         return "Busy", "whose update is being prepared"
