@@ -18,6 +18,7 @@ from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_fields.dependencies import EntryKey
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.messages import abridged
+from rmctl.resources.status.endings import ending_of
 
 MAX_NAMED = 5
 LOSES_PLACE = "will lose its place in the queue, so later jobs may start before it"
@@ -50,6 +51,7 @@ def change_warnings(
         *_stopped_rollout(change),
         *_surplus_jobs(change),
         *_stopped_jobs(change),
+        *_relaxed_disconnect(change),
         *(
             JobWarning.of(job, text)
             for job, desired in change.updated
@@ -117,6 +119,18 @@ def _stopped_jobs(change: BundleChange) -> Iterator[JobWarning]:
         else:
             remedy = f"to undo that, run {quoted('stop', *map(Name, refs), '--now')}"
         yield from _warn_of_all(names, f"will start, although the other jobs of {entry} are stopped; {remedy}")
+
+
+def _relaxed_disconnect(change: BundleChange) -> Iterator[JobWarning]:
+    """Warn if the change ends the guarantee that a started job has at most one instance."""
+    replaceable = (change.jobs.get(job.key.wire) for job in change.outcome if job.spec.on_disconnect == "replace")
+    started = [job for job in replaceable if job and (job.status.ever_ran or job.status.node) and not ending_of(job)]
+    for rule in ("hold", "stop"):
+        yield from _warn_of_all(
+            [job.name for job in started if job.spec.on_disconnect == rule],
+            f"may run twice while a node is lost: onDisconnect changes from {rule} to replace, "
+            "which also applies to running instances",
+        )
 
 
 def _warn_of_all(names: Collection[str], text: str) -> Iterator[JobWarning]:

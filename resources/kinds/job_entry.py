@@ -648,10 +648,10 @@ class Work(Declared):
     ] = "stopThenStart"
     """How the job moves to another node. `stopThenStart` stops the old instance first; `overlap` stops it once the new
     one is ready; `handover` also lets the old instance tell the new one where to resume."""
-    on_disconnect: Annotated[Literal["replace", "stop", "hold"], Use("nextStart", "revert", to_agent=True)] = "replace"
+    on_disconnect: Annotated[Literal["replace", "stop", "hold"], Use("live", "revert", to_agent=True)] = "replace"
     """What happens when the node is lost. `replace` starts the job elsewhere, although the old instance may still be
     running; `stop` has the agent stop the old instance first; `hold` waits until the node returns or an operator
-    declares it lost."""
+    declares it lost. An agent stops only the instances that started with `stop`."""
     log: Annotated[LogSettings, Use("nextStart", "revert", to_agent=True)] = LogSettings()
     """Retention of the job's output."""
     reload_signal: Annotated[ReloadSignal | None, Use("mayRestart", "revert", to_agent=True)] = None

@@ -23,6 +23,7 @@ from rmctl.api.http.operations.undo_cause import (
     show_restarts,
     with_undone_restart,
 )
+from rmctl.api.http.operations.undo_disconnect import KeptRule, find_kept_rules, with_kept_rules
 from rmctl.api.http.operations.undo_end_times import find_later_end
 from rmctl.api.http.operations.undo_tiers import find_last_good_tiers
 from rmctl.api.http.operations.undo_verdict import GuardWait, verdict_of
@@ -102,10 +103,18 @@ class UndoStep:
     """The unfinished restart to undo."""
     keeps_fields: bool = True
     """False to revert even the fields that an undo otherwise always keeps."""
+    kept_rules: tuple[KeptRule, ...] = ()
 
     @property
     def document(self) -> Document:
         """The spec to write."""
+        return with_kept_rules(self._reverted, self.kept_rules)
+
+    def keeping_rules(self, tx: Tx) -> UndoStep:
+        return replace(self, kept_rules=find_kept_rules(tx, self.live, self._reverted))
+
+    @property
+    def _reverted(self) -> Document:
         if self.live is None or not self.keeps_fields:
             return self.target.document
         if self.fields is None:
@@ -116,7 +125,7 @@ class UndoStep:
         """Return the step to try if this one is invalid, since a field that it keeps may need one that it reverts."""
         if self.fields is not None:
             return replace(self, fields=None)
-        return None if self.document == self.target.document else replace(self, keeps_fields=False)
+        return None if self._reverted == self.target.document else replace(self, keeps_fields=False)
 
 
 def _with_kept_fields(earlier: Document, live: AnyResource) -> Document:
@@ -197,7 +206,8 @@ def _generations(step: UndoStep, written: writes.WriteResult) -> Document:
 def _kept_fields(step: UndoStep, written: Document) -> list[SpecField]:
     """If the whole spec was reverted, a secret's new revision may differ from the target too, but was not kept."""
     fields = changed_fields(step.target.document, written)
-    return [field for field in fields if step.fields is not None or field.name in ALWAYS_KEPT_FIELDS]
+    names = ALWAYS_KEPT_FIELDS | {rule.field.name for rule in step.kept_rules}
+    return [field for field in fields if step.fields is not None or field.name in names]
 
 
 def guard_document(tx: Tx, guard_id: str, caller: Caller) -> Document:
@@ -251,6 +261,7 @@ def undo_all(
         if step.ref == request.ref
     }
     steps = list({step.ref: own.get(step.ref, step) for part in chosen for step in part}.values())
+    steps = [step.keeping_rules(tx) for step in steps]
     specs = {step.ref: step.document for step in steps}
     request_size.check(specs, planned=planned)
     lookups = References(tx, specs, criteria=criteria)
@@ -387,7 +398,7 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
         except Problem as problem:
             if problem.reason != "Invalid" or (fallback := step.keeping_less()) is None:
                 raise
-            return _revert(tx, fallback, options, caller, lookups)
+            return _revert(tx, fallback.keeping_rules(tx), options, caller, lookups)
         written = written.with_warnings(reclaim_volumes(tx, written.resource, lookups))
         secret_warnings = secret_warnings or warn_of_reverted_revisions(step.ref.project, live.document, document)
     resource = written.resource
@@ -398,7 +409,7 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
         events.add(tx, resource.ref, resource.uid, Event("Undone", message))
     if step.restart is not None:
         written = with_undone_restart(tx, written, lookups)
-    return written.with_warnings(secret_warnings)
+    return written.with_warnings([*secret_warnings, *(rule.warning for rule in step.kept_rules)])
 
 
 def _restore(
@@ -420,6 +431,7 @@ def _replace(
     if step.restart is not None:
         spec = with_restart_time(spec, step.restart.restores)
     compared = {*ONE_SHOT_FIELDS, *(ALWAYS_KEPT_FIELDS if isinstance(live, Bundle) else ())}
+    compared |= {rule.field.name for rule in step.kept_rules}
     if step.fields is not None:
         compared |= {*spec, *live.document}
     kept = {key for key in compared if spec.get(key) == live.document.get(key)}

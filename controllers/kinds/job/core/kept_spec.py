@@ -27,7 +27,7 @@ from rmctl.resources.values import changed
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations
 
-CURRENT_FIELDS = JobSpec.attributes_where(lambda use: use.change == "live") | {"data_node", "on_disconnect"}
+CURRENT_FIELDS = JobSpec.attributes_where(lambda use: use.change == "live") | {"data_node"}
 CURRENT_REQUIREMENTS = Requirements.attributes_where(lambda use: use.change == "live")
 
 
