@@ -23,7 +23,7 @@ from rmctl.controllers.kinds.bundle.jobs import (
 from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.replica_data import changed_volumes, plan_data, with_replica_data
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
-from rmctl.controllers.kinds.bundle.surplus import Surplus
+from rmctl.controllers.kinds.bundle.surplus import Surplus, has_removed_active_backup
 from rmctl.controllers.kinds.bundle.traffic import route_changes, with_replica_state
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
 from rmctl.controllers.kinds.bundle.watches import BUNDLE_WATCHES
@@ -98,7 +98,8 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         expected, problem = jobs_in_force(bundle, cache.expanded(bundle, view.templates), view.jobs), ""
     except Invalid as invalid:
         expected, problem = existing_jobs(bundle, view.jobs), str(invalid)
-    failover = plan_failover(bundle, expected, view, now) if expected else FailoverPlan(bundle.status.active)
+    stand_ins = () if bundle.status.active is None else _find_stand_ins(bundle, view, expected, problem, now)
+    failover = plan_failover(bundle, expected, view, now, stand_ins) if expected else FailoverPlan(bundle.status.active)
     if failover.active is not None:  # a job may refer to its own bundle by name
         view = changed(view, peers=changed(view.peers, active={**view.peers.active, bundle.name: failover.role}))
     if problem:
@@ -141,6 +142,22 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         enqueue=(*data.enqueue, *plan.surplus.enqueue, *changed_volumes(bundle, data.replicas)),
         requeue_after=requeue_after,
     )
+
+
+def _find_stand_ins(
+    bundle: Bundle, view: BundleView, expected: Sequence[ExpectedJob], problem: str, now: float
+) -> list[Job]:
+    """Return the jobs of a removed, active backup that outlast this reconcile because the primary has yet to pass.
+
+    The rollout is planned in advance, so that the switch is in the same commit as their deletion.
+    """
+    if not has_removed_active_backup(bundle):
+        return []
+    kept = view.jobs
+    if not problem:
+        plan = _roll_out(bundle, view, expected, FailoverPlan(bundle.status.active), now, broken=False).plan
+        kept = plan.surplus.jobs if plan.rolling else ()
+    return [job for job in kept if job.spec.role == "backup" and not job.deleting]
 
 
 def _hold_jobs(bundle: Bundle, view: BundleView, expected: Sequence[ExpectedJob]) -> _Update:

@@ -64,7 +64,10 @@ class FailoverPlan:
 NO_FAILOVER = FailoverPlan()
 
 
-def plan_failover(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleView, now: float) -> FailoverPlan:
+def plan_failover(
+    bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleView, now: float, stand_ins: Sequence[Job] = ()
+) -> FailoverPlan:
+    """`stand_ins` are the jobs of a removed, active backup that keep running until the primary has passed."""
     before = bundle.status.active
     if before is None and bundle.spec.replica_count == 1:
         return NO_FAILOVER
@@ -77,7 +80,10 @@ def plan_failover(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleV
     request = before and before.request
     if request and request.role != active.role and standby_gaps and not request.force:
         events.append(Event("SwitchRefused", f"not switched: {standby_gaps[0].message}", "Warning"))
-    if (cause := _find_cause(bundle, active, replicas, gaps, is_standby_fit=not standby_gaps)) is not None:
+    cause = _find_cause(bundle, active, replicas, gaps, is_standby_fit=not standby_gaps)
+    if stand_ins and (standby_gaps or replicas.can_stand_in(stand_ins, active.proven)):
+        cause = None  # there would be no switching back
+    if cause is not None:
         (reason, message), role = cause, other_role(active.role)
         active = Active(role=role, term=active.term + 1, since=now, reason=reason, message=message)
         gaps, standby_gaps = replicas.assess(role)
@@ -203,6 +209,14 @@ class _Replicas:
         is_settled = all(job.status.observed_generation == job.generation for job in self._jobs)
         return is_settled and all(any(map(is_available, self.jobs(role, entry))) for entry in self.vital)
 
+    def can_stand_in(self, jobs: Sequence[Job], entries: Sequence[str]) -> bool:
+        """Return True if these jobs serve all of the entries, and none of them has asked for a switch."""
+        if any(job.status.deferred is not None and job.status.deferred.reason == "Active" for job in jobs):
+            return False
+        usable = (job for job in jobs if self._keeps_serving(job) and not self._lacks_keepalived(job))
+        served = {job.spec.entry for job in usable if not self._is_overdue(job)}
+        return bool(served) and served.issuperset(entries)
+
     def _could_serve(self, job: Job) -> bool:
         facts = self._view.hearing.facts.get(job.status.node or "")
         is_overdue = facts is not None and bool(facts.pace_seconds) and self.now >= facts.overdue_at
@@ -252,7 +266,9 @@ class _Replicas:
         ]
         ready = ready_of(job) if _is_silent(job) else None
         silent_since = None if ready is None else ready.last_transition_time
-        verdict = hearing.judge(facts, witnesses, self.now, self.after_seconds or 0.0, silent_since)
+        verdict = hearing.judge(
+            facts, witnesses, self.now, self.after_seconds or job.spec.failover_seconds or 0.0, silent_since
+        )
         if verdict.next_check is not None:
             self.checks.append(verdict.next_check)
         return verdict.is_overdue

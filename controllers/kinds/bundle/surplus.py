@@ -74,7 +74,7 @@ def keep_surplus(
     """Return the surplus jobs that must not be deleted yet.
 
     All jobs of an entry are kept while it is being rolled out, and those of a removed entry during any rollout.
-    Otherwise, one is kept for each remaining job that is unavailable.
+    Otherwise, one is kept for each remaining job that is unavailable. An active backup replica is kept as a whole.
     """
     names = {desired.key.wire for desired in expected}
     surplus = [job for name, job in jobs.items() if name not in names and _may_serve(bundle, job, jobs.values())]
@@ -94,6 +94,9 @@ def keep_surplus(
             lacking = [desired.key.display_name for desired in remaining if _is_lacking(desired, jobs)]
             kept += candidates[: len(lacking)]
             awaited += lacking
+    if has_removed_active_backup(bundle) and (rollout.is_active or awaited):
+        entries = {desired.spec.entry for desired in expected}
+        kept += [job for job in surplus if job.spec.role == "backup" and job.spec.entry in entries and job not in kept]
     until = f"{awaited[0]} is ready" if awaited else "the rollout is complete"
     stopped = [job for job in surplus if job not in kept and _is_stopped_midway(bundle, job)]
     if stopped and rollout.target == bundle.status.rollout.target:
@@ -103,6 +106,11 @@ def keep_surplus(
     leaving = None if is_failing else _choose_obstacle(bundle, expected, jobs, kept, obstacles)
     enqueue = () if leaving is None else (obstacles[leaving.name].ref,)
     return Surplus(tuple(job for job in kept if job is not leaving), until, enqueue)
+
+
+def has_removed_active_backup(bundle: Bundle) -> bool:
+    active = bundle.status.active
+    return active is not None and active.role == "backup" and bundle.spec.replica_count == 1
 
 
 def _keeping_order(job: Job) -> tuple[bool, bool, int, int, str]:

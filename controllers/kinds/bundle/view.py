@@ -10,7 +10,7 @@ from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.fleet.liveness.hearing import Hearing
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import observe_change
-from rmctl.controllers.kinds.bundle.surplus import Obstacles, find_obstacles
+from rmctl.controllers.kinds.bundle.surplus import Obstacles, find_obstacles, has_removed_active_backup
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, list_dependents
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint, template_names
 from rmctl.controllers.workloads.peers import restarting_peers
@@ -130,7 +130,9 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
         )
         ips = {name: address.spec.ip for name in names if (address := reader.by_name(Address, name))}
         view = changed(view, routes=routes, floating_ips=ips)
-    return view if bundle.spec.replica_count == 1 else _with_replicas(bundle, view, reader)
+    if bundle.spec.replica_count == 2 or (bundle.status.active is not None and has_removed_active_backup(bundle)):
+        return _with_replicas(bundle, view, reader)
+    return view
 
 
 def _with_replicas(bundle: Bundle, view: BundleView, reader: FleetReader) -> BundleView:
