@@ -18,8 +18,13 @@ MAX_DEBOUNCE_SECONDS = 30.0
 AWAITED_STATE: dict[str, Callable[[Any], object]] = {
     "node": lambda node: (node.generation, node.status.phase, node.status.given_up, node.status.terminate),
     "drain": lambda drain: (drain.generation, drain.is_active, drain.status.ends_at),
-    "bundle": lambda bundle: (bundle.generation, bundle.deleting, bundle.status.rollout.halt),
-    "node-service": lambda service: (service.generation, service.status.rollout.halt),
+    "bundle": lambda bundle: (
+        bundle.generation,
+        bundle.deleting,
+        bundle.status.rollout.halt,
+        bundle.status.rollout.postponed,
+    ),
+    "node-service": lambda service: (service.generation, service.status.rollout.halt, service.status.rollout.postponed),
     "pool": lambda pool: pool.generation,
 }
 """What a waiting job depends on, for the kinds whose status also holds totals. For other kinds, any write counts."""

@@ -40,6 +40,7 @@ from rmctl.controllers.workloads.rollout.inputs import (
     member_of,
     policy_of,
     rollout_events,
+    with_pending_change,
 )
 from rmctl.controllers.workloads.rollout.last_good import GoodVersion, expand_good_service, find_good_version
 from rmctl.controllers.workloads.rollout.template_progress import templates_to_enqueue
@@ -221,6 +222,10 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
         _member(service, name, node, view.jobs.get(name), version, is_rewound=name in rewound)
         for name, node in nodes.items()
     ]
+    for index, member in enumerate(members):
+        if (job := view.jobs.get(member.name)) and (member.state == "outdated" or job.status.deferred is not None):
+            desired = expected.spec.model_copy(update={"node": job.spec.node})
+            members[index] = with_pending_change(member, job, desired, service, now)
     outdated = (view.jobs[member.name].spec for member in members if member.state == "outdated")
     policy = policy_of(
         service, view.change, ((spec, expected.spec.model_copy(update={"node": spec.node})) for spec in outdated)

@@ -28,7 +28,7 @@ from rmctl.controllers.workloads.disruption.stop_time import longest_stop
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
-from rmctl.resources.instants import rfc3339
+from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.drain import DrainSpec, DrainStatus, ObstacleReason, StayingAddress
 from rmctl.resources.kinds.edge import SERVICE
 from rmctl.resources.kinds.job import Job, JobStatus
@@ -142,17 +142,23 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
 
 
 def _protected_until(seen: ObservedJob, obstacle: Obstacle | None) -> float | None:
-    """Return the end of the job's protection, if that holds up its move or its update."""
-    if seen.job is None or seen.job.status.protection is None or obstacle is None:
+    """Return the end of the protections that hold up the job's move or its update."""
+    if seen.job is None or obstacle is None:
         return None
     deferred = seen.job.status.deferred
     holds_update = obstacle.reason == "UpdateBlocked" and deferred is not None and deferred.reason == PROTECTED
-    return seen.job.status.protection.until if obstacle.reason == PROTECTED or holds_update else None
+    if obstacle.reason != PROTECTED and not holds_update:
+        return None
+    group = (seen.job, *co_located(seen.job, seen.siblings))
+    users = (seen.budget.protected_users.get(job_display_name(job.name)) for job in group)
+    return latest(job.status.protection.until for job in (seen.job, *users) if job and job.status.protection)
 
 
 def _describe_wait(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle | None) -> str:
     """Say when a job would move if its obstacle ends by itself."""
     if (until := _protected_until(seen, obstacle)) is not None:
+        if seen.job is not None and seen.job.status.protection is None:
+            return f"once the protection of the jobs that would restart ends at {rfc3339(until)}"
         return f"once its protection ends at {rfc3339(until)}"
     if obstacle is not None and obstacle.reason == "NodeSilent":
         return f"once {terms.spec.node} responds again or is declared lost"
@@ -171,6 +177,9 @@ def _with_warnings(planned: _Planned, victims: Mapping[str, str]) -> DrainedJobP
     job, warnings = planned.seen.job, [planned.preview.warning]
     if planned.terms.forced and job is not None and not job.deleting and job.status.protection is not None:
         warnings.insert(0, f"is protected until {rfc3339(job.status.protection.until)}, but will be stopped anyway")
+    if planned.terms.forced and (user := planned.seen.protected_user) and user.status.protection is not None:
+        name, until = job_display_name(user.name), rfc3339(user.status.protection.until)
+        warnings.append(f"has an address whose change will restart {name}, which is protected until {until}")
     if planned.terms.forced and planned.start_problem:
         warnings.append(f"would stay down once it is evicted, because {planned.start_problem}")
     if job is not None and _cuts_grace_short(planned, job):

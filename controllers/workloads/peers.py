@@ -33,7 +33,7 @@ def restarting_peers(spec: JobSpec, before: Mapping[str, str]) -> list[str]:
 
     If the job has a reload signal, addresses that appear only in files cause a rewrite instead of a restart.
     """
-    return _restarting(spec, changed_peers(spec.peers, before))
+    return restarting_references(spec, changed_peers(spec.peers, before))
 
 
 def after_backup(job: Job, siblings: Iterable[Job], verdict: Proceed | Wait) -> Proceed | Wait:
@@ -64,7 +64,7 @@ def restarts_for_peers(spec: JobSpec, current: Collection[JobSpec], desired: Col
     `current` and `desired` hold the bundle's jobs before and after the change. Cron runs are never restarted.
     """
     changed = [key for key in spec.peers if _ports(key, spec.role, current) != _ports(key, spec.role, desired)]
-    return not spec.is_cron and bool(_restarting(spec, changed))
+    return not spec.is_cron and bool(restarting_references(spec, changed))
 
 
 def _ports(key: str, role: str, jobs: Iterable[JobSpec]) -> dict[str, int | None]:
@@ -79,7 +79,7 @@ def _ports(key: str, role: str, jobs: Iterable[JobSpec]) -> dict[str, int | None
     }
 
 
-def _restarting(spec: JobSpec, changed: list[str]) -> list[str]:
+def restarting_references(spec: JobSpec, changed: list[str]) -> list[str]:
     if not changed or spec.reload_signal is None:
         return changed
     fixed = {reference.key for reference in job_references(text for _, text in spec.texts_with_references())}

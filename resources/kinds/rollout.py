@@ -54,6 +54,15 @@ class Halt(Frozen):
     """What happened to the job."""
 
 
+class Retrial(Frozen):
+    """A job that has halted the rollout, and must succeed with the same version before its peers receive that."""
+
+    job: str
+    """The name of the job."""
+    ready_seconds: Number = 0
+    """How long the job must stay ready in order to outlive its last crash."""
+
+
 class GroupProgress(Frozen):
     """The rollout of one entry, or of a whole node service."""
 
@@ -63,6 +72,8 @@ class GroupProgress(Frozen):
     """The number of jobs that already had this version. They do not count as canaries or in the first rollout batch."""
     proven: bool = False
     """Whether the first rollout batch has been ready for `minReadySeconds`."""
+    retrial: Retrial | None = None
+    """Set while the group's other jobs are waiting for the job on which the version has failed."""
 
 
 class AwaitedJob(Frozen):
@@ -147,6 +158,8 @@ class RolloutProgress(Frozen):
     no rollout is in progress."""
     awaited: tuple[AwaitedJob, ...] = ()
     """The jobs that the rollout is waiting for."""
+    postponed: tuple[str, ...] = ()
+    """The jobs that have the new spec, but need another turn because of their protection or a peer's retrial."""
     ignored: tuple[str, ...] = ()
     """The jobs that cannot delay or halt the rollout: those skipped by `rmctl promote`, and node service jobs that are
     new or were already down."""

@@ -23,6 +23,7 @@ from rmctl.controllers.workloads.rollout.inputs import (
     member_of,
     policy_of,
     spec_version,
+    with_pending_change,
 )
 from rmctl.controllers.workloads.rollout.last_good import expand_good_version
 from rmctl.resources import conditions
@@ -83,7 +84,7 @@ def plan_rollout(
         for expected_job in expected
     }
     members = [
-        _member(bundle, expected_job, desired[expected_job.key.wire], jobs.get(expected_job.key.wire), neighbours)
+        _member(bundle, expected_job, desired[expected_job.key.wire], jobs.get(expected_job.key.wire), neighbours, now)
         for expected_job in expected
     ]
     if first == "primary":
@@ -199,7 +200,7 @@ def _desired_spec(expected_job: ExpectedJob, document: Document) -> JobSpec:
 
 
 def _member(
-    bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Job | None, neighbours: Peers
+    bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Job | None, neighbours: Peers, now: float
 ) -> RolloutMember:
     label, group = expected_job.key.display_name, desired.entry
     if job is None or job.deleting:
@@ -209,6 +210,8 @@ def _member(
     outdated = spec_version(job.spec) != spec_version(desired)
     excused = job.status.consecutive_failures > 0 and _uses_disturbed_job(expected_job, neighbours)
     member = member_of(job, label, group, outdated=outdated, excused=excused)
+    if outdated or (job.status.deferred is not None and bundle.status.rollout.groups):
+        member = with_pending_change(member, job, desired, bundle, now)
     if outdated and expected_job.references:
         member = changed(member, blocked=hold_reason(expected_job, job, neighbours) or "")
     if not job.spec.active and not is_exempt_after_change(job, desired):

@@ -46,6 +46,11 @@ class ObservedJob:
         return job is not None and job.status.run_fingerprint not in ("", run_fingerprint(job.spec))
 
     @property
+    def protected_user(self) -> Job | None:
+        """A protected job that would restart if this job moved."""
+        return self.budget.protected_users.get(job_display_name(self.ref.name))
+
+    @property
     def start_problem(self) -> str | None:
         """Why the job would stay down if it were evicted, as a clause to follow "because"."""
         if self.job is None or not self.job.spec.active:

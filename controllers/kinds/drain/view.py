@@ -13,6 +13,7 @@ from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.volumes import VolumeMove, read_volume_moves
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.turn import Turn
+from rmctl.controllers.workloads.address_users import read_budget
 from rmctl.controllers.workloads.disruption.policy import Budget
 from rmctl.placement import FleetView
 from rmctl.resources.kinds.address import Address
@@ -22,6 +23,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.labels import USES_OTHERS
 from rmctl.resources.names import ROLES, Ref, job_key, job_ref
 from rmctl.resources.records.allocation import DRAINING
 
@@ -95,6 +97,8 @@ def observe_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetRead
     names = {(job.project, job.spec.bundle) for job in jobs.values()}
     bundles = {(project, name): reader.by_name(Bundle, name, project) for project, name in names}
     members = {(project, name): reader.bundle_jobs(name, project) for project, name in names}
+    budgets: dict[tuple[str, str], Budget] = {}
+    has_cross_references = bool(reader.by_label(Job, USES_OTHERS, "true"))
 
     def observe_job(ref: Ref) -> ObservedJob:
         job = jobs.get(ref)
@@ -103,13 +107,16 @@ def observe_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetRead
         if ref not in here:
             return ObservedJob(ref, job, on_node=False, migrations=reader.migrations(job))
         bundle = (job.project, job.spec.bundle)
+        if bundle not in budgets:
+            may_have_users = has_cross_references or len(members[bundle]) > 1
+            budgets[bundle] = read_budget(bundles[bundle], reader) if may_have_users else Budget.of(bundles[bundle])
         keys = (key for _, key in job.spec.secret_keys())
         return ObservedJob(
             ref,
             job,
             migrations=reader.migrations(job),
             siblings=[other for other in members[bundle] if other.uid != job.uid],
-            budget=Budget.of(bundles[bundle]),
+            budget=budgets[bundle],
             missing_secret=next((key for key in keys if not reader.has_secret(job.project, key.secret, key.key)), None),
         )
 

@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes.lookup import VolumeGroup
+from rmctl.controllers.workloads.address_users import read_budget
 from rmctl.controllers.workloads.disruption import policy as disruption
-from rmctl.controllers.workloads.disruption.policy import Budget, Proceed, Request, Wait
+from rmctl.controllers.workloads.disruption.policy import Proceed, Request, Wait
 from rmctl.resources.instants import earliest, whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
@@ -106,7 +107,7 @@ def _ask(jobs: Sequence[Job], request: Request, reader: FleetReader) -> Clearanc
     for job in (job for job in jobs if not job.deleting):
         siblings = [other for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.uid != job.uid]
         together = [other for other in jobs if other.owner == job.owner and other.uid != job.uid]
-        budget = Budget.of(reader.by_name(Bundle, job.spec.bundle, job.project))
+        budget = read_budget(reader.by_name(Bundle, job.spec.bundle, job.project), reader)
         # A forced drain hurries only the move that takes the job off its node.
         drain = reader.by_name(Drain, job.status.node or "") if request.cause == "volumeMove" else None
         own_request = request.during(drain, reader.now)

@@ -267,10 +267,13 @@ class Survey:
             if quiet_seconds and self.now < (until := (job.status.started_at or 0.0) + quiet_seconds):
                 return NoAction(f"it received a job recently, and quietSeconds lasts until {moment(until)}")
             jobs.append(job)
-        obstacles = find_obstacles(observe_jobs(refs, (), self.reader), self.drain_terms(node))
+        observed = observe_jobs(refs, (), self.reader)
+        obstacles = find_obstacles(observed, self.drain_terms(node))
         self.awaited.update(obstacles)
         self.undrainable.update((node,) if obstacles else ())
-        self.wake_times.update(job.status.protection.until for job in jobs if job.status.protection is not None)
+        users = [user for each in observed for user in each.budget.protected_users.values() if each.ref in obstacles]
+        self.awaited.update(user.ref for user in users)
+        self.wake_times.update(job.status.protection.until for job in (*jobs, *users) if job.status.protection)
         return next((NoAction(f"{ref} {obstacle.predicate}") for ref, obstacle in obstacles.items()), jobs)
 
 

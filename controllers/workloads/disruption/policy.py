@@ -10,8 +10,8 @@ it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Literal, NamedTuple
 
@@ -62,6 +62,8 @@ class Request:
     cause: Cause
     overlap: bool = False
     """True if the replacement becomes ready before the old instance stops."""
+    relocates: bool = False
+    """True for an update whose new instance will run on another node."""
     switch_only: bool = False
     forced: bool = False
     near_deadline: bool = False
@@ -102,6 +104,8 @@ class Budget:
     timeout_seconds: float = PERMIT_TIMEOUT_SECONDS
     protection: Protection | None = None
     """The bundle's protection, which each job copies to its status while it lasts."""
+    protected_users: Mapping[str, Job] = field(default_factory=dict)
+    """By a job's display name, the longest protected of the jobs that its new address would restart."""
 
     @classmethod
     def of(cls, owner: object) -> Budget:
@@ -179,6 +183,8 @@ class Wait:
     subject: Subject
     """The blocking job, which is still running, protected, unheard, outdated, holding a permit, not ready, or taking
     over."""
+    address_of: Job | None = None
+    """Set if the blocking job is protected, and would restart because it uses this job's address."""
 
     @property
     def job(self) -> Job:
@@ -227,9 +233,28 @@ def check_rules(
     members = [Subject.of(member) for member in group if not _is_ahead(member, subject)]
     verdicts = [_evaluate(member, others, request, budget) for member in (subject, *members)]
     verdict = first_wait(verdicts) or verdicts[0]
-    if subject.rollout_hold is None or request.cause not in NEW_VERSION or request.committed:
-        return verdict
-    return _held_by_rollout(subject, verdict)
+    if subject.rollout_hold is not None and request.cause in NEW_VERSION and not request.committed:
+        return _held_by_rollout(subject, verdict)
+    if budget.protected_users and PROTECTED not in waived:
+        for moved in _list_readdressed(subject, siblings, request, verdict):
+            if (user := budget.protected_users.get(job_display_name(moved.name))) is not None:
+                return Wait(PROTECTED, Subject.of(user), address_of=moved)
+    return verdict
+
+
+def _list_readdressed(
+    subject: Subject, siblings: Sequence[Job], request: Request, verdict: Proceed | Wait
+) -> list[Job]:
+    """Return the jobs whose users get another address if the request goes ahead. A fix for an unready job is exempt."""
+    job = subject.job
+    if isinstance(verdict, Wait) and not verdict.is_brief:
+        return []
+    if isinstance(verdict, Wait) and verdict.reason == "Active":
+        return [job, *(other for other in siblings if other.spec.role == job.spec.role)]
+    is_move = request.cause in ("move", "volumeMove") and subject.may_have_started
+    if is_move or (request.relocates and subject.is_serving):
+        return [job, *co_located(job, siblings)]
+    return []
 
 
 def _held_by_rollout(subject: Subject, verdict: Proceed | Wait) -> Wait:
@@ -560,6 +585,8 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
             assert protection is not None
             holder = wait.job.ref if protection.by == str(wait.job.ref) else wait.job.belongs_to
             clear = quoted("protect", holder, "--clear")
+            if wait.address_of is not None:
+                name = f"a new address of {job_display_name(wait.address_of.name)} would restart {name}, which"
             return f"{name} is protected until {rfc3339(protection.until)}; run {clear} to proceed now"
         case "NodeSilent":
             return f"{wait.subject.node}, which runs {name}, is not responding and must return or be declared lost"
@@ -572,7 +599,7 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
             return f"{name} {health_of(wait.job).message}"
         case "WaitingForJob":
             if wait.subject.rollout_hold == "superseded":
-                return "its pending update has been superseded, so it is waiting for its turn in the rollout"
+                return "its pending update was superseded or postponed, so it is waiting for its turn in the rollout"
             return "the rollout has halted"
         case "Busy":
             activity = cause if permit is None else permit.cause

@@ -18,6 +18,7 @@ from rmctl.resources.kinds.rollout import (
     AwaitedJob,
     GroupProgress,
     Halt,
+    Retrial,
     RolloutProgress,
     Suspension,
     SuspensionReason,
@@ -27,6 +28,8 @@ from rmctl.resources.values import changed
 State = Literal["missing", "outdated", "busy", "lastReady", "unready", "ready"]
 """`missing`: not created yet. `outdated`: has not received the version. Jobs in the other states have received it;
 `busy` and `lastReady` jobs are waiting for a permit to apply it."""
+RETRIAL_MARGIN_SECONDS, MAX_RETRIAL_SECONDS = 5.0, 60.0
+"""A restarted job has overcome a crash once it has outlived it by the margin, or has been ready for the maximum."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +40,7 @@ class JobCrash:
     message: str
     excused: bool = False
     """True if the new version is not at fault: an older instance crashed, or a referenced job is being disrupted."""
+    ran_seconds: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -51,7 +55,13 @@ class RolloutMember:
     serving: bool = False
     """True if the job has a ready instance of any version, or may have one."""
     must_wait: bool = False
-    """True if it is protected or paused, or its node is silent. It would hold up its peers, so it goes last."""
+    """True if it is paused, or its node is silent. It would hold up its peers, so it goes last in its replica."""
+    protected: bool = False
+    """A protected job goes last in its group, even if it is a backup or has already been released."""
+    untried: bool = False
+    """True if the job has not begun to apply the spec that it has."""
+    only_restarts: bool = False
+    """True if the job is outdated only because its owner has been restarted during the rollout."""
     exempt: bool = False
     """True if the rollout never waits for the job: it runs to completion, is stopped, or its node is lost."""
     stopped: bool = False
@@ -141,7 +151,17 @@ def promoted(progress: RolloutProgress) -> RolloutProgress:
     halt = progress.halt
     stuck = () if halt is None else (halt.job, *(job.name for job in progress.awaited))
     ignored = tuple(dict.fromkeys((*progress.ignored, *filter(None, stuck))))
+    groups = {name: group.model_copy(update={"retrial": None}) for name, group in progress.groups.items()}
+    progress = progress.model_copy(update={"groups": groups})
     return progress.model_copy(update={"promoted": True, "halt": None, "retrying": "", "ignored": ignored})
+
+
+def required_ready_seconds(member: RolloutMember, policy: Policy, groups: Mapping[str, GroupProgress]) -> float:
+    """Return how long the job must stay ready in order to pass."""
+    retrial = groups[member.group].retrial if member.group in groups else None
+    if retrial is None or retrial.job != member.name:
+        return policy.min_ready_seconds
+    return max(policy.min_ready_seconds, retrial.ready_seconds)
 
 
 @dataclass(frozen=True)
@@ -155,6 +175,8 @@ class _Rollout:
     suspects: frozenset[str]
     """Jobs that had not passed, or had failed, at the last reconcile."""
     excused: Mapping[str, float]
+    postponed: frozenset[str]
+    """Jobs that count as outdated again, although they have the version."""
 
     @classmethod
     def resume(
@@ -167,6 +189,8 @@ class _Rollout:
         progress = _retargeted(previous, version, members, groups) if is_new else previous
         outdated = {member.name for member in members if member.state == "outdated"}
         members, progress = _with_blocked_releases(members, progress)
+        if postponed := _find_postponed(members, policy, previous):
+            members = [changed(m, state="outdated") if m.name in postponed else m for m in members]
         ignored = {m.name for m in members if m.group in groups and m.state != "outdated"} & set(previous.ignored)
         for name, digest in version.groups.items():
             group_members = [member for member in members if member.group == name]
@@ -188,7 +212,10 @@ class _Rollout:
             if (failure := member.failure) is not None
             if is_new or failure.excused or member.name in outdated or progress.excused.get(member.name) == failure.at
         }
-        return cls(members, policy, now, progress, groups, frozenset(ignored), frozenset(suspects), excused)
+        for name in groups.keys() & previous.groups.keys():
+            if (retrial := _find_retrial(name, members, policy, previous, now)) != groups[name].retrial:
+                groups[name] = groups[name].model_copy(update={"retrial": retrial})
+        return cls(members, policy, now, progress, groups, frozenset(ignored), frozenset(suspects), excused, postponed)
 
     def find_halt(self) -> Halt | None:
         """Return the reason to halt, if any. A crash halts permanently; a stuck or late job, until it becomes ready."""
@@ -235,8 +262,9 @@ class _Rollout:
         return name if any(member.name == name and member.state == "unready" for member in self.watched()) else ""
 
     def choose(self) -> Iterable[RolloutMember]:
-        watched, backup_is_ready = self.watched(), not self.lagging_backups()
+        watched, lagging = self.watched(), self.lagging_backups()
         outdated = sorted(self.outdated(), key=lambda m: (not m.backup, m.must_wait, m.name not in self.suspects))
+        outdated = [member for member in outdated if not self.awaits_retrial(member)]
         yield from (member for member in outdated if member.exempt and not self.awaits_promotion(member))
         for group in self.groups:
             group_members = [member for member in watched if member.group == group]
@@ -246,11 +274,24 @@ class _Rollout:
             down = (
                 [member for member in waiting if not member.serving] if self.releases_down(group, group_members) else []
             )
-            serving = [member for member in waiting if member.serving and (member.backup or backup_is_ready)]
+            serving = [member for member in waiting if member.serving and not _awaits_backup(member, lagging)]
+            if any(_could_go_now(member) and _awaits_backup(member, lagging) for member in waiting):
+                serving = [member for member in serving if not member.protected]  # it would be postponed again
+            serving.sort(key=lambda member: member.protected)
             yield from down
             yield from serving[
                 : self.free_slots(group, group_members, sum(not self.is_skipped(member) for member in down))
             ]
+
+    def awaits_retrial(self, member: RolloutMember) -> bool:
+        """A job that is down is exempt if it has the failed version anyway, or the retried job needs a ready peer."""
+        retrial = self.groups[member.group].retrial if member.group in self.groups else None
+        if retrial is None or retrial.job == member.name or member.state != "outdated":
+            return False
+        if member.serving:
+            return True
+        runs_version = member.only_restarts and not member.untried
+        return not (runs_version or any(m.name == retrial.job and m.state == "lastReady" for m in self.members))
 
     def awaits_promotion(self, member: RolloutMember) -> bool:
         """Return True for a stopped job that would otherwise start with a version that only the canaries may have."""
@@ -304,6 +345,7 @@ class _Rollout:
         guards_surplus = self.policy.has_surplus and halt is not None and bool(retrying)
         if not (held or unready or settling or guards_surplus):
             return RolloutBatch(RolloutProgress(target=self.progress.target), release)
+        postponed = self.postponed | {m.name for m in self.members if m.untried and self.awaits_retrial(m)}
         awaited = self.awaited([*unready, *settling])
         reason: SuspensionReason | None = None
         if halt is None and not unready:
@@ -317,13 +359,14 @@ class _Rollout:
                 "since": earliest(job.since for job in awaited),
                 "groups": dict(self.groups),
                 "awaited": awaited,
+                "postponed": tuple(sorted(postponed & held)),
                 "ignored": tuple(sorted(self.ignored)),
                 "excused": dict(self.excused),
                 "halt": halt,
                 "retrying": retrying,
             }
         )
-        checks = [member.ready_since + self.policy.min_ready_seconds for member in settling]
+        checks = [m.ready_since + required_ready_seconds(m, self.policy, self.groups) for m in settling]
         checks += [at for at in self.deadlines(awaited).values() if at > self.now]
         canaries = tuple(member.label for member in self.watched()) if reason == "Canary" else ()
         waiting_for = next(iter((*unready, *settling)), None)
@@ -359,7 +402,9 @@ class _Rollout:
 
         If every job is ignored, all of them are watched until one has passed.
         """
-        current = [m for m in self.members if m.group in self.groups and m.state != "outdated" and not m.exempt]
+        retried = {group.retrial.job for group in self.groups.values() if group.retrial is not None}
+        current = [m for m in self.members if m.group in self.groups and m.state != "outdated"]
+        current = [member for member in current if not member.exempt or member.name in retried]
         watched = [member for member in current if member.name not in self.ignored]
         if watched or self.progress.promoted or self.outdated() or any(map(self.has_passed, current)):
             return watched
@@ -373,14 +418,16 @@ class _Rollout:
         return unready
 
     def lagging_backups(self) -> list[RolloutMember]:
-        backups = () if self.policy.all_at_once else (member for member in self.members if member.backup)
+        backups = (
+            () if self.policy.all_at_once else (m for m in self.members if m.backup and not self.awaits_retrial(m))
+        )
         return [m for m in backups if m.state != "ready" and not m.exempt and m.name not in self.ignored]
 
     def is_skipped(self, member: RolloutMember) -> bool:
         return self.policy.skips_down and not member.serving and member.name not in self.suspects
 
     def has_passed(self, member: RolloutMember) -> bool:
-        seconds = self.policy.min_ready_seconds
+        seconds = required_ready_seconds(member, self.policy, self.groups)
         return member.state == "ready" and (not seconds or self.now >= member.ready_since + seconds)
 
     def has_passed_canary(self) -> bool:
@@ -409,6 +456,57 @@ class _Rollout:
         if self.groups[group].proven:  # a canary that has passed still counts after a stop
             watched = [*watched, *(m for m in self.members if m.group == group and m.stopped and m.state != "outdated")]
         return max(self.policy.canary - self.changed_count(group, watched), 0)
+
+
+def _could_go_now(member: RolloutMember) -> bool:
+    return member.state == "outdated" and member.serving and not (member.protected or member.must_wait or member.exempt)
+
+
+def _awaits_backup(member: RolloutMember, lagging: Sequence[RolloutMember]) -> bool:
+    """A protected backup keeps its place only ahead of the primaries that are protected too."""
+    return not member.backup and any(member.protected or not backup.protected for backup in lagging)
+
+
+def _find_postponed(members: Sequence[RolloutMember], policy: Policy, previous: RolloutProgress) -> frozenset[str]:
+    """Return the released jobs that need another turn, because a peer could use theirs while they were protected.
+
+    Merely not counting them would exceed the canaries and the first batch as soon as the protection ended.
+    """
+    untried = [member for member in members if member.untried and member.state != "missing"]
+    if policy.all_at_once or not untried:
+        return frozenset()
+    postponed = {member.name for member in untried if member.name in previous.postponed}
+    peers = (changed(m, state="outdated") if m.name in postponed else m for m in members)
+    contested = {member.group for member in peers if _could_go_now(member)}
+    contested -= {name for name, group in previous.groups.items() if group.retrial is not None}
+    return frozenset(
+        postponed | {m.name for m in untried if m.protected and m.state == "busy" and m.group in contested}
+    )
+
+
+def _find_retrial(
+    group: str, members: Sequence[RolloutMember], policy: Policy, previous: RolloutProgress, now: float
+) -> Retrial | None:
+    """Return the job that has to succeed first, because a restart has lifted its halt without being a fix."""
+    retrial, halt = previous.groups[group].retrial, previous.halt
+    if policy.all_at_once or (retrial is None and halt is None and not previous.retrying):
+        return None
+    peers = {member.name: member for member in members if member.group == group}
+    name = previous.retrying if halt is None else halt.job
+    if name in peers and peers[name].only_restarts and (retrial is None or retrial.job != name):
+        retrial = Retrial(job=name)
+    if retrial is None or (failed := peers.pop(retrial.job, None)) is None:
+        return None
+    waiting = [peer for peer in peers.values() if peer.state == "outdated"]
+    is_fixed = failed.state == "outdated" and not failed.only_restarts
+    has_succeeded = failed.state == "ready" and now >= failed.ready_since + retrial.ready_seconds
+    if is_fixed or has_succeeded or not waiting:
+        return None
+    has_good_peer = any(peer.untried or not peer.only_restarts for peer in waiting)
+    if failed.only_restarts and failed.failure is not None and has_good_peer:
+        seconds = min(round(failed.failure.ran_seconds) + RETRIAL_MARGIN_SECONDS, MAX_RETRIAL_SECONDS)
+        return Retrial(job=failed.name, ready_seconds=seconds)
+    return retrial
 
 
 def _retargeted(

@@ -6,11 +6,23 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from rmctl.controllers.runtime.pausing import was_paused
-from rmctl.controllers.workloads.disruption.policy import is_protected, is_serving, is_unheard
+from rmctl.controllers.workloads.disruption.policy import (
+    Budget,
+    is_serving,
+    is_unheard,
+    protection_in_force,
+)
 from rmctl.controllers.workloads.disruption.stop_time import longest_stop
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
-from rmctl.controllers.workloads.rollout.batches import JobCrash, Policy, RolloutBatch, RolloutMember, State
+from rmctl.controllers.workloads.rollout.batches import (
+    JobCrash,
+    Policy,
+    RolloutBatch,
+    RolloutMember,
+    State,
+    required_ready_seconds,
+)
 from rmctl.controllers.workloads.rollout.cause import Trail, undo_targets
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
@@ -27,6 +39,7 @@ from rmctl.resources.records.exits import FAILURE_CAUSES, exit_status
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.secret_references import secret_references
+from rmctl.resources.values import changed
 
 MAX_NAMED = 3
 
@@ -46,7 +59,7 @@ def policy_of(owner: Bundle | NodeService, change: RolloutOrigin, specs: Iterabl
     """
     update = owner.spec.update
     default_min_ready = GUARDED_MIN_READY_SECONDS if change.undone_on_failure(update.on_failure) else 0.0
-    has_canary = update.canary > 0 and not change.is_rollback and not all(_is_restart(*pair) for pair in specs)
+    has_canary = update.canary > 0 and not change.is_rollback and _has_changes_left(owner.status.rollout, specs)
     return Policy(
         max_unavailable=update.max_unavailable,
         min_ready_seconds=default_min_ready if update.min_ready_seconds is None else update.min_ready_seconds,
@@ -58,6 +71,13 @@ def policy_of(owner: Bundle | NodeService, change: RolloutOrigin, specs: Iterabl
         watches_new_groups=isinstance(owner, NodeService) or bool(owner.status.rollout.target),
         has_surplus=isinstance(owner, Bundle) and bool(owner.status.surplus),
     )
+
+
+def _has_changes_left(rollout: RolloutProgress, specs: Iterable[tuple[JobSpec, JobSpec]]) -> bool:
+    """A postponed job already has the new spec, so only the rollout's cause shows whether that is a plain restart."""
+    if rollout.postponed and (rollout.cause is None or rollout.cause.changes):
+        return True
+    return not all(_is_restart(*pair) for pair in specs)
 
 
 def latest_restart(owner: Bundle | NodeService) -> float | None:
@@ -92,7 +112,7 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
     failure = None
     if last is not None and last.cause in FAILURE_CAUSES and status.consecutive_failures:
         is_old_run = status.run_fingerprint != run_fingerprint(job.spec)
-        failure = JobCrash(last.at, _describe_exit(last), excused or is_old_run)
+        failure = JobCrash(last.at, _describe_exit(last), excused or is_old_run, last.ran_seconds)
     waits_for = "" if ready is None else ready.reason
     if status.deferred is not None:
         waits_for = status.deferred.reason
@@ -106,13 +126,32 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
         extra_stop_seconds=longest_stop(job).extra_seconds,
         backup=job.spec.role == "backup",
         serving=is_serving(job) or is_unheard(job) or is_handing_over(job),
-        must_wait=is_unheard(job) or is_protected(job) or was_paused(job),
+        must_wait=is_unheard(job) or was_paused(job),
         exempt=is_exempt(job.spec) or (observed and not outdated and status.phase == "scheduled"),
         stopped=is_service(job.spec) and not job.spec.active,
         ready_since=0.0 if ready is None or status.phase == "completed" else ready.last_transition_time,
         failure=failure,
         stuck=(_stuck(job) or "") if state == "unready" and observed else "",
         detail="" if ready is None or ready.status == "True" else ready.message.rstrip("."),
+    )
+
+
+def with_pending_change(
+    member: RolloutMember, job: Job, desired: JobSpec, owner: Bundle | NodeService, now: float
+) -> RolloutMember:
+    """Add the facts that matter only while a job is outdated, or has deferred a change.
+
+    The protection is read from the annotations. The statuses follow a bundle's protection one by one, which would look
+    as if only some of its jobs were protected.
+    """
+    deferred = job.status.deferred
+    awaits_reload = deferred is not None and deferred.cause == "reload" and deferred.reason != "Reloading"
+    is_later = (desired.restarted_at or 0.0) > (job.spec.restarted_at or 0.0)
+    return changed(
+        member,
+        protected=member.serving and protection_in_force(job, Budget.of(owner), now) is not None,
+        untried=awaits_reload or job.status.run_fingerprint != run_fingerprint(job.spec),
+        only_restarts=is_later and owner.status.rollout.is_active and _is_restart(job.spec, desired),
     )
 
 
@@ -165,7 +204,8 @@ def describe_wait(batch: RolloutBatch, policy: Policy, owner: Bundle | NodeServi
     if member is None or (member.state in ("missing", "unready") and not (member.serving and member.detail)):
         return ""
     if member.state == "ready":
-        return f"waiting until {member.label} has been ready for {format_duration(policy.min_ready_seconds)}"
+        seconds = required_ready_seconds(member, policy, batch.progress.groups)
+        return f"waiting until {member.label} has been ready for {format_duration(seconds)}"
     return f"{member.label} {member.detail}"
 
 

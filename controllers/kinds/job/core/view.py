@@ -16,6 +16,7 @@ from rmctl.controllers.scheduling.placement_requests import SiblingSpec
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.scheduling.turn import Turn
+from rmctl.controllers.workloads.address_users import read_budget
 from rmctl.controllers.workloads.dependencies import (
     Dependency,
     is_address_used_elsewhere,
@@ -153,7 +154,7 @@ class JobView:
     kept: KeptSpec | None = None
     """Set while a change is pending, if the job can restart without it."""
     is_superseded: bool = False
-    """The job's bundle has a newer spec for it, which the rollout has not released yet."""
+    """The job's bundle has a newer spec for it, which the rollout has not released yet, or its turn was postponed."""
     halted_by: str | None = None
     """The display name of the peer that has tried the job's version, and halted the rollout."""
     is_owner_staying: bool = False
@@ -392,16 +393,25 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
     name = job.spec.bundle
     owner = reader.by_name(NodeService, name) if job.spec.node_service else reader.by_name(Bundle, name, job.project)
     missing = find_missing_secret(job, reader.has_secret) if may_start else ""
+    if owner is not None and (owner.status.rollout.groups or (isinstance(owner, Bundle) and owner.status.held)):
+        view = _with_rollout(job, view, owner, reader)
     return changed(
         view,
-        budget=Budget.of(owner),
+        budget=read_budget(owner, reader) if may_start or view.drains else Budget.of(owner),
         owner_restarted_at=None if owner is None else latest_restart(owner),
-        is_superseded=isinstance(owner, Bundle) and job_display_name(job.name) in owner.status.held,
-        halted_by=None if owner is None else _find_halting_peer(job, owner, reader),
         is_owner_staying=owner is not None and not owner.deleting,
         owner_entries=owner.spec.jobs if isinstance(owner, Bundle) else (),
         missing_secret=missing or None,
         absent_secret=_find_absent_secret(job, reader) if missing else view.absent_secret,
+    )
+
+
+def _with_rollout(job: Job, view: JobView, owner: Bundle | NodeService, reader: FleetReader) -> JobView:
+    is_postponed = job.name in owner.status.rollout.postponed
+    return changed(
+        view,
+        is_superseded=is_postponed or (isinstance(owner, Bundle) and job_display_name(job.name) in owner.status.held),
+        halted_by=_find_halting_peer(job, owner, reader),
     )
 
 

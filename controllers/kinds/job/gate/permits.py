@@ -92,6 +92,14 @@ def _is_restarting_unchanged(builder: DecisionBuilder) -> bool:
     return builder.view.kept is not None and permit is not None and permit.cause in ("addresses", "restart")
 
 
+def defer_relocation(builder: DecisionBuilder, request: Request) -> DecisionBuilder | None:
+    """Defer an update that has chosen another node, if the new address would restart a protected job."""
+    verdict = check(builder, changed(request, relocates=True))
+    if isinstance(verdict, Wait) and verdict.address_of is not None:
+        return wait(builder, request.stored_as, verdict)
+    return None
+
+
 def check_slot(builder: DecisionBuilder, slot: Slot, request: Request) -> Proceed | Wait:
     """Like `check`, for an array's slot, which has no peers and takes no permit."""
     if request.is_unconditional or slot.state == "placed":
@@ -124,6 +132,8 @@ def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> Dec
         message += f", because {builder.view.halted_by} does not work with the new spec"
         # The failure of any peer can make this job the last ready one.
         on.update(other.ref for other in builder.view.sibling_jobs if disruption.is_same_group(job, other))
+    if verdict.address_of is not None and (protection := verdict.job.status.protection) is not None:
+        builder = builder.waiting(verdict.stored_as, until=protection.until)
     named = sorted(ref for ref in on if ref.name and ref != job.ref)
     is_halted = (builder.outdated or cause == "reload") and rollout_hold(builder) is not None
     return builder.deferring(cause, verdict.stored_as, message, *named, until=escalates_at, halted=is_halted)

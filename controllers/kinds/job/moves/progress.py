@@ -325,7 +325,8 @@ def _abort_reason(builder: DecisionBuilder, move: Move) -> str | None:
     if not reason and shared_node.data_node(builder) == move.source_node:
         return f"its replica has stored data on {move.source_node}"
     is_grouped = bool(builder.job.spec.co_locate_with)
-    if reason or not (is_grouped or builder.status.protection) or move.phase == "preparing":
+    may_be_protected = builder.status.protection or builder.view.budget.protected_users
+    if reason or not (is_grouped or may_be_protected) or move.phase == "preparing":
         return reason
     verdict = permits.check(builder, move_start.request_of(builder))
     if isinstance(verdict, Wait) and (is_grouped or verdict.reason == PROTECTED):

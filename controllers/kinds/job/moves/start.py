@@ -331,7 +331,7 @@ def request_of(builder: DecisionBuilder) -> Request:
     """
     move, migration = move_record.current_move(builder), move_record.migration_of(builder)
     if move.is_replacement:
-        return Request("update", overlap=move.strategy != "stopThenStart")
+        return Request("update", overlap=move.strategy != "stopThenStart", relocates=True)
     if colocation.have_left(builder, move):
         return move_record.committed_request(builder)
     forced = move.source_node in builder.view.urgent or (migration is not None and migration.spec.force)

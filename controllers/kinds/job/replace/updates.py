@@ -204,6 +204,8 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
         )
         if begun is None:
             return None
+        if held := permits.defer_relocation(builder, changed(request, overlap=strategy != "stopThenStart")):
+            return held
         builder = moves.advance(begun)
     return _await_replacement(builder, request.stored_as)
 
@@ -276,6 +278,8 @@ def _prepare_node(
     if problem:
         releasing = (job.ref for job in builder.view.sibling_jobs if job.status.phase == "stopping")
         return builder.deferring(cause, "NoFit", f"the new instance is unschedulable: {problem}", *releasing), None
+    if node != builder.status.node and (held := permits.defer_relocation(builder, _request(builder))):
+        return held, None
     has_pulled = any(record.target == node and record.state == "applied" for record in pulls)
     builder, preferred = _ensure_image(builder, cause, node, has_pulled=has_pulled)
     if node is not None and builder.status.deferred is None:
@@ -286,7 +290,8 @@ def _prepare_node(
         return builder.deferring(cause, "Replacing", f"the new instance is waiting for a node: {description}"), None
     if builder.status.deferred is None and nomination is None and (isinstance(verdict, Proceed) or verdict.is_brief):
         builder = _await_siblings(builder, cause, verdict, [*refusals, *lacking], may_launch=node is None)
-    return builder, node if lacking else preferred
+    must_stay = bool(builder.view.budget.protected_users)  # a free choice of node could change its address
+    return builder, node if lacking or must_stay else preferred
 
 
 def _await_siblings(
