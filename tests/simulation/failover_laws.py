@@ -130,6 +130,7 @@ class FailoverLaws(Laws):
         if bundle.spec.replica_count == 1:
             if new.role == "backup":
                 self.world.fail(f"{prefix}, which it no longer has")
+            self._check_primary_has_passed(prefix, bundle)
             return
         if not is_forced and not self._is_fit(bundle, new.role):
             self.world.fail(f"{prefix}, which is not fit")
@@ -147,6 +148,20 @@ class FailoverLaws(Laws):
         is_handover = all(any(map(self._is_handing_over, self._jobs(bundle, old.role, entry))) for entry in down)
         if new.reason in ("NotReady", "Exited") and down and is_handover:
             self.world.fail(f"{prefix} because of a handover that has only just begun")
+
+    def _check_primary_has_passed(self, prefix: str, bundle: Bundle) -> None:
+        """Users leave a removed backup that could still serve them only for a primary that runs the new version."""
+        vital, backup = self._vital(bundle), self._jobs(bundle, "backup")
+        served = {job.spec.entry for job in backup if _is_available(job) and not self._was_unheard(job)}
+        is_leaving = any(job.status.deferred and job.status.deferred.reason == "Active" for job in backup)
+        if is_leaving or not served.issuperset(vital):
+            return
+        for entry in (entry for entry in bundle.spec.jobs if entry.job_name in vital):
+            jobs = [job for job in self._jobs(bundle, "primary", entry.job_name) if job.spec.active]
+            processes = (self.world.find_process(job.status.node, ready_instance(job)) for job in jobs)
+            is_outdated = any(each and each.command.spec.parameters != entry.parameters for each in processes)
+            if is_outdated or not any(map(ready_instance, jobs)):
+                self.world.fail(f"{prefix} before its {entry.job_name} is ready with the new version")
 
     def _check_stop_is_needed(self, prefix: str, demoted: list[Job]) -> None:
         """Unless it is forced, a move that starts the new instance first keeps the users on their replica."""

@@ -54,6 +54,7 @@ from tests.simulation.stop_laws import StopLaws
 from tests.simulation.stop_order_laws import StopOrderLaws
 from tests.simulation.traffic_laws import TrafficLaws
 from tests.simulation.truth_laws import TruthLaws
+from tests.simulation.turn_laws import TurnLaws
 from tests.simulation.waiting_change_laws import WaitingChangeLaws
 
 SIZES = (3, 4, 5, 5, 5)
@@ -61,6 +62,7 @@ SIZES = (3, 4, 5, 5, 5)
 MIN_MEETINGS_PER_1000 = 20
 COMMON_LAWS: tuple[type[Laws], ...] = (
     StopLaws,
+    TurnLaws,
     StopOrderLaws,
     ServingLaws,
     EndTimeLaws,

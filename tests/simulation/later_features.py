@@ -6,24 +6,32 @@ They are drawn from a random stream of their own, and only from `FIRST_SEED` on,
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 from random import Random
 from typing import TYPE_CHECKING
 
+from rmctl.api.http.operations.switching import request_switch
+from rmctl.api.http.problems import Problem
 from rmctl.controllers.workloads.dependencies import follows_retry
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.failover import SwitchRequest
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED
-from tests.simulation import backup_features, drill_features, features, lab_mix, stories
+from tests.simulation import backup_features, drill_features, features, lab_mix, stories, undoing
 from tests.simulation.features import Feature, register
 from tests.simulation.machine import Machine, Process
+from tests.simulation.mix import BUNDLE
+from tests.simulation.traffic_mix import backup_fields
 from tests.support.builders import a_bundle, a_job_entry
 
 if TYPE_CHECKING:
@@ -37,6 +45,11 @@ FIRST_SEEDS = {
     "stuck_start": 13_000,
     "shared_repository": 14_000,
     "short_pause": 14_000,
+    "moved_address": 1_000_000,
+    "narrowed_protection": 1_000_000,
+    "restarted_halt": 1_000_000,
+    "undone_hold": 1_000_000,
+    "removed_active_backup": 1_000_000,
     "cancelled_dependent": 15_000,
     "restart_after_stop": 15_000,
     "unmounted_backups": 15_000,
@@ -456,6 +469,119 @@ def _protect_a_web(mix: EverythingMix) -> tuple[Machine, Process] | None:
 def _protect_briefly(ref: Ref, tx: Tx) -> None:
     if (job := resources.find(tx, ref)) is not None:
         resources.replace(tx, job, annotations={**job.annotations, PROTECTED_UNTIL: rfc3339(int(tx.now) + 40)})
+
+
+@register(TRAITS, 0.1, excludes=("private",))
+def moved_address(mix: EverythingMix) -> None:
+    """`cache` is migrated while `web`, which uses its address, is protected."""
+    mix.add_entry("cache")
+    mix.web.setdefault("env", {})["CACHE"] = "${job.cache.address}"
+
+    def write(tx: Tx) -> None:
+        for job in resources.list_all(tx, "job", BUNDLE.project):
+            ref = Ref("migration", job.uid[:8], job.project)
+            if job.spec.entry == "web":
+                _protect_briefly(job.ref, tx)
+            elif job.spec.entry == "cache" and not resources.contains(tx, ref):
+                document, labels = {"job": job_display_name(job.name)}, {JOB_UID_LABEL: job.uid}
+                resources.create(tx, ref, document, labels=labels, finalizers=(MIGRATION_FINALIZER,))
+
+    def opening() -> None:
+        stories.write(mix.world, write)
+        mix.world.scheduler.sleep(45.0)
+
+    mix.openings.append(opening)
+
+
+@register(TRAITS, 0.15, requires=("count",))
+def narrowed_protection(mix: EverythingMix) -> None:
+    """The bundle's protection ends during an update, but the job whose turn it is stays protected."""
+    world = mix.world
+
+    def opening() -> None:
+        stories.write(world, partial(_protect_briefly, BUNDLE))
+        mix.release()
+        world.scheduler.sleep(36.0)
+        for job in [job for job in world.watcher.jobs.values() if job.spec.entry == "web" and job.status.deferred]:
+            stories.write(world, partial(_protect_briefly, job.ref))
+        world.scheduler.sleep(45.0)
+
+    mix.openings.append(opening)
+
+
+@register(TRAITS, 0.15, requires=("count",))
+def restarted_halt(mix: EverythingMix) -> None:
+    """The bundle is restarted while the job that has halted its rollout is on a silent node."""
+    world = mix.world
+
+    def await_process() -> Process | None:
+        for _ in range(10):
+            world.scheduler.sleep(2.0)
+            for process in world.processes():
+                if process.command.spec.parameters == mix.web["parameters"] and process.facts.state == "running":
+                    return process
+        return None
+
+    def opening() -> None:
+        mix.release({"unready": 600})
+        if (first := await_process()) is not None:
+            world.node(first.facts.node).machine.end(first, "exited", signal=9)
+            if (second := await_process()) is not None:
+                _cut_off(mix, second.facts.node, world.silent_seconds + 4, partial(features.restart, mix))
+        mix.release()
+
+    mix.openings.append(opening)
+
+
+@register(TRAITS, 0.1)
+def undone_hold(mix: EverythingMix) -> None:
+    """A release adds `onDisconnect: hold`, and is undone while one of its nodes is lost."""
+    world = mix.world
+
+    def opening() -> None:
+        if mix.web["onDisconnect"] != "replace":
+            return
+        with mix.temporarily(mix.web, "onDisconnect", "hold"):
+            mix.release()
+            world.scheduler.sleep(15.0)
+            if (running := mix.pick_process(entry="web")) is not None:
+                undo = partial(world.client.write, partial(undoing.undo, BUNDLE))
+                _cut_off(mix, running[0].name, world.lost_seconds + 8, undo)
+
+    mix.openings.append(opening)
+
+
+@register(TRAITS, 0.2, requires=("backup",))
+def removed_active_backup(mix: EverythingMix) -> None:
+    """A release removes the backup, which has just been made active. The next one brings it back."""
+
+    def switch(tx: Tx) -> None:
+        with suppress(Problem):
+            request_switch(tx, BUNDLE, SwitchRequest(role="backup", by="somebody"))
+
+    def opening() -> None:
+        mix.world.client.write(switch)
+        mix.world.scheduler.sleep(8.0)
+        removed = [(each, name, each.pop(name)) for each, name in backup_fields(mix) if name in each]
+        mix.pick(features.good_update, features.bad_update)(mix)
+        mix.world.scheduler.sleep(15.0)
+        for document, name, value in removed:
+            document[name] = value
+        mix.release()
+
+    mix.openings.append(opening)
+
+
+def _cut_off(mix: EverythingMix, node: str, seconds: float, act: Callable[[], object]) -> None:
+    """Act once the node has been unreachable for this long, and reconnect it soon afterwards."""
+    world, link = mix.world, mix.world.node(node).link
+    link.cut()
+    world.disturb()
+    world.scheduler.sleep(seconds)
+    act()
+    world.scheduler.sleep(8.0)
+    link.restore()
+    world.disturb()
 
 
 @register(TRAITS, 0.5, requires=("backups",))

@@ -14,6 +14,7 @@ from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import Container, JobEntry
+from rmctl.resources.kinds.job_fields.protection import protection_of
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.effect import EffectRecord
@@ -156,6 +157,9 @@ class RolloutLaws:
         """A ready job receives a version only if its batch is not full and the first batch has passed."""
         self._world.counts["releases"] += 1
         update, now = owner.spec.update, self._world.scheduler.now
+        for other in self._world.watcher.jobs.values():  # `_check_superseded` makes it wait for another turn
+            if same_group(job, other) and _gives_up_turn(owner, other):
+                self._releases.pop(other.uid, None)
         earlier = {
             other.uid: (other, release)
             for other in self._world.watcher.jobs.values()
@@ -296,6 +300,11 @@ class RolloutLaws:
 
 def _group_version(job: Job, version: str) -> tuple[object, ...]:
     return job.owner, "" if job.spec.node_service else job.spec.entry, version
+
+
+def _gives_up_turn(owner: Owner, job: Job) -> bool:
+    is_held = job.status.deferred is not None and any(protection_of(holder) for holder in (job, owner))
+    return is_held or job.name in owner.status.rollout.postponed
 
 
 def _is_service(job: Job) -> bool:

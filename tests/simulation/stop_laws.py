@@ -1,7 +1,8 @@
 """Invariants of stopping a healthy instance, judged by the machines, so that a silent node's jobs count too.
 
 1. The server gives up a ready instance only with a permit, or for a cause that waives every rule.
-2. A protected job's instance ends only for a cause that waives protection.
+2. A protected job's instance ends only for a cause that waives protection, and never for a voluntary move of a job
+   whose address it uses.
 3. An update gives up the old instance only if the new one can start.
 """
 
@@ -14,11 +15,14 @@ from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.protection import protection_of
+from rmctl.resources.kinds.job_fields.references import changed_peers
+from rmctl.resources.names import job_display_name
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.disruption_laws import ROUNDING_SECONDS
 from tests.simulation.machine import Process, lacks_image_or_secret
+from tests.simulation.readiness_laws import ready_instance
 from tests.simulation.replica_laws import LossAware
 
 if TYPE_CHECKING:
@@ -42,6 +46,8 @@ class StopLaws(LossAware):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._given_up: set[str] = set()
+        self._moved_despite: dict[tuple[str, str | None, str | None], set[str]] = {}
+        """By the job, source and target of each voluntary move, the instances that were protected at the time."""
 
     def notified(self, note: object) -> None:
         super().notified(note)
@@ -72,13 +78,14 @@ class StopLaws(LossAware):
         self._given_up.add(instance)
         if process.is_known_ready and not self._waives_every_rule(before, process):
             self.world.counts["voluntary stops"] += 1
+            self._note_move(before, job, instance)
             for problem in self._problems(before, job, process):
                 self.world.fail(f"{job.ref} gives up its ready instance on {process.facts.node}{problem}")
 
     def _problems(self, before: Job, job: Job, process: Process) -> Iterator[str]:
         permits = (job.status.disruption, before.status.disruption)
         permit = next((each for each in permits if each is not None and each.instance == process.facts.id), None)
-        has_new_addresses = permit is not None and permit.cause == "addresses" and bool(job.spec.peers)
+        has_new_addresses = permit is not None and permit.cause == "addresses" and self._must_follow(before, process)
         is_urgent = self.world.watcher.disruptions.is_forced(before)
         if is_protected(self.world, job) and not (is_urgent or has_new_addresses):
             yield ", although it is protected"
@@ -87,6 +94,25 @@ class StopLaws(LossAware):
         is_update = run_fingerprint(job.spec) != run_fingerprint(process.command.spec) and job.spec.active
         if is_update and permit is not None and permit.cause == "update" and not is_urgent:
             yield from (f" for an update that cannot start: {obstacle}" for obstacle in self._obstacles(job))
+
+    def _note_move(self, before: Job, job: Job, instance: str) -> None:
+        move, watcher = job.status.move, self.world.watcher
+        if move is None or move.source != instance or watcher.disruptions.is_forced(before):
+            return
+        self._moved_despite[job_display_name(job.name), move.source_node, move.target_node] = {
+            process.facts.id
+            for process in self.world.processes()
+            if (user := watcher.jobs.get(process.facts.uid)) and is_protected(self.world, user)
+            if ready_instance(user) == process.facts.id
+        }
+
+    def _must_follow(self, job: Job, process: Process) -> bool:
+        """Whether one of its addresses has changed other than by a move that could have waited."""
+        for key in changed_peers(job.spec.peers, job.status.peers):
+            moves = ((place.job, place.moved_from, place.node) for place in job.spec.peers[key])
+            if not any(process.facts.id in self._moved_despite.get(move, ()) for move in moves):
+                return True
+        return False
 
     def _waives_every_rule(self, job: Job, process: Process) -> bool:
         """`onDemotion: restart` follows every switch. FailoverLaws checks that a planned one was allowed."""

@@ -228,7 +228,7 @@ def remove_backup(mix: Mix) -> None:
     """Remove the backup, which may be the active replica, and sometimes add it again."""
     switch(mix)
     mix.world.scheduler.sleep(1.0)
-    removed = [(each, name, each.pop(name)) for each, name in _backup_fields(mix) if name in each]
+    removed = [(each, name, each.pop(name)) for each, name in backup_fields(mix) if name in each]
     mix.pick(Mix.apply, features.good_update)(mix)
     if mix.pick(True, False):
         mix.world.scheduler.sleep(mix.pick(0.3, 4.0))
@@ -237,7 +237,7 @@ def remove_backup(mix: Mix) -> None:
         mix.apply()
 
 
-def _backup_fields(mix: Mix) -> list[tuple[Document, str]]:
+def backup_fields(mix: Mix) -> list[tuple[Document, str]]:
     return [(mix.bundle, "resiliencePolicy"), (mix.bundle, "failover"), (mix.web, "onDemotion")]
 
 

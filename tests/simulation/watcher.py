@@ -26,6 +26,7 @@ from rmctl.store import effects, queue
 from rmctl.store.db import tables
 from rmctl.store.db.statements import prepared
 from rmctl.store.notifications import EffectDue, EffectFinished, Released, Reserved, ResourceDeleted, ResourceWritten
+from tests.simulation.disconnect_laws import DisconnectPromises
 from tests.simulation.disruption_laws import ROUNDING_SECONDS, DisruptionLaws
 from tests.simulation.drain_laws import DrainLaws
 from tests.simulation.health_laws import HealthLaws
@@ -66,6 +67,7 @@ class Watcher:
         self.services = ServiceLaws(world)
         self.disruptions = DisruptionLaws(world)
         self.rollouts = RolloutLaws(world)
+        self.promises = DisconnectPromises(world)
         self.lists = ListLaws(world)
         self.health = HealthLaws(world)
         self.clouds = world.machines.cloud_laws
@@ -192,6 +194,7 @@ class Watcher:
         match resource:
             case Bundle() | NodeService():
                 self.rollouts.owner_written(self.owners.get(resource.uid), resource)
+                self.promises.owner_written(self.owners.get(resource.uid), resource)
                 self.owners[resource.uid] = resource
             case Job():
                 before, self.jobs[resource.uid] = self.jobs.get(resource.uid), resource
@@ -356,7 +359,7 @@ class Watcher:
             return
         job, rule = self.jobs.get(command.job_uid), command.spec.on_disconnect
         if job is not None and job.spec.on_disconnect == "replace":
-            rule = "replace"  # changed after the instance was prepared
+            rule = self.promises.rule_of(other)
         where = f"{other.facts.id} is running on {node.name}, and {command.instance} starts on {agent.name}"
         if node.name in self._declared_lost_at.get(command.instance, ()):
             return
