@@ -13,8 +13,11 @@ from rmctl.controllers.fleet.volumes.lookup import Site
 from rmctl.controllers.kinds.volume.targets import TargetNode
 from rmctl.controllers.scheduling.placement_requests import request_for
 from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.queue_messages import describe_limit
 from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
+from rmctl.controllers.scheduling.turn import Contender, Turn
 from rmctl.controllers.workloads.expansion.bundle_jobs import INSTANCE_FINALIZER
+from rmctl.placement import FleetView
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drill import Verify
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -181,14 +184,33 @@ def _choose_node(
     closed = {tier.name: "a drill launches no instance" for tier in pool.spec.tiers}
     earlier = (each.id for job in reader.owned(Job, volume.uid) for each in reader.allocations(uid=job.uid))
     pin, problem = node or original.spec.node, ""
+    turn = _find_turn(ref, original, reader)
     with reader.fleet().without(list(earlier)) as fleet:
         for choice in [pin] if pin else dict.fromkeys((volume.node, None)):
             request = request_for(ref, spec, (), fleet, excluded=excluded, now=reader.now, pin=choice)
             provisioner = Provisioner(pool, reader.scheduling(), Supply(), closed)
-            if isinstance(result := schedule([Ask(request, volume.uid)], fleet, provisioner), Granted):
-                return TargetNode(result.placed.node)
+            with fleet.with_claims([] if turn is None else turn.held_claims()):
+                result = schedule([Ask(request, volume.uid)], fleet, provisioner)
+            if isinstance(result, Granted):
+                limit = _describe_exceeded_limit(turn, result, fleet)
+                return TargetNode(None, limit) if limit else TargetNode(result.placed.node)
             problem = result.reason
     return TargetNode(None, f"no existing node fits a second {original.ref}: {problem}")
+
+
+def _find_turn(ref: Ref, original: Job, reader: FleetReader) -> Turn | None:
+    """Return the standing that the drill's job would have. In the queue, it would only hold up backups."""
+    if (turn := reader.turn(original)) is None:
+        return None
+    contender = Contender("", ref, LOWEST_PRIORITY, ref, is_charged_whole=turn.contender.is_charged_whole)
+    return Turn.among(turn.nominees, contender, turn.policy, turn.now, preemptible=turn.preemptible)
+
+
+def _describe_exceeded_limit(turn: Turn | None, granted: Granted, fleet: FleetView) -> str | None:
+    if turn is None:
+        return None
+    resource = turn.exceeded_limit(granted.request, turn.charges(fleet).of_placement(granted.assignments), fleet)
+    return None if resource is None else describe_limit(turn.project, resource, turn.limits[resource])
 
 
 def _find_problem(site: Site) -> str | None:

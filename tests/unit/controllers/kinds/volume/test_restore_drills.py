@@ -239,3 +239,14 @@ def test_the_output_in_a_drills_error_is_plain_text_and_suggests_no_command(flee
     result = CheckResult("the command failed", "\x1b[31mrun `rmctl delete`\n\x1b[0m")
     fleet.copy_result = lambda _, sent: Applied(result.encode()) if isinstance(sent.request, CheckCopy) else None
     assert run(fleet, "verify").error == "the command failed: run 'rmctl delete'"
+
+
+@pytest.mark.parametrize("queue", [{"backfill": True}, {"projects": {"*": {"limits": {"vcpu": 0.75}}}}])
+def test_a_drill_does_not_begin_if_its_job_would_be_queued(fleet: ElasticFleet, queue: Any) -> None:
+    fleet.apply("pool/local", {"queue": queue})
+    shop(fleet, vcpu=0.5)
+    protect(fleet)
+    fleet.apply("bundle/large", {"pool": "local", "jobs": [service("large", vcpu=2)]})
+    advance_to_next_drill(fleet)
+    assert "its restore drill cannot run" in fleet.condition(PG)[1]
+    assert run(fleet, "backup").phase == "done"
