@@ -488,6 +488,8 @@ def _jobs_to_enqueue(builder: DecisionBuilder, *, only_untried: bool = False) ->
 
 def _pending(builder: DecisionBuilder) -> DecisionBuilder:
     since = builder.status.waiting_since
+    if since is None and builder.view.turn is not None and not builder.job.status.observed_generation:
+        since = builder.job.created_at  # otherwise, the speed of their first reconciles would order a bundle's jobs
     return (
         builder.releasing_allocations()
         .without_instance()
