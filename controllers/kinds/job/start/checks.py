@@ -9,7 +9,8 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.transitions import to_scheduled
 from rmctl.controllers.kinds.job.start import addresses, after, demotion, ranks, replica_restart, shared_node, volumes
 from rmctl.controllers.kinds.job.start.cron_report import start_time
-from rmctl.resources.conditions import Condition, condition
+from rmctl.controllers.kinds.job.stop.stopping import silent_condition
+from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Move
 from rmctl.resources.records.event import Event
@@ -42,8 +43,20 @@ def find_wait(builder: DecisionBuilder, start: PendingStart) -> DecisionBuilder 
     """Report the first check that holds back the desired instance."""
     for check in START_CHECKS:
         if (waiting := check.desired(builder, start)) is not None:
-            return waiting
+            return _with_silence(waiting, start.node)
     return None
+
+
+def _with_silence(builder: DecisionBuilder, node: str) -> DecisionBuilder:
+    """A job on a silent node is not about to start, whatever else it is waiting for."""
+    ready = find(builder.status.conditions, "Ready")
+    if ready is None or ready.reason != "Starting" or node not in builder.view.nodes:
+        return builder
+    if (silent := silent_condition(builder, builder.wanted, node, "is assigned to")) is None:
+        return builder
+    return builder.with_status(
+        conditions=tuple(silent if each is ready else each for each in builder.status.conditions)
+    )
 
 
 def find_target_wait(builder: DecisionBuilder, move: Move) -> TargetWait | None:

@@ -456,3 +456,17 @@ def test_the_upgrade_gives_running_jobs_their_existing_engine_volumes(fleet: Ela
     names = [(volume.status.state, volume.status.current.name) for volume in fleet.list("volume")]
     assert names == [("InUse", "shop.primary.db.own"), ("InUse", "shop.primary._shared.pg")]
     assert len(fleet.agents["old"].starts) == 1
+
+
+def test_a_job_that_is_waiting_for_a_backup_reports_its_silent_node(fleet: ElasticFleet) -> None:
+    shop(fleet)
+    fleet.apply(PG, {"backup": {**BACKUP, "stop": True}})
+    fleet.advance(3)
+    fleet.copy_result = lambda _, sent: (
+        Deferred("busy", 1) if fleet.get(PG).status.operation.phase == "copying" else None
+    )
+    run(fleet, "backup")
+    assert fleet.condition(DB)[0] == "Starting"
+    fleet.disconnect("a")
+    fleet.advance(20, step=5)
+    assert fleet.condition(DB)[0] == "NodeSilent"
