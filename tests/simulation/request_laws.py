@@ -2,6 +2,7 @@
 
 1. An update or a move waits for the instance's open requests. A deletion, an end or an eviction does not.
 2. It stops an entry's last ready instance only once the proxies are holding its requests, or after a timeout.
+   That is no longer than the hold, after which every other proxy refuses requests until the job is back.
 3. Only a planned restart begins a hold, and a proxy holds neither beside a ready job nor for long.
 """
 
@@ -16,6 +17,7 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.proxies import CONFIG
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten
+from tests.simulation.disruption_laws import ROUNDING_SECONDS
 from tests.simulation.failover_laws import active_role
 from tests.simulation.laws import Grace, Laws
 from tests.simulation.list_laws import ENDPOINT, RELOAD_TIMEOUT_SECONDS
@@ -89,7 +91,10 @@ class RequestLaws(Laws):
     def _check_held(self, job: Job, process: Process) -> None:
         now = self.world.scheduler.now
         routes = [each for each in self._routes.values() if each.owner == job.owner and each.spec.max_hold_seconds]
-        if not routes or now - self._withdrawn_at.get(process.facts.id, 0.0) >= RELOAD_TIMEOUT_SECONDS:
+        if not routes:
+            return
+        timeout = min(RELOAD_TIMEOUT_SECONDS, max(each.spec.max_hold_seconds for each in routes) - ROUNDING_SECONDS)
+        if now - self._withdrawn_at.get(process.facts.id, 0.0) >= timeout:
             return
         if any(at > self._withdrawn_at.get(process.facts.id, now) for at in self._withdrawals_of_fellows(job)):
             return  # its stop began while another job could take the requests, and that job was lost since

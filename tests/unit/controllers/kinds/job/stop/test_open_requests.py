@@ -283,3 +283,15 @@ def test_held_requests_are_shared_between_routes(shop):
 def test_invalid_limits_are_rejected(entry, error):
     with pytest.raises(Invalid, match=error):
         parse(BundleSpec, a_bundle(a_job_entry(**entry)))
+
+
+def test_a_hold_that_ends_before_a_proxy_has_reloaded_ends_the_wait_with_a_warning(shop):
+    shop.apply(routes=[{"host": HOST, "holdSeconds": 4}])
+    fleet = shop.fleet
+    (other,) = set(fleet.agents) - {fleet.get(WEB).status.node}
+    fleet.agents[other].execute = lambda _command: Deferred("busy", 60)
+    shop.request("restart")
+    assert shop.stops == []
+    fleet.advance(3)
+    assert len(shop.stops) == 1
+    assert "ReloadTimedOut" in str(fleet.why(WEB).sections)
