@@ -41,6 +41,17 @@ def next_try(retry: Retry, phase: str) -> str:
     return f"will be tried again at {utc_time(retry.at)}" if phase == "dropped" else "is being tried again"
 
 
+def with_remedy(problem: str, job: Job) -> str:
+    """Append the recovery instructions for a failed job to a message of its owner."""
+    if job.status.ended:
+        return set_later_end(problem)
+    return fix_and_restart(problem, job.belongs_to, is_retried=job.is_retried)
+
+
+def set_later_end(problem: str) -> str:
+    return f"{problem}. To run it again, set a later endDateTime"
+
+
 def fix_and_restart(problem: str, owner: Ref, *, is_retried: bool = False) -> str:
     """Append recovery instructions to the reason why a job has failed."""
     if is_retried:

@@ -14,6 +14,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.resource import ManagedResource
 from rmctl.resources.status.health import ResourceHealth, health_of
+from rmctl.store import resources
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import events
 from rmctl.store.db.transaction import Tx
@@ -95,6 +96,13 @@ class AdviceLaws(Laws):
                 for refusal in self._refusals(tx, self._in_problems(tx)):
                     self.world.fail(refusal)
         self._refused.observe(refusals)
+
+    def leftovers(self, tx: Tx) -> Iterator[str]:
+        """Advice that was right when it was written must still work once the fleet has settled."""
+        stored = (resource for kind in sorted(self.world.watcher.kinds) for resource in resources.list_all(tx, kind))
+        advice = [each for resource in stored for each in _in_conditions(resource) if not LOOKING.match(each.lines[-1])]
+        self._accepted -= {each.key for each in advice}
+        return self._refusals(tx, advice)
 
     def _needs_explaining(self, verdict: ResourceHealth) -> bool:
         is_routine = verdict.nature in ("healthy", "changing")

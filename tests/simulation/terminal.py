@@ -138,7 +138,7 @@ class Terminal:
 
 
 class InlineThreads:
-    """Stands in for the API's thread pools. A dry run gets a draft of its own."""
+    """Stands in for the API's thread pools. A dry run gets a copy of the draft."""
 
     def __init__(self) -> None:
         self.writes = 0
@@ -151,12 +151,19 @@ class InlineThreads:
     def _new_draft(self) -> Draft:
         return Draft(self.snapshot, self._uuids.__next__, lambda: None)
 
+    def _copy_draft(self) -> Draft:
+        copy = self._new_draft()
+        for written in () if self.draft is None else self.draft.cache.drafted.values():
+            for ref, resource in written.items():
+                copy.cache.record_write(ref, resource)
+        return copy
+
     async def read(self, fn: Callable[[Tx], Any]) -> Any:
         return fn(self.snapshot)
 
     async def write(self, fn: Callable[[Tx], Any], *, dry_run: bool = False, rehearse: bool = False) -> Any:
         if dry_run:
-            return fn(self._new_draft())
+            return fn(self._copy_draft())
         self.draft = self.draft or self._new_draft()
         result = fn(self.draft)
         self.writes += 1

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from rmctl.api.http.presenters import batch, permits
+from rmctl.api.http.presenters import batch, permits, remedies
 from rmctl.api.http.presenters.base import Findings, Sources, Tiers, joined
 from rmctl.api.http.presenters.job import OUTPUT_LINES, JobPresenter, launch_sections, next_steps
 from rmctl.api.http.presenters.report import Fact, Link, Section, truncated
-from rmctl.controllers.messages import counted, retry_command
+from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.task_ledger import retry_limit
 from rmctl.resources.commands import Name, command
 from rmctl.resources.durations import format_duration
@@ -94,11 +94,11 @@ class ArrayPresenter(JobPresenter):
         job = self.resource
         has_failed = self.ready.reason in ("Dropped", "Broken")
         if failed and (has_failed or self.ready.reason == "Running"):
-            return (command("logs", Name(job.ref), "--task", str(failed[0].task)), retry_command(job))
+            return (command("logs", Name(job.ref), "--task", str(failed[0].task)), remedies.restart_job(tx, job))
         if self.ready.reason in ACTIVE_REASONS and job.spec.active:
             return (command("tasks", Name(job.ref)),)
         if self.ready.meaning.is_refusal or has_failed:
-            return (retry_command(job),)
+            return (remedies.restart_job(tx, job),)
         return (command("start", Name(job.ref)),) if not job.spec.active else next_steps(tx, job)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from rmctl.api.http.presenters import remedies
 from rmctl.api.http.presenters.report import Fact, Link, Section
 from rmctl.controllers.kinds.job.start.after import is_bound
 from rmctl.controllers.runtime.reader import Reader
@@ -72,7 +73,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     verdict = job.status.verdict
     reason = None if verdict is None else verdict.reason
     if job.status.ended and ending_of(job) is not None:
-        edit = f"{command('edit', job.belongs_to)}   # to set a later endDateTime"
+        edit = remedies.postpone_end(job)
         return (*([command("logs", Name(job.ref))] if job.status.ever_ran and job.spec.tasks is None else []), edit)
     if reason == "Cancelled":
         has_output = job.status.last_exit is not None and job.spec.tasks is None

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rmctl.api.http.presentation import as_shown
-from rmctl.api.http.presenters import permits
+from rmctl.api.http.presenters import permits, remedies
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.job import JobPresenter
 from rmctl.api.http.presenters.report import Fact, Section
-from rmctl.controllers.messages import retry_command
 from rmctl.resources.commands import Name, command, quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
@@ -103,7 +102,7 @@ class BundlePresenter(Presenter[Bundle]):
             if rows
         ]
         if self.resource.status.broken:
-            return Findings(sections, (retry_command(self.resource),))
+            return Findings(sections, (remedies.retry_bundle(tx, self.resource),))
         return Findings(
             sections,
             tuple(command("why", job.ref) for job, row in zip(jobs, rows, strict=True) if row[1] != "True")[:1],

@@ -4,7 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from rmctl.api.http.presenters import batch, deadlines, history, machines, moves, node_data, node_selectors, permits
+from rmctl.api.http.presenters import (
+    batch,
+    deadlines,
+    history,
+    machines,
+    moves,
+    node_data,
+    node_selectors,
+    permits,
+    remedies,
+)
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
 from rmctl.api.http.presenters.usage import usage_section
@@ -155,7 +165,7 @@ class JobPresenter(Presenter[Job]):
             return Findings(sections, (plan.command,))
         if self.ready.status != "True" and (rollout := machines.halted_rollout(tx, job)).rows:
             return Findings([rollout, *sections], (command("why", Ref("pool", job.spec.pool)),))
-        default_steps = next_steps(tx, job) if migration is None else moves.next_steps(migration, job)
+        default_steps = next_steps(tx, job) if migration is None else moves.next_steps(tx, migration, job)
         return Findings(sections, permits.next_steps(tx, job) or default_steps)
 
     @property
@@ -502,14 +512,11 @@ def _steps_for_reason(tx: Tx, job: Job) -> tuple[str, ...]:
         case "NoFit" | "Provisioning":
             return (command("edit", job.belongs_to), _add_capacity_command(tx, job))
         case _ if health.meaning.is_refusal:
-            return (command("restart", Name(job.ref)),)
+            return (remedies.restart_job(tx, job),)
         case "RunFailed":
-            return (
-                command("logs", Name(job.ref), "--previous"),
-                f"{command('restart', Name(job.ref))}   # runs it now",
-            )
+            return (command("logs", Name(job.ref), "--previous"), remedies.restart_job(tx, job, "runs it now"))
         case "RunMissed" | "Scheduled" if job.spec.is_cron and not job.status.node:
-            return (f"{command('restart', Name(job.ref))}   # runs it now",)
+            return (remedies.restart_job(tx, job, "runs it now"),)
         case "Dropped" if not job.status.ever_ran and job.status.last_exit is None:
             return (_restart_command(tx, job),)
         case "CrashLooping" | "Recovering" | "Broken" | "Dropped":
@@ -537,8 +544,8 @@ def _restart_command(tx: Tx, job: Job) -> str:
     """Return the command that restarts a failing job. `--failed` would skip a job that is still being restarted."""
     if job.spec.node_service:
         return command("restart", job.belongs_to)
-    bundle = _bundle_of(tx, job) if job.status.verdict else None
-    return retry_command(bundle or job)
+    bundle = _bundle_of(tx, job) if job.status.verdict and not job.spec.is_over(tx.now) else None
+    return remedies.restart_job(tx, job) if bundle is None else retry_command(bundle)
 
 
 def _pending_change(tx: Tx, job: Job) -> Section:

@@ -73,7 +73,7 @@ class MigrationPresenter(Presenter[Migration]):
         migration = self.resource
         job = resources.find(tx, job_ref(migration.spec.job, migration.project))
         sections = self._job_sections(tx, job) if isinstance(job, Job) else moves.sections(tx, migration)
-        return Findings(list(sections), moves.next_steps(migration, job if isinstance(job, Job) else None))
+        return Findings(list(sections), moves.next_steps(tx, migration, job if isinstance(job, Job) else None))
 
     def _job_sections(self, tx: Tx, job: Job) -> Iterator[Section]:
         status = self.resource.status

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from rmctl.api.http.presenters import remedies
 from rmctl.api.http.presenters.base import joined
 from rmctl.api.http.presenters.drain import DrainPresenter
 from rmctl.api.http.presenters.interruption import InterruptionPresenter, cause_row
 from rmctl.api.http.presenters.report import Link, Row, Section
-from rmctl.controllers.messages import migrate_command
 from rmctl.controllers.workloads.move_phases import is_committed, is_irreversible
 from rmctl.resources.commands import Name, command
 from rmctl.resources.durations import format_duration
@@ -42,7 +42,7 @@ def sections(tx: Tx, migration: Migration) -> Iterator[Section]:
         yield Section("phase-deadline", "If this phase times out", (_at_deadline(tx, status),))
 
 
-def next_steps(migration: Migration, job: Job | None) -> tuple[str, ...]:
+def next_steps(tx: Tx, migration: Migration, job: Job | None) -> tuple[str, ...]:
     """`job` is None if the migration's job has been deleted."""
     status = migration.status
     if status.is_finished:
@@ -50,7 +50,7 @@ def next_steps(migration: Migration, job: Job | None) -> tuple[str, ...]:
             return (command("get jobs", project=migration.project),)
         if status.outcome == "done":
             return (command("describe", job.ref),)
-        return tuple(filter(None, (command("why", job.ref), migrate_command(job))))
+        return tuple(filter(None, (command("why", job.ref), remedies.migrate_job(tx, job))))
     watch = command("get", migration.ref, "-w")
     if is_irreversible(status):
         return (watch,)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from rmctl.api.http.presenters import remedies
 from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
 from rmctl.api.http.presenters.node_selectors import warn_of_unselected_jobs
 from rmctl.api.http.resources import (
@@ -32,7 +33,6 @@ from rmctl.controllers.admission.template import validate_template
 from rmctl.controllers.admission.traffic import check_route_count, validate_address, validate_edge
 from rmctl.controllers.admission.volume import validate_volume
 from rmctl.controllers.admission.webhook import validate_webhook
-from rmctl.controllers.messages import retry_command
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds import spare_pool
 from rmctl.resources.kinds.schedule import Schedule
@@ -71,7 +71,7 @@ class Hooks(NamedTuple):
     changes: Callable[[Any, Any], Iterable[Document]] = lambda *_: ()
     """Lists the changed fields for the result of an apply."""
     hint: Callable[[Any], str] = lambda _: ""
-    retry_hint: Callable[[Any], str] = lambda _: ""
+    retry_hint: Callable[[Tx, Any], str] = lambda *_: ""
     """The hint for a write that changed nothing."""
     validate_deletion: Callable[[Tx, Any, bool], None] = lambda *_: None
     """The flag is true for a forced removal, which does not wait for finalizers."""
@@ -134,7 +134,7 @@ HOOKS = {
         warnings=affected_jobs.warn_of_stopped_jobs,
         interrupted=affected_jobs.interrupted_by_bundle,
         is_restart=lambda live, written: written.spec.restarted_at != live.spec.restarted_at,
-        retry_hint=lambda bundle: "" if bundle.status.broken is None else retry_command(bundle),
+        retry_hint=remedies.retry_bundle,
         deletion_warnings=affected_jobs.warn_of_protected_jobs,
         kept_counts=scaled_counts.find_kept,
         with_kept_fields=pulled_images.with_live_pulls,

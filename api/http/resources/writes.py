@@ -485,7 +485,9 @@ def _result(
     consequences, interrupted = options.memo.get_or_compute(("jobs", live.ref), inputs, lookups, report)
     all_warnings = (*warnings, *consequences)
     if written is live:
-        return WriteResult(live, "unchanged", all_warnings, hint=hooks.retry_hint(live) or _hint_for_unchanged(live))
+        return WriteResult(
+            live, "unchanged", all_warnings, hint=hooks.retry_hint(tx, live) or _hint_for_unchanged(live)
+        )
     changes = tuple(hooks.changes(live, written))
     before = None if spec_changed else live
     return WriteResult(

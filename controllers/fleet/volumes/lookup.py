@@ -68,6 +68,11 @@ class Site:
     def is_lost(self) -> bool:
         return self.abandoned or self.lost_at is not None
 
+    @property
+    def is_unheard(self) -> bool:
+        """Whether a job may be using a copy there without the server being able to stop it."""
+        return not (self.connected or self.abandoned)
+
     def has_lost(self, copy: Copy, report: CopyReport | None) -> bool:
         """Return True if the node is lost, or its container engine no longer has the copy."""
         return self.is_lost or (copy.created and self.has_reported and (report is None or report.missing))

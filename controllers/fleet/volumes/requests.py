@@ -195,7 +195,7 @@ def _site(tx: Tx, name: str) -> Site:
 
 
 def _check_replaceable(ref: Ref, site: Site) -> None:
-    if not (site.connected or site.abandoned):
+    if site.is_unheard:
         hint = f"{command('node lost', site.name)}   # if it will not come back"
         raise VolumeRefused(ref, f"may still be in use on {site.name}, which is not responding", hint)
     if site.is_old and not site.abandoned:
@@ -210,14 +210,29 @@ def _check_job_can_follow(tx: Tx, ref: Ref, copy: Copy) -> None:
             raise VolumeRefused(ref, problem, command("migrate", Name(job.ref), "--to", copy.node))
 
 
-def _begin_move(tx: Tx, volume: Volume, operation: Operation) -> Operation:
+def can_move(tx: Tx, ref: Ref) -> bool:
+    """Return True if `begin` would accept a move of the volume, which must exist."""
+    try:
+        volume, status = _get_idle(tx, ref)
+        _check_possible(tx, volume, status, "move")
+        _get_moving_group(tx, volume, None)
+    except VolumeRefused:
+        return False
+    return True
+
+
+def _get_moving_group(tx: Tx, volume: Volume, target: str | None) -> list[tuple[Volume, VolumeStatus]]:
     assert volume.node is not None
     group = VolumeGroup.of(volume, Reader(tx, 0.0))
-    problem = f"it is already on {volume.node}" if operation.node == volume.node else ""
-    if problem := problem or group.move_problem(_site(tx, volume.node)) or "":
+    problem = f"it is already on {volume.node}" if target == volume.node else None
+    if problem := problem or group.move_problem(_site(tx, volume.node)):
         raise VolumeRefused(volume.ref, f"cannot move: {problem}")
     nested = (each for job in group.jobs for each in list_moving(job, volume.node, Reader(tx, 0.0)).values())
-    members = [_get_idle(tx, member.ref) for member in (*group.volumes_on(volume.node), *nested)]
+    return [_get_idle(tx, member.ref) for member in (*group.volumes_on(volume.node), *nested)]
+
+
+def _begin_move(tx: Tx, volume: Volume, operation: Operation) -> Operation:
+    members = _get_moving_group(tx, volume, operation.node)
     operation = updated(operation, group=tuple(member.name for member, _ in members))
     for member, status in members:
         _store(tx, member, updated(status, operation=operation))

@@ -9,7 +9,7 @@ from rmctl.controllers.kinds.bundle.members import describe_unready_entries, on_
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan
 from rmctl.controllers.kinds.bundle.surplus import Surplus
 from rmctl.controllers.kinds.bundle.view import EXITED, Domain, is_ready, ready_of
-from rmctl.controllers.messages import counted, dormant, fix_and_restart, migrate_command, next_try
+from rmctl.controllers.messages import counted, dormant, migrate_command, next_try, with_remedy
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.controllers.workloads.job_troubles import Trouble, find_stall, is_held_by_protection, list_troubles
@@ -329,7 +329,7 @@ def stalled_condition(
 ) -> Condition | None:
     if broken_by is not None:
         failure = f"{broken_by.status.job}: {broken_by.verdict.message}"
-        message = fix_and_restart(failure, bundle.ref, is_retried=broken_by.job.is_retried)
+        message = with_remedy(failure, broken_by.job)
         reason: Reason = "JobDropped" if broken_by.verdict.reason == "Dropped" else broken_by.verdict.reason
         message += _undo_advice(bundle, plan)
         return condition("Stalled", True, reason, message)
@@ -337,9 +337,7 @@ def stalled_condition(
         return condition("Stalled", True, "InvalidSpec", problem)
     for job in () if plan.failed else jobs:  # restarting a job would not help a halted rollout
         if has_failed(bundle, job) and (verdict := job.status.verdict) is not None:
-            message = fix_and_restart(
-                f"{job_display_name(job)}: {verdict.message}", bundle.ref, is_retried=job.is_retried
-            )
+            message = with_remedy(f"{job_display_name(job)}: {verdict.message}", job)
             return condition("Stalled", True, "JobDropped", message)
     for job in _services(jobs):
         if job.status.verdict is None and _is_current(bundle, job) and (stalled := find_stall(job)) is not None:

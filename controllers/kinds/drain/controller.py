@@ -32,6 +32,8 @@ from rmctl.store.resource_rows import RESOURCES
 
 POLL_INTERVAL_SECONDS = 2.0
 """Polling interval for target nodes, and for jobs that left without a migration."""
+OBSTACLE_POLL_SECONDS = 30.0
+"""A drain that has timed out still says how to remove each obstacle, so it has to notice when one is gone."""
 TERMINATION_TIMEOUT_SECONDS = 600.0
 """Timeout for the `terminating` phase."""
 DEBOUNCE_SECONDS_PER_JOB = 0.005
@@ -43,6 +45,15 @@ def _drain_of_source(tx: Tx, migration: Migration) -> list[Ref]:
 
 def _drains_of_edge_nodes(tx: Tx, address: Address) -> list[Ref]:
     return [drain for node in address.status.obstacles for drain in _drain_named(tx, node)]
+
+
+def _timed_out_drain_of(tx: Tx, node: Node) -> list[Ref]:
+    drain = resources.by_name(tx, Drain, node.name) if node.status.no_schedule else None
+    return [drain.ref] if drain is not None and drain.status.phase == "partial" else []
+
+
+def _has_changed_state(before: Node, after: Node) -> bool:
+    return (before.status.phase, before.status.given_up) != (after.status.phase, after.status.given_up)
 
 
 def _drain_named(tx: Tx, node: str) -> list[Ref]:
@@ -67,6 +78,7 @@ class DrainController:
     watches = (
         Watches(Migration, _drain_of_source, on=("status",), debounce_seconds=_debounce_seconds),
         Watches(Node, lambda tx, node: _drain_named(tx, node.name), on=("removal",)),
+        Watches(Node, _timed_out_drain_of, on=("status",), when=_has_changed_state),
         Watches(Address, _drains_of_edge_nodes, on=("status",)),
     )
     hooks = Hooks(spec=drains.sync_block, removal=drains.lift_own_block)
@@ -93,16 +105,25 @@ class DrainController:
         if has_targets and (ending := fixed_targets.end(resource, status, view, now)) is not None:
             return ending
         status = report.with_conditions(resource, status, view)
-        is_migrating = any(entry.status == "migrating" for entry in entries)
-        is_finished = phase in DRAIN_ENDS and not (phase == "partial" and is_migrating)
         return Decision(
             status,
             children=() if phase in DRAIN_ENDS else migrations,
             changes=() if phase in DRAIN_ENDS or context.late else _volumes_to_move(context),
             events=report.events(resource, status),
             enqueue=_refs_to_enqueue(resource, view, status),
-            requeue_after=None if is_finished else POLL_INTERVAL_SECONDS,
+            requeue_after=_poll_seconds(status),
         )
+
+
+def _poll_seconds(status: DrainStatus) -> float | None:
+    if status.phase not in DRAIN_ENDS:
+        return POLL_INTERVAL_SECONDS
+    if status.phase != "partial":
+        return None
+    if any(entry.status == "migrating" for entry in status.jobs):
+        return POLL_INTERVAL_SECONDS
+    has_obstacle = any(entry.obstacle not in (None, "NoFit") for entry in status.jobs)
+    return OBSTACLE_POLL_SECONDS if has_obstacle or status.reservations else None
 
 
 @dataclass(frozen=True)
@@ -260,6 +281,8 @@ def _remaining_job(
     if observed.restarts_itself:
         return jobs.restarting_job(observed, job)
     if context.status.phase in DRAIN_ENDS:
+        if previous is not None and previous.obstacle == "NoFit":  # targets are no longer searched
+            return previous
         return jobs.entry(observed, "stuck", "was still on the node when the drain timed out")
     failure = jobs.failed_move(context.drain, observed, context.now)
     return jobs.entry(observed, "stuck", failure) if failure else no_fit or jobs.migration_for(context.drain, observed)

@@ -120,7 +120,7 @@ def _loss(builder: VolumeDecisionBuilder, copy: Copy) -> str:
     elif any(other.state == "retired" and builder.site(other).connected for other in builder.status.copies):
         remedy += f", or {quoted('volume adopt', Name(builder.volume.ref), '--copy', 'ID')} to use a retired copy"
     if not site.is_lost:
-        return f"is missing from the container engine on {site.name}: run {remedy}"
+        return f"is missing from the container engine on {site.name}: {_advise(builder, f'run {remedy}')}"
     if not site.exists:
         return f"was on {site.name}, which no longer exists: run {remedy}"
     first = "" if site.abandoned else f"{node_lost_command(site.name)}, then "
@@ -143,13 +143,27 @@ def _unclaimed(builder: VolumeDecisionBuilder) -> str:
     is_lost = current is not None and builder.site(current).has_lost(current, builder.view.report_of(current))
     choice = adoption.choose(builder.status, is_current_lost=is_lost)
     if isinstance(choice, adoption.Undecided):
-        return f"{choice.problem}; choose one with {quoted('volume adopt', ref, '--copy', 'ID')}"
+        choose = f"choose one with {quoted('volume adopt', ref, '--copy', 'ID')}"
+        return f"{choice.problem}; {_advise(builder, choose)}"
     assert choice is not None
     if choice.state != "unclaimed":
         unknown = builder.status.unclaimed[-1]
         keep = f"run {quoted('volume adopt', ref)} to go on with the copy on {choice.node}"
-        return f"has a retired copy on {unknown.node} that this server does not know: {keep}"
-    return f"has a copy on {choice.node} that this server does not know: run {quoted('volume adopt', ref)} to use it"
+        return f"has a retired copy on {unknown.node} that this server does not know: {_advise(builder, keep)}"
+    use = f"run {quoted('volume adopt', ref)} to use it"
+    return f"has a copy on {choice.node} that this server does not know: {_advise(builder, use)}"
+
+
+def _advise(builder: VolumeDecisionBuilder, remedy: str) -> str:
+    """Return a remedy that replaces the volume's data or, while that would be refused, what has to happen first."""
+    operation, current = builder.status.without_optional_backup().operation, builder.status.current
+    if operation is not None:
+        return f"its {operation.action} has to finish first"
+    if current is None or not (site := builder.site(current)).is_unheard:
+        return remedy
+    if site.is_lost:
+        return f"wait for {site.name} to return, or run {node_lost_command(site.name)}, then {remedy}"
+    return f"{site.name} has to reconnect first"
 
 
 def _activity(operation: Operation) -> str:
@@ -188,8 +202,8 @@ def _stalled(builder: VolumeDecisionBuilder) -> Condition | None:
     is_down = any(job.spec.active and job.status.phase not in ("running", "completed") for job in builder.view.users)
     if last is None or last.action != "move" or not last.error or not is_down:
         return None
-    adopt = quoted("volume adopt", Name(builder.volume.ref))
-    return condition("Stalled", True, "NotReady", f"its move failed: {last.error}. Run {adopt} to go back")
+    adopt = _advise(builder, f"run {quoted('volume adopt', Name(builder.volume.ref))}")
+    return condition("Stalled", True, "NotReady", f"its move failed: {last.error}. To go back, {adopt}")
 
 
 def _report_loss(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:

@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.job.core.transitions import (
     to_scheduled,
 )
 from rmctl.controllers.kinds.job.start import after, cron_report
-from rmctl.controllers.messages import dormant, fix_and_restart, next_try
+from rmctl.controllers.messages import dormant, fix_and_restart, next_try, set_later_end
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import COMPLETED, condition
 from rmctl.resources.instants import rfc3339
@@ -63,7 +63,7 @@ def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
     ready = condition("Ready", False, "Dropped", f"has failed and {outlook}: {verdict.message}")
     stalled = (verdict.reason, fix_and_restart(verdict.message, builder.job.belongs_to, is_retried=retry is not None))
     if builder.status.ended:
-        stalled = (verdict.reason, f"{verdict.message}. To run it again, set a later endDateTime")
+        stalled = (verdict.reason, set_later_end(verdict.message))
     dropped = builder.blocked_by("Dropped", verdict.message).transition(back_to_failed)
     return dropped.report(ready, stalled=stalled, next_reconcile=None if retry is None else retry.at)
 

@@ -15,7 +15,7 @@ from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads.disruption.policy import Request, co_located, is_serving
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.commands import command
+from rmctl.resources.commands import command, quoted
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.records.event import Event
@@ -113,6 +113,8 @@ def _reason_to_stop(builder: DecisionBuilder, node: str) -> str | None:
         if volume is None or (ref.name not in mounted and (mounts is not None or builder.outdated)):
             continue
         current = volume.status.current
+        if volume.status.hold and volume.status.operation is None:  # its advice would go stale in an event
+            return f"{ref} has a copy that this server does not know; see {quoted('why', ref)}"
         if volume.status.hold:
             return f"{ref} {volume.status.hold}"
         if current is not None and (current.node != node or mounted.get(ref.name, current.name) != current.name):

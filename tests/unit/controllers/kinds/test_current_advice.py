@@ -1,0 +1,108 @@
+"""A condition or `why` suggests a command only while the server would accept it."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.controllers.fleet import drains
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.migration import JOB_UID_LABEL
+from rmctl.resources.records.copies import CopyRef
+from rmctl.resources.records.effect import Deferred
+from rmctl.store import events, resources
+from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.copies import FakeCopy
+from tests.support.disruptions import protect, variants
+from tests.support.elastic_fleet import ref_of
+from tests.support.shop_bundle import DB, SHOP, WEB
+from tests.support.shop_volume import DATA, PG, YEARLY, run, shop_with_data
+
+pytestmark = pytest.mark.slow
+
+
+def reconnect(fleet, agent):
+    fleet.agents[agent.name] = agent
+    fleet.restart_agent(agent.name)
+
+
+def time_out_a_drain(fleet):
+    fleet.write(lambda tx: drains.request(tx, "a", {"timeoutMs": 2000, "whenEmpty": "keep"}))
+    fleet.advance(5)
+
+
+def test_a_drain_that_has_timed_out_notices_that_its_node_is_back(fleet):
+    fleet.apply(SHOP, a_bundle(a_job_entry("web")))
+    agent = fleet.agents["a"]
+    fleet.disconnect("a")
+    fleet.advance(20, step=5)
+    time_out_a_drain(fleet)
+    assert "rmctl node lost a" in fleet.condition("drain/a", "Stalled")[1]
+    reconnect(fleet, agent)
+    fleet.advance(1)
+    assert "rmctl node lost a" not in fleet.condition("drain/a", "Stalled")[1]
+
+
+def test_a_drain_that_has_timed_out_notices_that_a_protection_has_ended(fleet):
+    fleet.apply(SHOP, a_bundle(a_job_entry("web"), a_job_entry("db")))
+    protect(fleet, WEB, 20)
+    time_out_a_drain(fleet)
+    assert "--clear" in fleet.condition("drain/a", "Stalled")[1]
+    fleet.advance(40, step=5)
+    assert "--clear" not in fleet.condition("drain/a", "Stalled")[1]
+    assert [job.obstacle for job in fleet.get("drain/a").status.jobs] == [None, "NoFit"]
+
+
+@variants("action", "move", "backup")
+def test_an_aborted_migration_suggests_no_other_while_the_volume_is_busy(fleet, action):
+    shop_with_data(fleet)
+    fleet.apply(PG, {"backup": YEARLY})
+    spec, labels = {"job": "shop/primary/db", "abort": {"reason": "no"}}, {JOB_UID_LABEL: fleet.get(DB).uid}
+    fleet.write(lambda tx: resources.create(tx, ref_of("migration/m"), spec, labels=labels))
+    fleet.advance(3)
+    assert fleet.why("migration/m").steps[-1] == "rmctl migrate shop/primary/db"
+    fleet.copy_result = lambda *_: Deferred("copying", 60)
+    run(fleet, action)
+    assert fleet.why("migration/m").steps[-1] == "rmctl why volume/shop/primary/pg"
+
+
+def test_an_adoption_is_suggested_only_once_the_current_copy_can_be_closed(fleet):
+    shop_with_data(fleet)
+    unknown, agent = CopyRef("rmctl-1", "default", "shop.primary.pg", "0000000000100000"), fleet.agents["a"]
+    fleet.agents["b"].copies.by_name[unknown.name] = FakeCopy(unknown, "current", True, DATA)
+    fleet.agents["b"].report_copies()
+    fleet.advance(1)
+    advice = fleet.condition(PG)[1]
+    assert "rmctl volume adopt" in advice
+    fleet.disconnect("a")
+    fleet.advance(20, step=5)
+    assert fleet.condition(PG)[1].endswith("; a has to reconnect first")
+    fleet.advance(60, step=5)
+    assert "run `rmctl node lost a`, then run `rmctl volume adopt" in fleet.condition(PG)[1]
+    reconnect(fleet, agent)
+    fleet.advance(1)
+    assert fleet.condition(PG)[1] == advice
+    with fleet.store.read() as tx:
+        messages = [event.message for event in events.list_for(tx, uid=fleet.get(DB).uid, limit=100)]
+    (stopping,) = (message for message in messages if message.startswith("is stopping: volume/"))
+    assert stopping.endswith("see `rmctl why volume/shop/primary/pg`")
+
+
+def test_no_restart_is_suggested_while_a_crash_looping_job_is_running_to_completion(fleet):
+    fleet.apply(SHOP, a_bundle(a_job_entry("web", runToCompletion=True)))
+    for _ in range(2):
+        fleet.exit(WEB, 1)
+        fleet.wait(lambda: fleet.get(WEB).status.phase == "running", 60)
+    assert fleet.why(WEB).steps == ("rmctl logs shop/primary/web --previous", "rmctl logs shop/primary/web -f")
+
+
+@pytest.mark.parametrize("essential", [True, False])
+def test_a_failed_bundle_that_has_reached_its_end_suggests_a_later_one(fleet, essential):
+    entry = a_job_entry("web", requirements={"essential": essential, "maxRestartsPerHour": 0})
+    fleet.apply(SHOP, a_bundle(entry, endDateTime=rfc3339(int(fleet.clock.time) + 10)))
+    fleet.exit(WEB, 1)
+    fleet.advance(2)
+    assert "--failed" in fleet.condition(SHOP, "Stalled")[1]
+    fleet.advance(15)
+    assert fleet.condition(SHOP, "Stalled")[1].endswith("To run it again, set a later endDateTime")
+    assert [step for name in (SHOP, WEB) for step in fleet.why(name).steps if "restart" in step] == []
