@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from rmctl.controllers.kinds.job.core.instances import parse_id
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.controllers.workloads.expansion.bundle_jobs import RUN_KEEP_MIB
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_fields.control import Control
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.names import Ref
+from rmctl.resources.names import ONE_OFF_JOB, Ref
 from rmctl.resources.records.task_report import Task
 from rmctl.store import effects, resources, tasks
 from rmctl.store.capacity import ledger
@@ -47,6 +47,11 @@ class Work(NamedTuple):
 
 def _members(world: World, work: Work) -> list[Job]:
     return [job for job in world.watcher.jobs.values() if Work.of(job, work.task) == work]
+
+
+def _is_submitted_command(spec: JobSpec) -> bool:
+    """Whether `rmctl run` could have created the job. An edit to any other job's command runs the new one."""
+    return spec.entry == ONE_OFF_JOB and spec.log.keep_mib == RUN_KEEP_MIB
 
 
 def _forget(job: Job, *records: dict[Work, Any]) -> None:
@@ -165,7 +170,7 @@ class RequeueLaws(Laws):
         before = self._runs.setdefault(job.uid, run)
         if run[0] != before[0]:
             self._runs[job.uid] = run
-            if run[1] != before[1] and job.spec.tasks is None and job.spec.log.keep_mib != RUN_KEEP_MIB:
+            if run[1] != before[1] and job.spec.tasks is None and not _is_submitted_command(job.spec):
                 _forget(job, self._started, self._requeued, self._disrupted)
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
@@ -213,7 +218,7 @@ class RequeueLaws(Laws):
         before, words = self._started.get(work, (attempt, ()))
         self._started[work] = (attempt, command.spec.command)
         is_edited = is_retried or words != command.spec.command
-        if before == attempt or (is_edited and command.spec.log.keep_mib != RUN_KEEP_MIB):
+        if before == attempt or (is_edited and not _is_submitted_command(command.spec)):
             return
         if command.spec.requirements.on_runtime_failure != "drop":
             return  # its restart policy allows further attempts

@@ -27,6 +27,8 @@ class EndTimeLaws(Laws):
         before, mix = note.before, self.world.mix
         if mix is None or bundle.ref != BUNDLE or not isinstance(before, Bundle) or not before.status.rollout.is_active:
             return
+        if (bundle.uid, bundle.generation) in mix.applied:
+            return  # a server that has hung may store an apply after later ones
         end, previous = bundle.spec.end_of("web"), before.spec.end_of("web")
         changed = {field.name for field in changed_fields(before.document, bundle.document)}
         is_postponed = end is None or (previous is not None and timestamp(end) > timestamp(previous))

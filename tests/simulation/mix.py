@@ -52,6 +52,8 @@ class Mix:
         self.updated = [self.web]
         """The entries that `release` changes."""
         self.service: Document | None = None
+        self.applied: set[tuple[str, int]] = set()
+        """The UID and generation of each update by `apply_manifest`."""
         self.finales: list[Callable[[], None]] = []
         """Run in turn after the fleet has settled from the last fault. The fleet must settle again after each."""
         self.traits: set[str] = set()
@@ -139,7 +141,9 @@ class Mix:
             if stored is None:
                 resources.create(tx, ref, document, finalizers=("rmctl/jobs",) if ref == BUNDLE else ())
             elif stored.document != document:
-                guard_rollout(tx, CALLER, resources.replace(tx, stored, document=document))
+                written = resources.replace(tx, stored, document=document)
+                self.applied.add((written.uid, written.generation))
+                guard_rollout(tx, CALLER, written)
             return True
 
         while self.world.client.write(apply) is not True:

@@ -89,7 +89,7 @@ class StopLaws(LossAware):
         is_urgent = self.world.watcher.disruptions.is_forced(before)
         if is_protected(self.world, job) and not (is_urgent or has_new_addresses):
             yield ", although it is protected"
-        if permit is None:
+        if permit is None and not self._has_ready_successor(job, process):
             yield " without a permit"
         is_update = run_fingerprint(job.spec) != run_fingerprint(process.command.spec) and job.spec.active
         if is_update and permit is not None and permit.cause == "update" and not is_urgent:
@@ -131,6 +131,14 @@ class StopLaws(LossAware):
             if other.spec.job_name in job.spec.co_locate_with and (has_left or nodes - {process.facts.node}):
                 return True
         return False
+
+    def _has_ready_successor(self, job: Job, process: Process) -> bool:
+        """A permit lasts until the job is ready again, so one that a move takes only at its switch is never stored."""
+        move = job.status.move
+        if move is None or move.source != process.facts.id:
+            return False
+        successor = self.world.find_process(move.target_node, move.target)
+        return successor is not None and successor.is_ready
 
     def _obstacles(self, job: Job) -> Iterator[str]:
         """Only what is certain: a protected job keeps its claims, whatever else may happen."""

@@ -16,6 +16,7 @@ from rmctl.resources.kinds.route import HTTP, Route
 from rmctl.resources.names import job_key
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.floating import address_driver
 from rmctl.resources.records.proxies import CONFIG
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -157,13 +158,14 @@ class TrafficLaws(Laws):
             yield f"{route.ref} is served, but reports {ready}"
 
     def _address_problems(self, address: Address, tx: Tx) -> Iterator[str]:
-        """One listed node holds the address, and outranks every other node that could take it."""
+        """One listed node holds the address, and outranks every other node that has been set up for it."""
         is_edges = any(edge.spec.address == address.name for edge in resources.list_all(tx, "edge"))
         nodes = resources.list_all(tx, "node")
         drained = {node.name for node in nodes if any(each.reason == DRAINING for each in node.status.no_schedule)}
         listed = {
             process.facts.node
             for job, process in self._serving()
+            if self.world.node(process.facts.node).has_driver(address_driver(address.spec.ip))
             if job.spec.address == address.name
             or (is_edges and job.spec.proxy == HTTP and job.status.node not in drained)
         }
