@@ -59,7 +59,7 @@ def read_plan() -> Plan:
     parser.add_argument(
         "profiles", nargs="*", metavar="PROFILE", help=f"[default: all but everything] {', '.join(PROFILES)}"
     )
-    parser.add_argument("--seeds", type=int, metavar="N", help="run N seeds of each profile, however long that takes")
+    parser.add_argument("--seeds", type=int, metavar="N", help="run N seeds of each profile, even if many fail")
     parser.add_argument("--processes", type=int, default=1, metavar="N", help="run in N processes [default: 1]")
     parser.add_argument("--postgres", action="store_true", help="store the state in a temporary PostgreSQL server")
     args = parser.parse_args()

@@ -89,7 +89,7 @@ class FinalChecks:
             return
         with self._world.committed() as tx:
             for node in resources.list_all(tx, "node"):
-                if queue_row(tx, node) is None and node.status.phase in ("running", "silent"):
+                if queue.find(tx, node.ref) is None and node.status.phase in ("running", "silent"):
                     self._world.fail(f"{node.ref} is {node.status.phase} but has no reconcile queued")
             for problem in (
                 *self._view(tx, server),
@@ -108,11 +108,11 @@ class FinalChecks:
         seen, now = {}, self._world.scheduler.monotonic
         with self._world.committed() as tx:
             for job in asleep:
-                stored = resources.find(tx, job.ref)
-                row: Any = None if stored is None else queue_row(tx, stored)
-                if stored is None or row is None or row.expires_at is not None or row.available_at < tx.now + 3:
+                row = queue.find(tx, job.ref)
+                if row is None or row.expires_at is not None or row.available_at < tx.now + 3:
                     continue
-                if _reason(stored) not in ("NoFit", "Queued"):
+                stored = resources.find(tx, job.ref)
+                if stored is None or _reason(stored) not in ("NoFit", "Queued"):
                     continue
                 decision = self._decision(tx, server, stored)
                 if machines_of(decision):
@@ -221,7 +221,7 @@ class FinalChecks:
         decision = self._decision(tx, server, resource)
         if _would_change(tx, resource, decision):
             yield f"{resource.ref} would change in another reconcile"
-        elif decision.requeue_after is not None and queue_row(tx, resource) is None:
+        elif decision.requeue_after is not None and queue.find(tx, resource.ref) is None:
             yield f"{resource.ref} needs a requeue in {decision.requeue_after:.0f} s but is not queued"
 
     def _decision(self, tx: Tx, server: SimServer, resource: AnyResource) -> Decision:
@@ -261,15 +261,6 @@ def _waits_for_another_resource(decision: Decision) -> bool:
     if ready is None:
         return False
     return ready.reason in ("WaitingForReservation", "NodeSilent") or "for the primary replica" in ready.message
-
-
-def queue_row(tx: Tx, resource: AnyResource) -> object | None:
-    rows = queue.list_all(tx)
-    return next((r for r in rows if (r.kind, r.project, r.name) == _key(resource)), None)
-
-
-def _key(resource: AnyResource) -> tuple[str, str, str]:
-    return resource.ref.kind, resource.ref.project, resource.ref.name
 
 
 def _reason(resource: AnyResource) -> str:

@@ -581,4 +581,4 @@ PROFILES = {
     )
 }
 ROTATION = tuple(name for name in PROFILES if name != "everything")
-"""The profiles that run when none is named. Fresh seeds of `everything` still fail too often for an unattended run."""
+"""The profiles that run when none is named. `everything` is slow, and has a suite of its own in the night run."""

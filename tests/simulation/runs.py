@@ -64,8 +64,11 @@ def play(plan: Plan, share: int) -> Tally:
     total = None if plan.seeds is None else plan.seeds * len(plan.profiles)
     with manual_collection():
         for run in itertools.count(share, plan.processes):
-            done = time.perf_counter() - began >= plan.seconds if total is None else run >= total
-            if done or tally.violations >= MAX_VIOLATIONS:
+            if total is None:
+                is_done = time.perf_counter() - began >= plan.seconds or tally.violations >= MAX_VIOLATIONS
+            else:
+                is_done = run >= total
+            if is_done:
                 break
             seed, profile = plan.first + run // len(plan.profiles), plan.profiles[run % len(plan.profiles)]
             if time.perf_counter() - reported >= PROGRESS_SECONDS and seed > plan.first:
