@@ -220,7 +220,7 @@ def _status(
         ready,
         conditions.complete_condition(ready),
         bundle_status.available_with_surplus(bundle, jobs, missing, plan.surplus),
-        bundle_status.resilience_condition(bundle, jobs, view.domains, view.volumes),
+        bundle_status.resilience_condition(bundle, jobs, view.domains),
         bundle_status.stalled_condition(bundle, jobs, broken, plan, problem),
     )
     return BundleStatus(

@@ -11,7 +11,7 @@ from rmctl.controllers.kinds.bundle.surplus import Surplus
 from rmctl.controllers.kinds.bundle.view import EXITED, Domain, is_ready, ready_of
 from rmctl.controllers.messages import counted, dormant, migrate_command, next_try, with_remedy
 from rmctl.controllers.runtime.pausing import was_paused
-from rmctl.controllers.workloads.disruption.policy import is_serving
+from rmctl.controllers.workloads.disruption.policy import co_located, is_serving
 from rmctl.controllers.workloads.job_troubles import Trouble, find_stall, is_held_by_protection, list_troubles
 from rmctl.controllers.workloads.one_offs import keeps_result
 from rmctl.controllers.workloads.retry_rules import find_final_failure
@@ -21,7 +21,6 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec, Verdict
-from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.model import updated
 from rmctl.resources.names import JobKey
 from rmctl.resources.reasons import PROTECTED, QUEUED, BundleReason, Reason, meaning_of
@@ -434,9 +433,7 @@ def _zones_of(jobs: Sequence[Job]) -> Iterator[str]:
             yield f"{role} {' and '.join(zones)}"
 
 
-def resilience_condition(
-    bundle: Bundle, jobs: Sequence[Job], domains: Mapping[str, Domain], volumes: Mapping[str, Volume]
-) -> Condition | None:
+def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[str, Domain]) -> Condition | None:
     """Return the ResilienceDegraded condition, or None if the bundle has never been degraded.
 
     A bundle is degraded if its resilience policy is violated, or if all jobs of an entry with a `count` share one node.
@@ -454,9 +451,7 @@ def resilience_condition(
         if not job.spec.node:
             misplaced.append((job, "SameNode"))
     if violations:
-        busy = {name for name, volume in volumes.items() if volume.status.operation is not None}
-        movable = ((job, reason) for job, reason in misplaced if busy.isdisjoint(job.spec.volumes.values()))
-        remedy = next(filter(None, (_suggest_migration(job, reason) for job, reason in movable)), fallback)
+        remedy = next(filter(None, (_suggest_migration(job, jobs, reason) for job, reason in misplaced)), fallback)
         return condition(
             "ResilienceDegraded", True, violations[0][0], "; ".join(text for _, text in violations) + remedy
         )
@@ -466,14 +461,16 @@ def resilience_condition(
     return condition("ResilienceDegraded", False, "Compliant", COMPLIANT_MESSAGE if policy is not None else spread)
 
 
-def _suggest_migration(job: Job, reason: Reason) -> str:
-    """The bundle does not watch the nodes, so it cannot tell whether another one matches the job's selector."""
+def _suggest_migration(job: Job, jobs: Sequence[Job], reason: Reason) -> str:
+    """The bundle watches neither the nodes nor its volumes' operations, so it names them as conditions."""
     if not (migrate := migrate_command(job)):
         return ""
-    target = MIGRATION_TARGETS[reason]
+    target, step = MIGRATION_TARGETS[reason], f"run `{migrate}`"
+    if any(member.spec.volumes for member in (job, *co_located(job, jobs))):
+        step = f"migrate {job_display_name(job)} once its volumes are idle"
     if job.spec.node_selector:
-        return f'. If {target} matches nodeSelector "{job.spec.node_selector}", run `{migrate}`'
-    return f". If the pool has {target}, run `{migrate}`"
+        return f'. If {target} matches nodeSelector "{job.spec.node_selector}", {step}'
+    return f". If the pool has {target}, {step}"
 
 
 def _violations(

@@ -15,7 +15,7 @@ from tests.support.builders import a_bundle, a_job_entry
 from tests.support.copies import FakeCopy
 from tests.support.disruptions import protect, variants
 from tests.support.elastic_fleet import ref_of
-from tests.support.shop_bundle import DB, SHOP, WEB
+from tests.support.shop_bundle import DB, SHOP, WEB, service
 from tests.support.shop_volume import DATA, PG, YEARLY, run, shop_with_data
 
 pytestmark = pytest.mark.slow
@@ -106,3 +106,10 @@ def test_a_failed_bundle_that_has_reached_its_end_suggests_a_later_one(fleet, es
     fleet.advance(15)
     assert fleet.condition(SHOP, "Stalled")[1].endswith("To run it again, set a later endDateTime")
     assert [step for name in (SHOP, WEB) for step in fleet.why(name).steps if "restart" in step] == []
+
+
+def test_a_bundle_makes_the_move_of_a_job_with_data_depend_on_its_volumes(fleet):
+    fleet.apply(SHOP, a_bundle(service("db", "pg", count=2)))
+    fleet.advance(2)
+    message = fleet.condition(SHOP, "ResilienceDegraded")[1]
+    assert message.endswith("migrate shop/primary/db-2 once its volumes are idle")
