@@ -52,6 +52,8 @@ class Halt(Frozen):
     """The name of the job."""
     message: str
     """What happened to the job."""
+    group: str = ""
+    """For `Failed`, the job's entry or node service, to which the halt applies even after the job has been removed."""
 
 
 class Retrial(Frozen):

@@ -106,6 +106,8 @@ class RolloutLaws:
         self._ready.discard(job.uid)
         if before.status.phase == "stopping":
             return  # the stop was recorded earlier, and DisruptionLaws has judged it
+        if before.status.phase == "pending":
+            return  # its node is lost, and the version may be what lets it start elsewhere. StopLaws guards its process
         if self._world.readiness.is_serving(before) and _is_service(before) and _is_service(job):
             self._check_batch(owner, job, version)
             self._releases[job.uid] = Release(

@@ -76,7 +76,7 @@ def plan_rollout(
 ) -> RolloutPlan:
     """A rollout begins with the replica `standby`, and keeps to that order even after a switch."""
     version = _version(expected)
-    before = _with_added_backup(bundle.status.rollout, expected, version)
+    before = _with_changed_replicas(bundle.status.rollout, expected, version)
     first = before.first if before.is_active and before.target == version.target else standby
     jobs, neighbours = {job.name: job for job in view.jobs}, view.peers
     desired = {
@@ -151,17 +151,18 @@ def _stopped_midway(members: Sequence[RolloutMember], jobs: Mapping[str, Job]) -
     return frozenset(name for name in outdated if jobs[name].outlasts_stop)
 
 
-def _with_added_backup(before: Rollout, expected: Sequence[ExpectedJob], version: Version) -> Rollout:
-    """A backup replica changes the version digests, but adding one is no fix, and must not end a halt or a pause."""
+def _with_changed_replicas(before: Rollout, expected: Sequence[ExpectedJob], version: Version) -> Rollout:
+    """A backup replica changes the version digests, but adding or removing one is no fix for a halt or a pause."""
     if before.target == version.target or not before.is_in_doubt:
         return before
-    primary = _version([job for job in expected if job.spec.role == "primary"])
+    primaries = [job for job in expected if job.spec.role == "primary"]
+    earlier = _version(primaries if len(primaries) < len(expected) else [*primaries, *primaries])
     groups = {
         entry: group.model_copy(update={"version": version.groups[entry]})
         for entry, group in before.groups.items()
-        if group.version == primary.groups.get(entry)
+        if group.version == earlier.groups.get(entry)
     }
-    target = version.target if before.target == primary.target else before.target
+    target = version.target if before.target == earlier.target else before.target
     return before.model_copy(update={"target": target, "groups": before.groups | groups})
 
 

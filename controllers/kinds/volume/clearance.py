@@ -22,6 +22,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import PROTECTED
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, queue, resources
 from rmctl.store.db.transaction import Tx
@@ -67,7 +68,8 @@ def read_clearance(volume: Volume, users: Sequence[Job], reader: FleetReader) ->
     if operation is None:
         is_due = due is not None and due <= reader.now and backup_stops_users(volume, users)
         return _ask(users, Request("scheduledBackup"), reader) if is_due else Clearance()
-    if operation.phase != "filled":
+    is_about_to_switch = (operation.action, operation.phase) == ("move", "copied")
+    if operation.phase != "filled" and not is_about_to_switch:
         return Clearance()
     made_at = None if operation.automatic else operation.started_at
     match operation.action:
@@ -75,7 +77,8 @@ def read_clearance(volume: Volume, users: Sequence[Job], reader: FleetReader) ->
             return _ask(users, Request("scheduledBackup" if operation.automatic else "backup", made_at=made_at), reader)
         case "move":
             jobs = _list_moving_jobs(volume, operation.group, reader)
-            return _ask(jobs, Request("volumeMove", forced=operation.force, made_at=made_at), reader)
+            request = Request("volumeMove", forced=operation.force, made_at=made_at)
+            return _ask_again(jobs, request, reader) if is_about_to_switch else _ask(jobs, request, reader)
         case _:
             return Clearance()  # the cause is `volumeData`, for which the jobs wait for nothing
 
@@ -118,3 +121,13 @@ def _ask(jobs: Sequence[Job], request: Request, reader: FleetReader) -> Clearanc
             grants.append(GrantPermit(job.ref, grant))
     wait = disruption.first_wait(verdicts)
     return Clearance(grants=tuple(grants)) if wait is None else Clearance(wait)
+
+
+def _ask_again(jobs: Sequence[Job], request: Request, reader: FleetReader) -> Clearance:
+    """A job that only shares the node runs until the switch, and may have been protected since it got its permit."""
+    for job in (job for job in jobs if not job.deleting):
+        drain = reader.by_name(Drain, job.status.node or "")
+        wait = disruption.find_own_wait(job, request.during(drain, reader.now))
+        if wait is not None and wait.reason == PROTECTED:
+            return Clearance(wait)
+    return Clearance()

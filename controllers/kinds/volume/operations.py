@@ -271,6 +271,8 @@ def _copy(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisio
 def _await_group(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     if any(share.phase != "copied" for share in _shares(builder)):
         return _poll_group(builder, operation)
+    if builder.view.clearance.is_blocked:
+        return _fail(builder, operation, builder.view.clearance.describe())
     return _recheck_target(builder, operation) or _switch(builder, operation)
 
 

@@ -223,7 +223,8 @@ class _Rollout:
             return self.progress.halt
         for member in self.watched():
             if member.failure is not None and member.name not in self.excused:
-                return Halt(reason="Failed", job=member.name, message=f"{member.label}: {member.failure.message}")
+                message = f"{member.label}: {member.failure.message}"
+                return Halt(reason="Failed", job=member.name, message=message, group=member.group)
             if member.stuck:
                 return Halt(reason="Stuck", job=member.name, message=f"{member.label}: {member.stuck}")
         if (stopped := self.find_stopped()) is not None:
@@ -517,8 +518,8 @@ def _retargeted(
 ) -> RolloutProgress:
     """Reset the progress for a new target. A halt is preserved if the group that caused it has not changed."""
     halt = previous.halt
-    failed = next((member.group for member in members if halt is not None and member.name == halt.job), None)
-    protects = failed in unchanged and any(member.group == failed and member.state == "outdated" for member in members)
+    failed = None if halt is None else next((m.group for m in members if m.name == halt.job), halt.group)
+    protects = failed in unchanged and any(m.group == failed and (m.state == "outdated" or m.untried) for m in members)
     return RolloutProgress(target=version.target, halt=halt if protects else None)
 
 

@@ -6,6 +6,7 @@ import json
 import signal
 from contextlib import contextmanager
 
+import psutil
 import pytest
 
 from tests.support.builders import a_job_entry
@@ -146,3 +147,44 @@ def test_only_an_apply_ends_hold_while_the_node_is_lost(site):
         assert "may run twice" in site.apply("once", GOOD, "--dry-run=server")
         assert "may run twice" in site.apply("once", GOOD)
         site.await_new_process("job/once/web", before["pid"])
+
+
+def test_a_protection_outlasts_a_readiness_flap(site):
+    broken = site.fleet.directory / "broken"
+    probe = {"readiness": {"exec": ["test", "!", "-e", str(broken)], "periodSeconds": 1}}
+    site.apply("flap", GOOD, "--wait", **probe)
+    pid = site.status("job/flap/web")["pid"]
+    site.run("protect", "bundle/flap", "--for", "1h")
+    site.apply("flap", NEWER, **probe)
+    site.await_status("job/flap/web", "deferred.reason", "Protected")
+    broken.touch()
+    until(lambda: site.status("job/flap/web").get("flap"), bool)
+    broken.unlink()
+    site.await_status("job/flap/web", "kept", True)
+    assert site.status("job/flap/web")["pid"] == pid
+
+
+def test_a_job_whose_update_lacks_its_program_follows_a_moved_address(site):
+    env = {"env": {"DB": "${job.store/web.address}"}}
+    site.apply("store", GOOD, "--wait")
+    site.apply("client", GOOD, "--wait", **env)
+    pid = site.status("job/client/web")["pid"]
+    site.apply("client", ["no-such-program"], **env)
+    site.await_status("job/client/web", "deferred.reason", "NoProgram")
+    site.run("migrate", "store/web")
+    site.await_new_process("job/client/web", pid)
+    process = psutil.Process(site.status("job/client/web")["pid"])
+    assert process.cmdline() == GOOD
+    assert process.environ()["DB"] == site.status("job/store/web")["address"]
+
+
+def test_the_last_good_job_of_a_halted_rollout_restarts_with_its_version(site):
+    fields = {"count": 2, "spec": {"update": {"maxUnavailable": 2}}}
+    site.apply("last", GOOD, "--wait", **fields)
+    site.apply("last", CRASHES, **fields)
+    site.await_status("bundle/last", "rollout.halt.reason", "Failed")
+    (job,) = (name for name in ("job/last/web", "job/last/web-2") if site.status(name).get("keptGeneration"))
+    pid = site.status(job)["pid"]
+    psutil.Process(pid).kill()
+    site.await_new_process(job, pid)
+    assert psutil.Process(site.status(job)["pid"]).cmdline() == GOOD

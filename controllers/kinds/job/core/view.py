@@ -420,6 +420,8 @@ def _find_halting_peer(job: Job, owner: Bundle | NodeService, reader: FleetReade
     halt = owner.status.rollout.halt
     if halt is None or halt.job == job.name or Budget.of(owner).all_at_once:
         return None
+    if halt.group == (job.spec.bundle if job.spec.node_service else job.spec.entry):
+        return job_display_name(halt.job)
     peer = reader.by_name(Job, halt.job, job.project)
     if peer is None or not is_same_group(job, peer):
         return None

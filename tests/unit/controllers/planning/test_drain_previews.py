@@ -11,7 +11,8 @@ from rmctl.controllers.fleet import drains
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.migration import JOB_UID_LABEL
 from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, PULL_REFUSED, Deferred, Rejected
-from rmctl.store import resources
+from rmctl.store import queue, resources
+from rmctl.store.specs import generations
 from tests.fixtures.traffic_fleets import traffic_fleet_with_backup_secret  # noqa: F401
 from tests.support.disrupted_shop import DB, NO_SECRET, PG, apply, check_programs, drain, process, shop
 from tests.support.disruptions import alive, protect, silence, variants, waits_for
@@ -43,6 +44,12 @@ def block_update(fleet, reason):
     return fleet.get(DB).status.node
 
 
+def lose_kept_spec(fleet):
+    """As if the update had been pending since before an upgrade from 0.4.0."""
+    job = fleet.get(DB)
+    fleet.write(lambda tx: (generations.forget(tx, job.uid), queue.enqueue(tx, job.ref)))
+
+
 def row_of(preview):
     return next(job for job in preview["jobs"] if job["job"] == "shop/primary/db")
 
@@ -55,6 +62,7 @@ def entry_of(fleet, node):
 @pytest.mark.parametrize("timeout_ms", [0, 5000])
 def test_a_forced_drain_says_that_a_job_with_a_blocked_update_stays_down(fleet, reason, timeout_ms):
     node = block_update(fleet, reason)
+    lose_kept_spec(fleet)
     preview = fleet.preview_drain(node, **FORCED, timeoutMs=timeout_ms)
     drain(fleet, DB, **FORCED, timeoutMs=timeout_ms)
     fleet.advance(8, step=2)
@@ -68,6 +76,19 @@ def test_a_forced_drain_says_that_a_job_with_a_blocked_update_stays_down(fleet, 
     )
 
 
+@variants("reason", *PROBLEMS)
+def test_a_forced_drain_restarts_a_job_with_its_kept_spec_as_its_preview_says(fleet, reason):
+    node = block_update(fleet, reason)
+    fleet.refusal = lambda *_: None
+    preview, before = fleet.preview_drain(node, **FORCED, timeoutMs=0), fleet.get(DB).status
+    drain(fleet, DB, **FORCED, timeoutMs=0)
+    fleet.advance(8, step=2)
+    after = fleet.get(DB).status
+    assert "stay down" not in row_of(preview)["warning"]
+    assert (after.phase, after.run_fingerprint) == ("running", before.run_fingerprint)
+    assert after.node != node
+
+
 @variants("reason", "NoProgram", "NoImage")
 def test_a_preview_believes_what_the_nodes_have_reported(fleet, reason):
     node = block_update(fleet, reason)
@@ -79,6 +100,7 @@ def test_a_preview_believes_what_the_nodes_have_reported(fleet, reason):
 
 def test_force_is_not_suggested_for_a_job_that_would_stay_down(fleet):
     node = block_update(fleet, "NoProgram")
+    lose_kept_spec(fleet)
     drain(fleet, DB, timeoutMs=1000)
     fleet.advance(4, step=2)
     assert "--force" not in fleet.condition(f"drain/{node}", "Stalled")[1]
@@ -98,6 +120,8 @@ def test_a_forced_volume_move_warns_of_a_blocked_update(fleet):
     fleet.set_up(2)
     shop(fleet)
     shop(fleet, db=NO_SECRET)
+    assert fleet.store.write(partial(volumes.forced_move_warnings, ref=ref_of(PG))) == []
+    lose_kept_spec(fleet)
     problem = fleet.get(DB).status.deferred.message
     assert fleet.store.write(partial(volumes.forced_move_warnings, ref=ref_of(PG))) == [
         f"shop/primary/db would stay down once it is stopped, because its update is deferred: {problem}"

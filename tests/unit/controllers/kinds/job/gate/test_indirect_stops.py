@@ -215,6 +215,22 @@ def test_a_backup_by_hand_names_the_protection_that_it_waits_for_and_a_reset_the
 # Volume moves
 
 
+def test_a_volume_move_is_called_off_if_a_job_that_it_has_yet_to_stop_becomes_protected(fleet):
+    fleet.set_up(2)
+    shop(fleet, service("web"), network="private")
+    before = alive(fleet)
+    is_last_pass = lambda request: getattr(request, "final", False)
+    fleet.copy_result = lambda _, command: Deferred("busy", 1.0) if is_last_pass(command.request) else None
+    operate(fleet, "move")
+    assert list(alive(fleet)) == ["shop.primary.web"]
+    protect(fleet, WEB)
+    fleet.copy_result = lambda *_: None
+    fleet.advance(10, step=2)
+    assert "shop/primary/web is protected until" in fleet.get(PG).status.finished[0].error
+    assert alive(fleet).keys() == before.keys()
+    assert alive(fleet)["shop.primary.web"] == before["shop.primary.web"]
+
+
 def test_a_volume_move_waits_for_a_protected_job_that_only_shares_the_node(fleet):
     fleet.set_up(2)
     shop(fleet, service("web"), network="private")

@@ -219,3 +219,31 @@ def test_why_offers_a_promotion_if_only_the_halted_version_fits(fleet):
     assert "rmctl promote bundle/shop" in str(fleet.why(PEER))
     ApiUser(fleet).promote(SHOP)
     assert versions(fleet, PEER) == ["good", "bad"]
+
+
+@pytest.mark.parametrize("others", [(), (a_job_entry("added"),)], ids=["alone", "with another change"])
+@pytest.mark.parametrize("failover", [{}, {"failover": {"afterSeconds": 30}}])
+def test_removing_the_backup_on_which_a_version_has_crashed_is_no_fix(fleet, failover, others):
+    user, replicas = ApiUser(fleet), {"resiliencePolicy": {}, **failover}
+    user.apply(SHOP, a_bundle(a_job_entry("web", env={"V": "good"}), **replicas))
+    fleet.becomes_ready = False
+    user.apply(SHOP, a_bundle(a_job_entry("web", env={"V": "bad"}), **replicas))
+    fleet.exit("job/shop/backup/web", 1)
+    fleet.advance(2)
+    user.apply(SHOP, a_bundle(a_job_entry("web", env={"V": "bad"}), *others))
+    fleet.advance(10, step=5)
+    assert versions(fleet) == ["good"]
+    user.apply(SHOP, a_bundle(a_job_entry("web", env={"V": "fixed"})))
+    assert versions(fleet) == ["good", "fixed"]
+
+
+def test_scaling_away_the_job_on_which_a_version_has_crashed_is_no_fix(fleet):
+    deploy(fleet, "good", count=2)
+    protect(fleet, WEB)
+    deploy(fleet, "bad", count=2)
+    fleet.exit(PEER, 1)
+    fleet.advance(2)
+    deploy(fleet, "bad")
+    protect(fleet, WEB, None)
+    fleet.advance(10, step=5)
+    assert versions(fleet) == ["good"]
