@@ -99,8 +99,6 @@ STOP: Stage = (
     volumes.follow,
     # After the evictions, which can fail a run.
     cron.close_failed_run,
-    # After every step that defers an update, because it keeps only the pulls that a deferral needs.
-    updates.cancel_pulls,
     # After the last change of the desired instance, which is the one that gets the lists.
     ready_lists.follow,
     # Before any stop is sent, because only an instance without a stop command takes a permit.
@@ -131,6 +129,8 @@ RUN: Stage = (
 REPORT: Stage = (
     # First, because the reports compare the run with the stored spec.
     kept_spec.leave,
+    # After every step that defers an update, because it keeps only the pulls that a deferral needs.
+    updates.cancel_pulls,
     # The reports amend the conditions that `run_wanted` has set, each on top of the previous one.
     cron_report.report,
     moves.report,
