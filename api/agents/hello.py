@@ -15,9 +15,11 @@ from rmctl.controllers.fleet import refused_agents, restart_audit
 from rmctl.controllers.fleet.traffic import enqueue_addresses, enqueue_routes
 from rmctl.controllers.providers import slot_reports
 from rmctl.controllers.providers.instance_reports import Ownership, enqueue_job, ownership_of, put_instance, put_newer
+from rmctl.controllers.runtime.pausing import was_paused
+from rmctl.controllers.workloads.task_ledger import retry_limit
 from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX, PERMISSION_PREFIX
 from rmctl.resources.commands import quoted
-from rmctl.resources.kinds.job import JobStatus
+from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus
 from rmctl.resources.kinds.pool import Disconnect, Pool
 from rmctl.resources.names import Ref
@@ -318,9 +320,22 @@ def _store_instances(
             is_ours = instance.alive and ownership.ours and ownership.claimed
             is_wanted = is_ours and (key in current or _is_wanted(tx, instance))
         if instance.alive and not is_wanted:
-            superseded.append(instance.id)
+            if not _may_stop_gracefully(tx, instance, ownership):
+                superseded.append(instance.id)
             enqueue_job(tx, instance.uid)
     return (*superseded, *sorted(orphans))
+
+
+def _may_stop_gracefully(tx: Tx, instance: Instance, ownership: Ownership) -> bool:
+    """Return True if nothing has replaced an instance that was given up, so that its job can send an ordinary stop."""
+    known, job = ownership.known, resources.by_uid(tx, instance.uid)
+    if known is None or not (known.alive and ownership.ours) or ownership.claimed or not isinstance(job, Job):
+        return False
+    if instance.state in ("prepared", "starting") or was_paused(job):
+        return False
+    if instance.key == SLOT_KEY:
+        return not (retry_limit(job.spec) or job.spec.requeues)
+    return not ledger.list_allocations(tx, uid=job.uid)
 
 
 def _is_wanted(tx: Tx, instance: Instance) -> bool:

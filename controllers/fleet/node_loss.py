@@ -76,21 +76,16 @@ def fenced(start: EffectRecord | None) -> bool:
     return start is not None and start.request["spec"].get("onDisconnect") == "stop"
 
 
-def may_be_alive(start: EffectRecord | None, *, lost: bool, abandoned: bool) -> bool:
-    """Return True if an instance may still be running on a node that is not reporting it."""
-    return not abandoned and not (lost and fenced(start))
-
-
 def is_unconfirmed(start: EffectRecord, heard_at: float) -> bool:
     """Return True if a start may have been executed since its node was last heard, at the Unix time `heard_at`."""
     may_have_arrived = start.attempts > 0 and (start.state != "rejected" or start.code == CANCELLED)
     return may_have_arrived and heard_at < (start.completed_at or start.started_at or start.created_at)
 
 
-def may_replace_lost_instance(rule: str, start: EffectRecord | None) -> bool:
+def may_replace_lost_instance(rule: str, *, is_fenced: bool) -> bool:
     """Return True if the job's current `onDisconnect` rule allows replacing an instance on a lost node.
 
     `stop` guarantees that two instances never run concurrently, so it allows a replacement only if the old instance
     is fenced.
     """
-    return rule == "replace" or (rule == "stop" and fenced(start))
+    return rule == "replace" or (rule == "stop" and is_fenced)

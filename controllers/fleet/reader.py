@@ -57,6 +57,7 @@ from rmctl.store.cluster import roster, servers, streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs, scheduled_backups
 from rmctl.store.pauses import PAUSED
+from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import generations
 
 
@@ -96,6 +97,9 @@ class FleetReader(Reader):
 
     def instances(self, *, uid: str | None = None, node: str | None = None) -> Sequence[Instance]:
         return nodes.list_instances(self._tx, uid=uid, node=node)
+
+    def by_uid(self, uid: str) -> AnyResource | None:
+        return resources.by_uid(self._tx, uid)
 
     def task_counts(self, uid: str) -> TaskCounts:
         return tasks.get_counts(self._tx, uid)

@@ -9,7 +9,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, Protocol
 
-from rmctl.controllers.fleet.node_loss import may_replace_lost_instance
+from rmctl.controllers.fleet.node_loss import fenced, may_replace_lost_instance
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.providers.agent_commands import (
@@ -456,7 +456,9 @@ def _is_abandoned(effect: EffectRecord, node: ManagedResource[Any, Any], reader:
     job = reader.find(effect.owner)
     start = effect if effect.kind in (START, START_SLOTS) else None
     runs = effect.kind in (START, BEGIN, START_SLOTS)
-    waits = runs and isinstance(job, Job) and not may_replace_lost_instance(job.spec.on_disconnect, start)
+    waits = (
+        runs and isinstance(job, Job) and not may_replace_lost_instance(job.spec.on_disconnect, is_fenced=fenced(start))
+    )
     return not waits or node.status.given_up
 
 

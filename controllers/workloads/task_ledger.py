@@ -144,6 +144,10 @@ class TaskLedger:
         self._rows.append(row._replace(state="failed", node=None, cause="cancelled"))
         self.counts = self.counts._replace(issued=self.counts.issued + len(unissued), failed=self.counts.failed + 1)
 
+    def would_retry_lost(self, slot: Slot) -> bool:
+        """Return True if every open attempt would be repeated after the loss of the slot's node."""
+        return self._requeues or all(attempt.failures < self._retries for attempt in slot.attempts)
+
     def is_last_retry(self, attempt: TaskRow | TaskAttempt) -> bool:
         return 0 < self._retries <= attempt.failures
 

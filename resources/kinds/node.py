@@ -258,6 +258,10 @@ class NodeStatus(Status):
     """When the node stopped responding."""
     lost_at: Instant | None = None
     """When the node was declared lost."""
+    braked: bool | None = None
+    """True while only the pool's `brake` keeps the silent node from being declared lost."""
+    brake_lifted_at: Instant | None = None
+    """When the brake first let go of the node during its current silence. `lostSeconds` runs again from this time."""
     machine: MachineStatus | None = None
     """The progress of the launch, if rmctl launched the instance."""
     idle_since: Instant | None = None

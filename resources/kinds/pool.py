@@ -22,6 +22,8 @@ from rmctl.resources.resource import ManagedResource, Spec, Status
 RETIRED_VOLUME_DAYS = 7
 LEAD_SECONDS = 300.0
 """The assumed boot time of a cloud instance, unless its tier overrides it."""
+DEFAULT_LOST_SECONDS = 60
+DEFAULT_GIVE_UP_SECONDS = 1800
 FENCE_MARGIN_SECONDS = 20.0
 """A job with `onDisconnect: stop` is stopped this long before its node is declared lost."""
 MIN_FENCE_SECONDS = 1.0
@@ -259,15 +261,26 @@ class Disconnect(Frozen):
 
     silent_seconds: Annotated[Number, Field(gt=0)] = 15
     """The time without a heartbeat after which a node is marked as silent and receives no new jobs."""
-    lost_seconds: Annotated[Number, Field(gt=0)] = 60
+    lost_seconds: Annotated[Number, Field(gt=0)] = DEFAULT_LOST_SECONDS
     """The time without a heartbeat after which a node is declared lost and its jobs' `onDisconnect` policy applies.
     Must be greater than `silentSeconds`."""
+    give_up_seconds: Annotated[Number, Field(gt=0, le=365 * 86_400)] | None = None
+    """The time without a heartbeat after which a batch job, task or cron run that would not run again is marked as
+    failed. At least `lostSeconds`. Defaults to 1800, or to `lostSeconds` if that is not 60."""
 
     @model_validator(mode="after")
     def _ordered(self) -> Disconnect:
         if self.lost_seconds <= self.silent_seconds:
             raise InvalidField("lostSeconds", f"must be greater than silentSeconds ({self.silent_seconds:g})")
+        if self.give_up_after_seconds < self.lost_seconds:
+            raise InvalidField("giveUpSeconds", f"must be at least lostSeconds ({self.lost_seconds:g})")
         return self
+
+    @property
+    def give_up_after_seconds(self) -> float:
+        if self.give_up_seconds is not None:
+            return self.give_up_seconds
+        return DEFAULT_GIVE_UP_SECONDS if self.lost_seconds == DEFAULT_LOST_SECONDS else self.lost_seconds
 
     @property
     def fences(self) -> bool:

@@ -140,7 +140,10 @@ class ArrayFleet(ElasticFleet):
         self.agents[agent.name] = agent
         self._connections.register(agent.name, agent)
         for instance in welcome.superseded:
-            agent.end_slot(instance, "stopped")
+            if instance in agent.slots:
+                agent.end_slot(instance, "stopped")
+            else:
+                agent.report(instance, state="exited", signal=9, cause="stopped")
         hurry(self.facts, agent.name)
 
     def reconnect(self, agent: Agent) -> None:

@@ -250,7 +250,7 @@ def _remaining_job(
     if job is None or job.deleting:
         return jobs.entry(observed, "stuck", f"is being deleted and is stopping on {node}")
     if context.ends_jobs and not (move is not None and is_irreversible(move.status)):
-        return jobs.evicted_job(observed, previous)
+        return jobs.evicted_job(observed, previous, context.view.node)
     if move is not None and observed.arrives_at(node):
         return jobs.entry(
             observed, "stuck", f"is arriving from {move.status.source_node} and will move again", move.name

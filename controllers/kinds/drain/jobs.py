@@ -16,11 +16,13 @@ from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainedJob, DrainJob
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, Migration
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.messages import NOT_READY
 
 RETRY_SECONDS = 30.0
 """Delay before a drain retries a failed move."""
+UNCONFIRMED = "was told to stop, but may still be running, since its node is not responding"
 DEPARTED_STATES: frozenset[DrainJobState] = frozenset({"migrated", "moved", "terminated"})
 
 
@@ -158,20 +160,22 @@ def stuck_job(observed: ObservedJob, obstacle: ObstacleReason, reason: str, woul
     )
 
 
-def evicted_job(observed: ObservedJob, previous: DrainedJob | None) -> DrainedJob:
+def evicted_job(observed: ObservedJob, previous: DrainedJob | None, node: Node | None) -> DrainedJob:
     """The eviction clears the job's deferral, so a recorded start problem is retained."""
     if previous is not None and previous.status == "terminated" and previous.start_problem:
         return previous
+    is_unknown = node is not None and node.status.phase in ("silent", "lost") and not node.status.given_up
     if observed.job is not None and observed.job.spec.tasks is not None:
-        return entry(observed, "terminated", "had any unfinished tasks evicted")
+        return entry(observed, "terminated", UNCONFIRMED if is_unknown else "had any unfinished tasks evicted")
+    eviction = UNCONFIRMED if is_unknown else "was evicted"
     dropped = observed.is_dropped_by_eviction
     if not dropped and (problem := observed.start_problem):
-        evicted = entry(observed, "terminated", f"was evicted; it cannot start again, because {problem}")
+        evicted = entry(observed, "terminated", f"{eviction}; it cannot start again, because {problem}")
         return evicted.model_copy(update={"start_problem": problem})
     outcome = (
         "will not restart because onRuntimeFailure is drop" if dropped else "will restart elsewhere without penalty"
     )
-    return entry(observed, "terminated", f"was evicted; it {outcome}")
+    return entry(observed, "terminated", f"{eviction}; it {outcome}")
 
 
 def restarting_job(observed: ObservedJob, job: Job) -> DrainedJob:

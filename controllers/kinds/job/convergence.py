@@ -5,16 +5,17 @@ from __future__ import annotations
 from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job.core import exits
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.life import ENDED, RELEASABLE
+from rmctl.controllers.kinds.job.core.life import RELEASABLE
 from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.gang import placement as gang_placement
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.moves import progress as moves
-from rmctl.controllers.kinds.job.place import placement
+from rmctl.controllers.kinds.job.place import lost_instance, placement
 from rmctl.controllers.kinds.job.replace import cron, eviction
 from rmctl.controllers.kinds.job.start import running
 from rmctl.controllers.kinds.job.stop import stopping
 from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.values import changed
 
 
@@ -37,12 +38,11 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
     allocation = builder.wanted_allocation
     if allocation is not None:
         state, life = builder.states[allocation.instance], builder.wanted_life
-        if life not in ENDED:
+        if life == "presumedLost":
+            return lost_instance.replace_or_keep(builder, _as_if_ended(builder, allocation), allocation)
+        if life != "ended":
             return running.reconcile_running(_release_abandoned_allocations(builder), allocation, state)
-        recovered = gang.after_end(cron.after_end(exits.after_end(builder, allocation, state)))
-        if life == "presumedLost" and placement.may_return(builder, allocation):
-            return placement.move_or_wait(builder, _with_ended_allocations(recovered), allocation)
-        builder = recovered
+        builder = gang.after_end(cron.after_end(exits.after_end(builder, allocation, state)))
     builder = _with_ended_allocations(builder)
     live = stopping.live_allocations(builder)
     if live and exits.has_succeeded(builder):  # during a move, whose new instance is still being stopped
@@ -56,6 +56,13 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
     return placement.reconcile_unplaced(
         builder, None if builder.job.spec.gang_size is None else gang_placement.schedule
     )
+
+
+def _as_if_ended(builder: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
+    """Recover as of the node's loss, since a restart delay that began anew with each reconcile would never end."""
+    at_loss = changed(builder, now=min(builder.view.node(allocation.node).lost_at or builder.now, builder.now))
+    recovered = cron.after_end(exits.after_end(at_loss, allocation, builder.states[allocation.instance]))
+    return _with_ended_allocations(changed(recovered, now=builder.now))
 
 
 def _release_abandoned_allocations(builder: DecisionBuilder) -> DecisionBuilder:

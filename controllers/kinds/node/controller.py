@@ -18,6 +18,7 @@ from rmctl.controllers.kinds.node import (
     health,
     images,
     launch,
+    leftovers,
     machine,
     phases,
     schedulable,
@@ -140,7 +141,12 @@ def follow_heartbeats(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
         changed(builder, liveness=liveness).adding(events=_phase_events(node, liveness)).requeue_at(liveness.next_check)
     )
     return builder.with_status(
-        phase=liveness.phase, silent_since=liveness.silent_since, lost_at=liveness.lost_at, given_up=liveness.abandoned
+        phase=liveness.phase,
+        silent_since=liveness.silent_since,
+        lost_at=liveness.lost_at,
+        given_up=liveness.abandoned,
+        braked=liveness.braked or None,
+        brake_lifted_at=liveness.brake_lifted_at,
     )
 
 
@@ -253,6 +259,12 @@ def terminate_instance(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
 
 def block_scheduling(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     node, view, status = builder.node, builder.view, builder.status
+    cleared_by = None
+    if view.leftovers and builder.liveness.phase == "running":
+        cleared_by = leftovers.find_deadline(node, view.leftovers, builder.now)
+        # A node that returns on its old stream sends no Hello, which would have enqueued these jobs.
+        jobs = [job.ref for job in view.leftovers if node.status.phase != "running"]
+        builder = builder.adding(enqueue=jobs).requeue_at(cleared_by)
     reasons = schedulable.unschedulable_reasons(
         node,
         view.facts,
@@ -260,6 +272,7 @@ def block_scheduling(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
         unhealthy=status.unhealthy is not None,
         terminating=status.terminate is not None or node.deleting,
         late=builder.launch is not None and bool(builder.launch.status.problem),
+        has_leftovers=cleared_by is not None,
     )
     rows = schedulable.no_schedule_rows(node, reasons, view.blocks, builder.now)
     released = termination.is_released(node, view.drain, view.blocks)

@@ -14,7 +14,7 @@ from rmctl.controllers.messages import node_lost_command
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.durations import format_duration
-from rmctl.resources.instants import instant, rfc3339
+from rmctl.resources.instants import earliest, instant, rfc3339, whole_milliseconds
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.node import Node, NodePhase
 from rmctl.resources.kinds.pool import Brake, Disconnect, PoolSpec
@@ -61,6 +61,7 @@ class Liveness:
     lost_after: float = 0.0
     """Seconds without a heartbeat before the node is declared lost."""
     terminated: bool = False
+    brake_lifted_at: float | None = None
 
 
 def assess_liveness(
@@ -80,6 +81,9 @@ def assess_liveness(
     timeouts, even if the clock jumps. If the pool's timeouts were lowered, the values last sent to the node still
     apply, because its agent uses them to stop jobs. Nodes that failed together are declared lost together, so that
     their jobs recover in one order, whichever node happened to send the last heartbeat.
+
+    After an outage, agents reconnect one by one. So a node that the brake has held gets its timeout again when the
+    brake lifts, but only once per silence, or a flapping peer could renew it forever.
     """
     if facts is None:
         return Liveness("prospective" if node.spec.provider != "agent" else "booting")
@@ -102,12 +106,18 @@ def assess_liveness(
     lost_after = max(timeouts.lost_seconds, facts.lost_seconds)
     latest = max((max(since, peer.status.silent_since or 0.0) + ROUNDING_SECONDS for peer in cohort), default=since)
     due = max(last + lost_after, latest + lost_after - silent_after)
+    lifted_at = previous.brake_lifted_at if still_silent else None
+    silent = Liveness("silent", since, lost_after=lost_after, brake_lifted_at=lifted_at)
     if now < due and not abandoned:
-        return Liveness("silent", since, next_check=due, lost_after=lost_after)
+        return changed(silent, next_check=due)
     affected = Silence(silence.nodes, (*silence.names, node.name))
     expected = abandoned or is_machine_ending(node)
     if affected.exceeds(Brake() if pool is None else pool.brake) and not expected:
-        return Liveness("silent", since, braked=True, next_check=now + BRAKED_POLL_SECONDS)
+        return changed(silent, braked=True, next_check=now + BRAKED_POLL_SECONDS)
+    if lifted_at is None and still_silent and previous.braked:
+        lifted_at = earliest(peer.status.brake_lifted_at for peer in cohort) or whole_milliseconds(now)
+    if lifted_at is not None and now < lifted_at + lost_after and not expected:
+        return changed(silent, brake_lifted_at=lifted_at, next_check=lifted_at + lost_after)
     return Liveness("lost", since, now, abandoned=abandoned)
 
 
@@ -154,6 +164,9 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
         case "silent" if liveness.braked:
             outage = Silence(silence.nodes, (*silence.names, node.name)).describe(node.spec.pool)
             message = f"is not responding, but will not be declared lost while {outage}. Look for a common cause"
+            return condition("Ready", None, "Silent", message)
+        case "silent" if liveness.brake_lifted_at is not None and liveness.next_check is not None:
+            message = f"is not responding; it will be declared lost at {rfc3339(int(liveness.next_check))}"
             return condition("Ready", None, "Silent", message)
         case "silent":
             timeout = format_duration(liveness.lost_after)

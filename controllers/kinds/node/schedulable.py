@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from rmctl.controllers.fleet.changes import Block, Unblock
+from rmctl.controllers.kinds.node.leftovers import STOPPING
 from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.controllers.kinds.node.phases import Liveness
 from rmctl.resources import conditions
@@ -19,7 +20,7 @@ from rmctl.resources.records.allocation import DRAINING
 Reason = tuple[str, str]
 """A reason, as the placer reports it, and its source. The source is empty if this controller set the reason."""
 DRAINED: Final = "Drained"
-MANAGED_REASONS = ("unreachable", "terminating", "unhealthy", "not ready", "dedicated")
+MANAGED_REASONS = ("unreachable", "terminating", "unhealthy", "not ready", "dedicated", STOPPING)
 """Reasons whose rows this controller manages. A cordon's row is written together with the spec instead."""
 
 
@@ -31,6 +32,7 @@ def unschedulable_reasons(
     unhealthy: bool = False,
     terminating: bool = False,
     late: bool = False,
+    has_leftovers: bool = False,
 ) -> tuple[Reason, ...]:
     """Return the reasons that derive from the node itself, in a fixed order.
 
@@ -47,6 +49,8 @@ def unschedulable_reasons(
         reasons.append(("unhealthy", ""))
     if facts is not None and facts.inventory.problem:
         reasons.append(("not ready", ""))
+    if has_leftovers:
+        reasons.append((STOPPING, ""))
     if node.spec.cordoned:
         reasons.append(("cordoned", "spec"))
     reasons += [(f"dedicated={taint.value}", "") for taint in node.spec.taints]

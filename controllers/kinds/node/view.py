@@ -10,7 +10,7 @@ from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes import retained_volumes
-from rmctl.controllers.kinds.node import health, machine, phases
+from rmctl.controllers.kinds.node import health, leftovers, machine, phases
 from rmctl.resources.conditions import find
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain
@@ -75,6 +75,8 @@ class ObservedNode:
     """The allocations of this node and, if it is the first to be declared lost, of the nodes that failed with it."""
     specs: Mapping[Ref, JobSpec] = field(default_factory=dict)
     """The spec of each job on the node. Read only while the node is silent."""
+    leftovers: Sequence[Job] = ()
+    """The jobs that have given up an instance which is still running here. Read only after an absence."""
 
     @property
     def pool_spec(self) -> PoolSpec | None:
@@ -123,6 +125,7 @@ def observe(node: Node, reader: FleetReader) -> ObservedNode:
         services=services,
         service_jobs=[name for name in services if reader.by_name(Job, name, PROJECT) is not None],
         cohort=cohort,
+        leftovers=leftovers.observe(node, allocations, reader) if node.status.no_schedule else (),
         stranded=stranded,
         specs={} if silence is NO_SILENCE else _specs(stranded, reader),
         data=retained_volumes.observe(node, allocations, reader),

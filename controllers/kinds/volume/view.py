@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from rmctl.controllers.fleet.node_loss import is_unconfirmed, may_be_alive
+from rmctl.controllers.fleet.node_loss import fenced, is_unconfirmed
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes.lookup import Site, list_neighbors, list_users, retired_days
 from rmctl.controllers.kinds.volume import drill_job
@@ -134,4 +134,4 @@ def _may_be_writing(job: Job, site: Site, reader: FleetReader) -> bool:
     heard_at = 0.0 if (facts := reader.facts(site.name)) is None else facts.last_heartbeat
     reported = (starts.get(row.id) for row in rows.values() if row.alive)
     unreported = (start for name, start in starts.items() if name not in rows and is_unconfirmed(start, heard_at))
-    return any(may_be_alive(start, lost=True, abandoned=site.abandoned) for start in (*reported, *unreported))
+    return not site.abandoned and not all(map(fenced, (*reported, *unreported)))

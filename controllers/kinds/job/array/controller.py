@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from rmctl.controllers.kinds.job.array import batches, control, endings, failing_nodes, report
+from rmctl.controllers.kinds.job.array import batches, control, endings, failing_nodes, lost_slots, report
 from rmctl.controllers.kinds.job.array import placement as slot_placement
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import ArrayView
@@ -30,7 +30,7 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     """
     array = ArrayState(job, view, facts)
     follow_spec(array)
-    endings.end_lost_slots(array)
+    lost_slots.follow(array)
     endings.stop_abandoned_slots(array)
     endings.settle_effects(array)
     endings.interrupt_slots(array)

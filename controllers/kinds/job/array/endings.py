@@ -1,4 +1,4 @@
-"""Ends an array's slots: those that never started, were lost, must be interrupted, or have exited."""
+"""Ends an array's slots: those that never started, must be interrupted, or have exited."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.core import restart_policy
 from rmctl.controllers.kinds.job.core.decision import is_draining_node
 from rmctl.controllers.kinds.job.core.effects import SET_LIMIT, SIGNAL
-from rmctl.controllers.kinds.job.core.instances import is_lost_with_node
 from rmctl.controllers.kinds.job.core.restart_policy import RESTART_BACKOFF_SECONDS, SlotRefusal
 from rmctl.controllers.kinds.job.place import launches, member_turns
 from rmctl.controllers.kinds.job.replace import preemption
@@ -31,32 +30,8 @@ NEVER_RAN = "SLOT_FAILED"
 """The rejection code for a slot that exited unprompted before it had run a task."""
 
 
-def end_lost_slots(array: ArrayState) -> None:
-    """End the slots on lost nodes, as far as `onDisconnect` allows. Their open attempts may or may not have run."""
-    view, spec = array.view.job, array.job.spec
-    nodes = (view.node(name) for name in {slot.node for slot in array.slots.values()})
-    away = {node.name: node for node in nodes if not node.connected}
-    lost: Counter[str] = Counter()
-    for slot in [slot for slot in array.slots.values() if slot.node in away] if away else ():
-        node = away[slot.node]
-        runs_nothing = node.lost and (not slot.attempts or (slot.fenced and spec.on_disconnect == "stop"))
-        if slot.state not in ("placed", "ended") and (runs_nothing or is_lost_with_node(node, spec, None)):
-            is_evicted = slot.node in view.evicting or slot.node in view.interrupted
-            ended = array.ledger.abandon(slot, "evicted" if is_evicted else "nodeLost", f"lost with {slot.node}")
-            array.put(ended._replace(state="ended"))
-            lost[slot.node] += 1
-    for name, number in sorted(lost.items()):
-        event = Event("JobUpdated", f"lost {counted(number, 'slot')} with {name}", "Warning")
-        array.builder = array.builder.adding(events=(event,))
-        _charge_launch(array, name, lost=True)
-        array.end_turn()
-
-
 def stop_abandoned_slots(array: ArrayState) -> None:
-    """Stop the slots that were ended as lost, once their node is back.
-
-    A Hello also stops them, but a node that returns on its old stream sends none.
-    """
+    """Stop the slots that were ended as lost, once their node is back, unless its Welcome has done so."""
     view = array.view
     known = {slot.number for slot in view.slots}
     abandoned = [row for row in view.instances if row.alive and row.attempt not in known]
@@ -147,7 +122,7 @@ def preempt_slots(array: ArrayState) -> None:
     for slot in list(array.slots.values()) if preemptors else ():
         if slot.instance not in preemptors or slot.state not in ("placed", "open", "closing"):
             continue
-        if gate.end_slot(array, slot, Request("preemption")):
+        if isinstance(gate.end_slot(array, slot, Request("preemption")), gate.SlotEnded):
             preempted[preemptors[slot.instance]] += 1
     for name, number in sorted(preempted.items()):
         event = Event("JobUpdated", f"had {counted(number, 'slot')} preempted for {name}")
@@ -230,10 +205,10 @@ def _avoid_node(array: ArrayState, slot: Slot) -> None:
     image = builder.view.image_of_new_instance(slot.node, builder.now)
     result = restart_policy.after_refusal(array.job, builder.status, start, builder.now, image)
     array.builder = changed(builder, status=result.status).adding(events=result.events)
-    _charge_launch(array, slot.node, lost=False)
+    charge_launch(array, slot.node, lost=False)
 
 
-def _charge_launch(array: ArrayState, node: str, *, lost: bool) -> None:
+def charge_launch(array: ArrayState, node: str, *, lost: bool) -> None:
     """Count a cloud instance against `machinesPerJobPerHour`, unless it has run one of the array's tasks."""
     has_run = any(slot.node == node and slot.task_seconds is not None for slot in array.slots.values())
     if array.view.job.node(node).instance is not None and not has_run:

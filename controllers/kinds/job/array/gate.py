@@ -6,6 +6,8 @@ An array has no desired instance to replace, so each slot is stopped by a comman
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.gate import permits
 from rmctl.controllers.providers.slot_commands import SlotCommand
@@ -14,17 +16,27 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.task_rows import Slot, SlotState
 
 
-def end_slot(array: ArrayState, slot: Slot, request: Request) -> bool:
-    """End the slot if the disruption rules allow it, and return whether they do. An eviction kills a stopping slot."""
+class SlotEnded(NamedTuple):
+    """The slot has been told to stop, or had not started."""
+
+
+class SlotDeferred(NamedTuple):
+    wait: Wait
+
+
+def end_slot(array: ArrayState, slot: Slot, request: Request) -> SlotEnded | SlotDeferred:
+    """End the slot if the disruption rules allow it, or record the wait. An eviction kills a stopping slot."""
     if isinstance(wait := permits.check_slot(array.builder, slot, request), Wait):
         array.wait(wait.stored_as, Ref("node", slot.node))
-        return False
+        return SlotDeferred(wait)
     if slot.state == "placed":  # its agent knows nothing of it
         array.put(slot._replace(state="ended"))
-        return True
+        return SlotEnded()
     state: SlotState = "stopping"
     if request.stored_as == "eviction":
         state = "killing" if slot.state in ("stopping", "evicting") else "evicting"
     command = SlotCommand(slot.instance, kill=state == "killing", warn=request.cause == "preemption")
     array.send(slot._replace(state=state), command)
-    return True
+    if array.view.job.node(slot.node).lost:
+        array.requeue()  # no exit will be reported
+    return SlotEnded()

@@ -94,6 +94,14 @@ def _place_first(array: ArrayState) -> None:
         _add_slot(array, allocation)
 
 
+def can_replace(array: ArrayState, lost: Iterable[Slot]) -> bool:
+    """Return True unless a new slot would have to wait for capacity, even with the lost slots released."""
+    released = tuple(array.allocations[slot.instance] for slot in lost if slot.instance in array.allocations)
+    attempt = array.builder.with_status(run_generation=array.job.generation, attempt=array.ledger.counts.last_slot + 1)
+    result = placement.reconcile_unplaced(excluding(array, changed(attempt, ended_allocations=released), ()))
+    return not result.needs_capacity or queueing.if_preempting(result.status.queue) is not None
+
+
 def _avoided(array: ArrayState) -> tuple[str, ...]:
     return array.progress.failing_nodes if array.fits_elsewhere else ()
 

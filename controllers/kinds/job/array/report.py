@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.messages import delayed_start
+from rmctl.controllers.kinds.job.core.messages import awaiting_lost_node, delayed_start
 from rmctl.controllers.kinds.job.core.restart_policy import mark_failed
 from rmctl.controllers.kinds.job.core.transitions import (
     Transition,
@@ -184,6 +184,10 @@ def _silence(array: ArrayState) -> str:
     name = min((slot.node for slot in array.slots.values() if slot.node in silent), default="") if silent else ""
     if not name:
         return ""
+    if name in array.give_up_at:
+        return f"{name}, which {awaiting_lost_node(name, array.give_up_at[name])}"
+    if nodes[name].lost and array.job.spec.on_disconnect == "replace":
+        return f"{name}, which is lost; waiting for it to return, or for capacity to run them again"
     is_held = nodes[name].lost or array.job.spec.on_disconnect == "hold"
     state = "is lost" if nodes[name].lost else "is not responding"
     until = "for it to return" if is_held else "until it is declared lost"

@@ -42,6 +42,8 @@ class ArrayState:
         self.waiting_since = self.builder.now if view.loses_place else job.status.waiting_since
         self.needs_slots = False
         self.has_released = False
+        self.give_up_at: dict[str, float] = {}
+        """The lost nodes with tasks that would not run again, each with the time at which the last is given up."""
         self.fits_elsewhere = False
         """True if the array has failing nodes, and another node has capacity for a slot."""
         self.is_explained = False

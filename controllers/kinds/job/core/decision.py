@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
-from rmctl.controllers.kinds.job.core import instances
+from rmctl.controllers.kinds.job.core import give_up, instances
 from rmctl.controllers.kinds.job.core.instance_fields import without_instance
-from rmctl.controllers.kinds.job.core.instances import InstanceState
+from rmctl.controllers.kinds.job.core.instances import InstanceState, NodeLost
 from rmctl.controllers.kinds.job.core.life import HEARD, Life, life_of
 from rmctl.controllers.kinds.job.core.restart_policy import (
     after_clock_change,
@@ -77,6 +77,8 @@ class DecisionBuilder(Builder[JobStatus]):
     """The evidence about each instance that has an allocation, keyed by instance ID."""
     lives: Mapping[str, Life]
     """What follows from that evidence. Read it through `life`, which also knows whether the instance is desired."""
+    give_up_at: float | None = None
+    """Set while the job is waiting for its last attempt's lost node. Until then, that instance is `unheard`."""
     ended_allocations: tuple[Allocation, ...] = ()
     """Allocations of ended instances, which are either reused for the next start or released."""
     needs_capacity: bool = False
@@ -106,7 +108,11 @@ class DecisionBuilder(Builder[JobStatus]):
         if protection != status.protection:
             status = updated(status, protection=protection)
         ends_at = None if protection is None else protection.until
-        return cls(job, view, facts, states, lives, now=now, status=status, next_reconcile=ends_at)
+        builder = cls(job, view, facts, states, lives, now=now, status=status, next_reconcile=ends_at)
+        for allocation in view.allocations:
+            if lives[allocation.instance] == "presumedLost":
+                builder = _with_deadline(builder, allocation)
+        return builder
 
     @property
     def wanted(self) -> str:
@@ -127,6 +133,8 @@ class DecisionBuilder(Builder[JobStatus]):
         life = self.lives.get(instance or "")
         if life in HEARD and instance not in (self.wanted, self.move_target):
             return "ending"
+        if life == "unheard" and self.give_up_at is not None and instance != self.wanted:
+            return "presumedLost" if instance == instances.wanted(self.job.uid, self.job.status) else life
         return life
 
     @property
@@ -315,6 +323,23 @@ class DecisionBuilder(Builder[JobStatus]):
         """
         decision = super().decision()
         return changed(decision, requeue_after=0.0) if self.cancel else decision
+
+
+def _with_deadline(builder: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
+    """Apply the deadline of an instance that is presumed lost, if it has one.
+
+    A gang that runs again ends with the node's loss, because it is placed only after all its members have stopped.
+    """
+    job, view, instance = builder.job, builder.view, allocation.instance
+    deadline = give_up.find_deadline(job, view, allocation)
+    if deadline is None and job.spec.gang_size is None:
+        return builder
+    state: InstanceState = NodeLost(may_return=False)
+    if deadline is not None and builder.now < deadline:
+        state = instances.state_of(allocation, job.spec, view, builder.now, is_awaited=True)
+        builder = changed(builder, give_up_at=deadline)
+    life = life_of(state, is_silent=True)
+    return changed(builder, states={**builder.states, instance: state}, lives={**builder.lives, instance: life})
 
 
 def is_draining_node(builder: DecisionBuilder, node: str) -> bool:

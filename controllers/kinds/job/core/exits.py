@@ -5,7 +5,7 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job.core import restart_policy, retries
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Exited, InstanceState, NodeLost, StartRefused
-from rmctl.controllers.kinds.job.core.life import ENDED
+from rmctl.controllers.kinds.job.core.life import REPLACEABLE
 from rmctl.controllers.kinds.job.core.restart_policy import InstanceEnd, Recovery
 from rmctl.resources.kinds.job import Job, LastExit
 from rmctl.resources.model import updated
@@ -23,7 +23,7 @@ SERVER_CAUSES: frozenset[ExitCause] = frozenset(
 
 
 def after_end(builder: DecisionBuilder, allocation: Allocation, state: InstanceState) -> DecisionBuilder:
-    """Recover from the desired instance's exit. Its life state must be in `ENDED`."""
+    """Recover from the desired instance's exit. Its life state must be in `REPLACEABLE`."""
     if isinstance(state, StartRefused):
         image = builder.view.image_of_new_instance(allocation.node, builder.now)
         return _apply_recovery(
@@ -69,7 +69,7 @@ def _is_about_to_fail(builder: DecisionBuilder) -> bool:
     if allocation is None or job.spec.schedule is not None or job.status.migration is not None:
         return False
     state = builder.states[allocation.instance]
-    if builder.wanted_life in ENDED:
+    if builder.wanted_life in REPLACEABLE:
         return _has_failed_for_good(after_end(builder, allocation, state))
     return allocation.node in view.evicting and _has_failed_for_good(
         recover(builder, eviction(builder, allocation.node))

@@ -94,14 +94,22 @@ class Missing(NamedTuple):
 
 
 class NodeLost(NamedTuple):
-    """The node is lost, and the job's `onDisconnect` policy treats the instance as ended."""
+    """The node is lost, and the job's `onDisconnect` policy allows a replacement."""
+
+    may_return: bool
+    """The process may be alive, and could be adopted if the node comes back."""
 
 
 InstanceState = NotStarted | StartSent | StartUnknown | Running | StartRefused | Exited | Missing | NodeLost
 
 
-def state_of(allocation: Allocation, spec: JobSpec, view: JobView, now: float) -> InstanceState:
-    """Return the instance's state. The agent's report takes precedence over the effect's outcome."""
+def state_of(
+    allocation: Allocation, spec: JobSpec, view: JobView, now: float, *, is_awaited: bool = False
+) -> InstanceState:
+    """Return the instance's state. The agent's report takes precedence over the effect's outcome.
+
+    With `is_awaited`, the last known state stands although the node is lost.
+    """
     row = view.instance(allocation.instance)
     if row is not None and not row.alive:
         return Exited(row) if spec.gang_size is None else _state_of_exited_member(row, view)
@@ -111,8 +119,11 @@ def state_of(allocation: Allocation, spec: JobSpec, view: JobView, now: float) -
         return NotStarted()
     if row is None and start is not None and start.state == "rejected":
         return StartRefused(start)
-    if is_lost_with_node(view.node(allocation.node), spec, start):
-        return NodeLost()
+    node = view.node(allocation.node)
+    if (node.lost or not node.connected) and not is_awaited:
+        loss = find_loss(node, spec, now, is_fenced=node_loss.fenced(start))
+        if loss is not None:
+            return loss
     if row is not None:
         return Running(row)
     assert start is not None
@@ -145,16 +156,21 @@ def start_of(view: JobView, instance: str) -> EffectRecord | None:
     return view.effects.get(key.start_key) or view.effects.get(key.prepare_key)
 
 
-def is_lost_with_node(node: NodeState, spec: JobSpec, start: EffectRecord | None) -> bool:
-    """Return True if an instance on this node is considered ended because the node is lost.
+def find_loss(node: NodeState, spec: JobSpec, now: float, *, is_fenced: bool) -> NodeLost | None:
+    """Return None unless the node is lost, and the job's `onDisconnect` allows an instance on it to be replaced.
 
-    With `onDisconnect: replace`, the instance is also considered ended as soon as its node disconnects while the
-    machine is being terminated, unless it was started with `stop`.
+    With `replace`, an unfenced instance is lost as soon as its node disconnects while the machine is being terminated.
+    A lost cloud instance is terminated only once its jobs have left, and may occupy the slot under `maxNodes` that its
+    replacement needs. So its instances are no longer expected back when its termination is due.
     """
-    gone = node.terminating_since is not None and not (node.connected or node.may_reconnect)
-    if gone and spec.on_disconnect == "replace" and not spec.node_service and not node_loss.fenced(start):
-        return True
-    return node.lost and (node.abandoned or may_replace_lost_instance(spec.on_disconnect, start))
+    is_terminating = node.terminating_since is not None
+    gone = is_terminating and not (node.connected or node.may_reconnect)
+    if gone and spec.on_disconnect == "replace" and not spec.node_service and not is_fenced:
+        return NodeLost(may_return=False)
+    if not node.lost or not (node.abandoned or may_replace_lost_instance(spec.on_disconnect, is_fenced=is_fenced)):
+        return None
+    is_overdue = node.awaited_until is not None and now >= node.awaited_until
+    return NodeLost(may_return=not (node.abandoned or is_fenced or is_terminating or is_overdue))
 
 
 def _is_missing(start: EffectRecord, key: InstanceId, view: JobView, now: float) -> bool:
@@ -170,11 +186,6 @@ def _is_missing(start: EffectRecord, key: InstanceId, view: JobView, now: float)
 
 def report_due(start: EffectRecord) -> float:
     return (start.completed_at or start.created_at) + REPORT_TIMEOUT_SECONDS
-
-
-def may_be_alive(node: NodeState, start: EffectRecord | None) -> bool:
-    """Return True if an instance may still be alive on a node that is not reporting it."""
-    return node_loss.may_be_alive(start, lost=node.lost, abandoned=node.abandoned)
 
 
 def unconfirmed_starts(view: JobView) -> list[EffectRecord]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from rmctl.controllers.fleet.node_loss import fenced
 from rmctl.controllers.kinds.job.core.instances import (
     Exited,
     InstanceState,
@@ -14,17 +15,21 @@ from rmctl.controllers.kinds.job.core.instances import (
     StartRefused,
     StartSent,
     StartUnknown,
+    find_loss,
+    start_of,
 )
+from rmctl.controllers.kinds.job.core.view import JobView, NodeState
+from rmctl.resources.kinds.job import JobSpec
 
 Life = Literal["allocated", "unsent", "starting", "serving", "faltering", "unheard", "presumedLost", "ending", "ended"]
 
-ENDED: frozenset[Life] = frozenset({"ended", "presumedLost"})
-"""The job recovers from these. That includes an instance on a lost node, although its process may be alive."""
-RELEASABLE: frozenset[Life] = ENDED | {"allocated"}
-"""No process and no start command is expected to use the instance's capacity."""
+REPLACEABLE: frozenset[Life] = frozenset({"ended", "presumedLost"})
+"""Another instance may start without waiting for an exit. Only that ends one that is presumed lost."""
+RELEASABLE: frozenset[Life] = REPLACEABLE | {"allocated"}
+"""Once the instance is no longer desired, its capacity is released without waiting for an exit."""
 HEARD: frozenset[Life] = frozenset({"starting", "serving", "faltering", "ending"})
 MAY_BE_RUNNING: frozenset[Life] = HEARD | {"unheard"}
-"""A start has been attempted, and the instance does not count as ended."""
+"""A start has been attempted, and the instance may not be replaced without a stop."""
 
 
 def life_of(state: InstanceState, *, is_silent: bool) -> Life:
@@ -37,9 +42,19 @@ def life_of(state: InstanceState, *, is_silent: bool) -> Life:
         case Running() | StartSent() | StartUnknown():
             return "unheard" if is_silent else _on_responsive_node(state)
         case NodeLost():
-            return "presumedLost"
+            return "presumedLost" if state.may_return else "ended"
         case StartRefused() | Exited() | Missing():
             return "ended"
+
+
+def life_without_allocation(instance: str, node: NodeState, spec: JobSpec, view: JobView, now: float) -> Life:
+    """Return the life state of an instance that has been given up, but whose exit has not been reported."""
+    is_fenced = fenced(start_of(view, instance))
+    if node.lost and is_fenced:
+        return "ended"
+    if (loss := find_loss(node, spec, now, is_fenced=is_fenced)) is not None:
+        return life_of(loss, is_silent=True)
+    return "ending" if node.connected else "unheard"
 
 
 def _on_responsive_node(state: Running | StartSent | StartUnknown) -> Life:

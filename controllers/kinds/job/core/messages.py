@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.messages import refused_start, retry_command
+from rmctl.controllers.messages import node_lost_command, refused_start, retry_command
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
-from rmctl.resources.instants import utc_time
+from rmctl.resources.instants import rfc3339, utc_time
 from rmctl.resources.kinds.job import Job, JobStatus, LastExit, Refusal, Verdict
 from rmctl.resources.reasons import JobReason
 from rmctl.resources.records.agent_report import Instance
@@ -52,6 +52,14 @@ def waiting_for_start(job: Job, status: JobStatus) -> tuple[str, str]:
         consequence = f"will break {job.belongs_to}" if job.spec.requirements.essential else "will mark it as failed"
         budget += f": one more exit {consequence}"
     return state, f"{exit_}, {start}. {budget}."
+
+
+def awaiting_lost_node(node: str, give_up_at: float) -> str:
+    """Return a clause that follows the node's name."""
+    return (
+        f"is lost; waiting until {rfc3339(int(give_up_at))} for it to return. "
+        f"Restart its agent, or give up now with {node_lost_command(node)}"
+    )
 
 
 def server_exited(job: Job, exit_: str) -> str:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
-from rmctl.controllers.fleet.node_loss import is_machine_ending, may_replace_lost_instance
+from rmctl.controllers.fleet.node_loss import fenced, is_machine_ending
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import read_table
 from rmctl.controllers.fleet.volumes.image_volumes import list_in_bundle
@@ -30,6 +30,7 @@ from rmctl.controllers.workloads.start_needs import find_missing_secret
 from rmctl.placement import FleetView
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
@@ -39,7 +40,7 @@ from rmctl.resources.kinds.job_entry import JobEntry
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import InstanceDescription, Node
 from rmctl.resources.kinds.node_service import NodeService
-from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.pool import Disconnect, Pool
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.kinds.route import Route
 from rmctl.resources.kinds.volume import Volume
@@ -96,6 +97,9 @@ class NodeState:
     created_at: float = 0.0
     awaited_until: float | None = None
     """When a lost cloud instance is due to be terminated. None if it is kept for its data or a job with `hold`."""
+    lost_at: float | None = None
+    give_up_at: float | None = None
+    """When a lost node's work that would not run again is given up."""
 
 
 @dataclass(frozen=True)
@@ -219,8 +223,8 @@ class JobView:
     """An operation, such as a backup or a move, has stopped the users of its volume or of a co-located job's."""
     leaving_volume: Volume | None = None
     """A co-located job's volume that a move is holding. This job will have to follow it."""
-    lost_partners: frozenset[Ref] = frozenset()
-    """The co-located jobs whose instances ended with a node that this job has lost too."""
+    fenced_partners: frozenset[Ref] = frozenset()
+    """The co-located jobs that were started with `onDisconnect: stop`. Read only on a lost node."""
     volume_rival: Ref | None = None
     """A job that is being deleted, and may still be writing to one of this job's volumes."""
     keeps_trying: bool = False
@@ -265,8 +269,9 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
     if job.spec.image is not None or job.spec.co_locate_with:
         own = _with_volumes(job, own, siblings, reader)
         own = _with_image_volumes(job, own, reader) if job.spec.persistent_volumes else own
-        lost = frozenset(other.ref for other in co_located(job, siblings) if _is_lost_with_node(other, own, reader))
-        own = changed(own, lost_partners=lost) if lost else own
+        if any(node.lost for node in own.nodes.values()):
+            partners = (other.ref for other in co_located(job, siblings) if fenced(_find_start(other, reader)))
+            own = changed(own, fenced_partners=frozenset(partners))
     if job.spec.routed or job.spec.address or job.spec.proxy:
         own = changed(
             own,
@@ -350,13 +355,9 @@ def _with_image_volumes(job: Job, view: JobView, reader: FleetReader) -> JobView
     return changed(view, image_volumes=volumes, awaiting_node=awaiting) if volumes else view
 
 
-def _is_lost_with_node(job: Job, view: JobView, reader: FleetReader) -> bool:
-    node = view.nodes.get(job.status.node or "")
-    if node is None or not node.lost:
-        return False
+def _find_start(job: Job, reader: FleetReader) -> EffectRecord | None:
     starts = (record for record in reader.effects(job.uid) if record.kind in (START, "PrepareJob"))
-    start = next((record for record in starts if record.request["instance"] == job.status.instance_id), None)
-    return node.abandoned or may_replace_lost_instance(job.spec.on_disconnect, start)
+    return next((record for record in starts if record.request["instance"] == job.status.instance_id), None)
 
 
 def _ready_on(job: Job, reader: FleetReader) -> str | None:
@@ -566,7 +567,21 @@ def _find_node(name: str, reader: FleetReader) -> NodeState | None:
     if node is None:
         return None
     state = node_state(node, reader.facts(name), just_started=just_started)
-    return changed(state, awaited_until=_awaited_until(node, reader)) if state.lost else state
+    if not state.lost or (lost_at := node.status.lost_at) is None:
+        return state
+    awaited_until = _awaited_until(node, reader)
+    give_up_at = earliest((_give_up_at(node, lost_at, reader), awaited_until))
+    return changed(state, lost_at=lost_at, awaited_until=awaited_until, give_up_at=give_up_at)
+
+
+def _give_up_at(node: Node, lost_at: float, reader: FleetReader) -> float:
+    """Whatever has delayed the node's loss delays this too, and its agent gets time to reach a restarted server."""
+    pool = reader.by_name(Pool, node.spec.pool)
+    timeouts = Disconnect() if pool is None else pool.spec.disconnect
+    extra_seconds = timeouts.give_up_after_seconds - timeouts.lost_seconds
+    if not extra_seconds or is_machine_ending(node):
+        return lost_at
+    return max(lost_at + extra_seconds, reader.server_started_at + timeouts.lost_seconds)
 
 
 def _awaited_until(node: Node, reader: FleetReader) -> float | None:

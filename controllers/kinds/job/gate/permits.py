@@ -78,6 +78,8 @@ def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
         return FIRST_RUN
     request = request.during(view.drains.get(builder.status.node or ""), builder.now)
     subject = subject_of(builder)
+    if builder.wanted_life == "presumedLost" and not _replaces_lost_instance(builder, request):
+        subject = subject._replace(is_unheard=True)
     if request.cause in NEW_VERSION and _is_restarting_unchanged(builder):
         # A change that could not have stopped the instance must not profit from a backup or a new address.
         verdict = disruption.check_rules(subject._replace(is_serving=True), view.sibling_jobs, request, view.budget)
@@ -85,6 +87,16 @@ def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
             return verdict
     verdict = disruption.check_rules(subject, view.sibling_jobs, request, view.budget)
     return after_backup(builder.job, view.sibling_jobs, verdict) if request.cause == "addresses" else verdict
+
+
+def _replaces_lost_instance(builder: DecisionBuilder, request: Request) -> bool:
+    """An update first makes sure that its instance can start. If it starts none, it must respect a protection."""
+    spec = builder.job.spec
+    if request.cause not in ("update", "ownerRestart", "newSchedule"):
+        return request.cause in ("jobRestart", "stoppedJob")
+    becomes_cron = spec.schedule is not None and builder.status.schedule is None
+    starts_later = becomes_cron or (spec.start_date_time or 0.0) > builder.now
+    return builder.status.protection is None or not starts_later
 
 
 def _is_restarting_unchanged(builder: DecisionBuilder) -> bool:
@@ -166,7 +178,7 @@ def subject_of(builder: DecisionBuilder) -> Subject:
         phase = "starting"
     return Subject(
         job=job,
-        node=allocation.node if allocation is not None and life == "unheard" else job.status.node,
+        node=allocation.node if allocation is not None and life in ("unheard", "presumedLost") else job.status.node,
         phase=phase,
         may_have_started=life in MAY_BE_RUNNING,
         is_serving=life == "serving",

@@ -15,7 +15,7 @@ from rmctl.controllers.kinds.job.core.conversions import placement_of
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instance_fields import Placement
 from rmctl.controllers.kinds.job.core.instances import Exited, InstanceState, Running, StartRefused, StartSent
-from rmctl.controllers.kinds.job.core.life import ENDED, RELEASABLE
+from rmctl.controllers.kinds.job.core.life import RELEASABLE, REPLACEABLE
 from rmctl.controllers.kinds.job.core.restart_policy import (
     FAILURE,
     RULES,
@@ -96,7 +96,7 @@ def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
     if move.phase == "stoppingSource":
         message = f"is stopping on {move.source_node} and will then start on {move.target_node}"
         ready = condition("Ready", False, "Stopping", message)
-        if builder.view.node(move.source_node).silent and builder.life(move.source) not in ENDED:
+        if builder.view.node(move.source_node).silent and builder.life(move.source) not in REPLACEABLE:
             message = (
                 f"must stop on {move.source_node}, which is not responding, before it can start on {move.target_node}"
             )
@@ -282,7 +282,7 @@ def _describe_target_failure(target: InstanceState | None) -> str:
 def _observe_move(builder: DecisionBuilder, move: Move) -> MoveState:
     follows = colocation.have_left(builder, move) and not builder.job.deleting
     return MoveState(
-        source_over=builder.life(move.source) in (None, *ENDED),
+        source_over=builder.life(move.source) in (None, *REPLACEABLE),
         target=_target_state(builder, move),
         paused=_step_state(builder, "pause") == "applied" and _step_state(builder, "apply") != "rejected",
         booting=_is_booting(builder, move),
@@ -344,7 +344,7 @@ def _target_state(builder: DecisionBuilder, move: Move) -> TargetState:
         allocated = any(allocation.id == move.target for allocation in builder.reserved)
         return "ordered" if allocated else "over"
     refused = begin is not None and begin.state == "rejected" and begin.code != CANCELLED
-    if life in ENDED or refused:
+    if life in REPLACEABLE or refused:
         return "over"
     if life == "allocated" and move.is_finished:
         return "over"

@@ -15,7 +15,7 @@ from rmctl.controllers.kinds.job.core.conversions import (
 )
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.core.instances import Running
-from rmctl.controllers.kinds.job.core.life import ENDED
+from rmctl.controllers.kinds.job.core.life import REPLACEABLE
 from rmctl.controllers.kinds.job.gate import gate, permits
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import record as move_record
@@ -100,7 +100,7 @@ def find_target(builder: DecisionBuilder) -> DecisionBuilder:
     if abort_reason:
         return move_record.end(builder, "aborted", abort_reason)
     state = builder.wanted_state
-    if builder.wanted_life in (None, *ENDED):
+    if builder.wanted_life in (None, *REPLACEABLE):
         return move_record.end(builder, "aborted", "the job is not running and will be rescheduled automatically")
     if not isinstance(state, Running) or state.row.state not in ("running", "ready"):
         return move_record.with_fields(builder, reason="is waiting for the job to start")

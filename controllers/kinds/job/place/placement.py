@@ -44,7 +44,6 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.reasons import Reason
-from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SKIPPED
 from rmctl.resources.values import changed
@@ -109,53 +108,6 @@ def reconcile_unplaced(builder: DecisionBuilder, schedule: Scheduler | None = No
 def join_backlog(builder: DecisionBuilder) -> DecisionBuilder:
     """Enter the backlog after waiting for something else, so that the next reconcile cannot overtake the jobs in it."""
     return _pending(builder).holding("Turn", "is waiting for a node").requeue_at(builder.now)
-
-
-def may_return(builder: DecisionBuilder, allocation: Allocation) -> bool:
-    """Return True if the instance on a lost node may still be running, and could be kept if the node comes back.
-
-    This is False with `onDisconnect: stop`, because the instance has stopped by now. It is also False if an operator
-    has abandoned the node, if its machine is being terminated, or if the rest of its gang has to stop anyway.
-
-    A cloud instance is terminated only once its jobs have left, and may occupy the slot under `maxNodes` that its
-    replacement needs. So the job stops waiting for it when its termination is due.
-    """
-    node, spec = builder.view.node(allocation.node), builder.job.spec
-    return (
-        spec.on_disconnect == "replace"
-        and spec.gang_size is None
-        and not node.abandoned
-        and node.terminating_since is None
-        and (node.awaited_until is None or builder.now < node.awaited_until)
-    )
-
-
-def move_or_wait(
-    builder: DecisionBuilder, without_allocation: DecisionBuilder, allocation: Allocation
-) -> DecisionBuilder:
-    """Replace the instance on a lost node if another node fits. Otherwise keep it, since the node may come back.
-
-    `without_allocation` is the state that the builder would be in if that instance were abandoned.
-    """
-    unplaced = reconcile_unplaced(without_allocation)
-    if not unplaced.needs_capacity:
-        return unplaced
-    newly_pending, pending = builder.status.phase != "pending", unplaced.status
-    waiting = builder.transition(to_pending).with_status(
-        conditions=pending.conditions,
-        blocker=pending.blocker,
-        plans=pending.plans,
-        planned_at=pending.planned_at,
-        waiting_since=pending.waiting_since,
-        queue=pending.queue,
-        node=pending.node,
-        wait=pending.wait,
-        instance_id=allocation.instance,
-        observed_generation=pending.observed_generation,
-    )
-    events = tuple(event for event in unplaced.events if newly_pending or event.type == "PlacementFailed")
-    unplaced = unplaced.requeue_at(builder.view.node(allocation.node).awaited_until)
-    return changed(unplaced, status=waiting.status, ledger_changes=builder.ledger_changes, events=events)
 
 
 def _wait_for_bundle(builder: DecisionBuilder) -> DecisionBuilder | None:

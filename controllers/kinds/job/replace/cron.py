@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from rmctl.controllers.kinds.job.core import messages
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.instances import InstanceId
+from rmctl.controllers.kinds.job.core.instances import InstanceId, NodeLost
 from rmctl.controllers.kinds.job.core.life import MAY_BE_RUNNING
 from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, restart_limit
 from rmctl.controllers.kinds.job.core.transitions import to_pending, to_pending_without_backoff
@@ -56,7 +56,7 @@ def due_time(schedule: Schedule, since: float, now: float, lead: float = 0.0) ->
 def follow_schedule(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin the run that is due, and end any run that missed its start deadline, was stopped or is being replaced."""
     spec, schedule = builder.job.spec, builder.job.spec.schedule
-    is_running = builder.wanted_life in MAY_BE_RUNNING
+    is_running = builder.wanted_life in (*MAY_BE_RUNNING, "presumedLost")
     if schedule is None or not spec.is_cron:
         return _without_schedule(builder, is_running=is_running)
     if builder.status.schedule is None:
@@ -190,9 +190,10 @@ def _open_due_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: b
         builder = gate.end_instance(_close_run(builder, "stopped", BY_NEXT_RUN), Request("nextRun")).builder
     elif run is not None:
         failed = run.started_at is not None
-        builder = _new_attempt(
-            _close_run(builder, "failed" if failed else "missed", run.detail or _obstacle(builder.job))
-        )
+        detail = run.detail or _obstacle(builder.job)
+        if (allocation := builder.wanted_allocation) is not None and isinstance(builder.wanted_state, NodeLost):
+            detail = f"lost with {allocation.node}"
+        builder = _new_attempt(_close_run(builder, "failed" if failed else "missed", detail))
     return _begin_run(builder, Run(time=time))
 
 

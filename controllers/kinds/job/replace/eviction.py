@@ -5,7 +5,6 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job.core import exits
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.core.instances import NotStarted, StartSent, StartUnknown
-from rmctl.controllers.kinds.job.core.life import ENDED
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.stop.stopping import KILL_GRACE_SECONDS
 from rmctl.controllers.workloads.disruption.policy import Request
@@ -74,6 +73,6 @@ def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
 
 def live_allocation(builder: DecisionBuilder) -> Allocation | None:
     allocation = builder.wanted_allocation
-    if allocation is None or builder.job.deleting or builder.wanted_life in ENDED:
+    if allocation is None or builder.job.deleting or builder.wanted_life == "ended":
         return None
     return allocation

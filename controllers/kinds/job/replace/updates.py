@@ -15,7 +15,7 @@ from rmctl.controllers.kinds.job.core.conversions import placement_request
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.effects import CHECK, HANDOVER, PULL, check_program, pull, pull_key_prefix
 from rmctl.controllers.kinds.job.core.instances import InstanceId, Running
-from rmctl.controllers.kinds.job.core.life import ENDED
+from rmctl.controllers.kinds.job.core.life import REPLACEABLE
 from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, with_new_run, without_failures
 from rmctl.controllers.kinds.job.core.transitions import to_pending
 from rmctl.controllers.kinds.job.gate import gate, permits
@@ -25,7 +25,7 @@ from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.place import queueing, sibling_claims
 from rmctl.controllers.kinds.job.place.scheduling import seed_of
 from rmctl.controllers.kinds.job.replace import cron
-from rmctl.controllers.kinds.job.start import after
+from rmctl.controllers.kinds.job.start import after, shared_node
 from rmctl.controllers.kinds.job.stop import stopping
 from rmctl.controllers.messages import refused_start
 from rmctl.controllers.scheduling.placement_requests import runner_of
@@ -157,10 +157,13 @@ def _request(builder: DecisionBuilder) -> Request:
 def _has_instance_to_keep(builder: DecisionBuilder) -> bool:
     """Return True if the old instance should keep running until its replacement is able to start.
 
-    This requires that the old instance is running, and that the new spec is meant to run immediately.
+    This requires that the old instance is running or presumed lost, and that the new spec is meant to run immediately.
     """
-    view, old = builder.view, builder.wanted_state
-    if not isinstance(old, Running) or old.row.state not in ("running", "ready") or view.node(old.row.node).silent:
+    spec, view, old = builder.job.spec, builder.view, builder.wanted_state
+    if builder.wanted_life == "presumedLost":
+        if spec.schedule is not None and builder.status.schedule is not None:  # the open run would start again
+            return spec.active and view.pool is not None
+    elif not isinstance(old, Running) or old.row.state not in ("running", "ready") or view.node(old.row.node).silent:
         return False
     return _is_meant_to_run(builder)
 
@@ -420,7 +423,8 @@ def _find_node(
     followers = sibling_claims.list_followers(builder, home, lacks_program=lacks_program)
     replaced = (sibling for sibling in sibling_claims.list_replaced(builder) if sibling.uid not in staying)
     leaving = sibling_claims.allocations_of((*replaced, *followers))
-    with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:
+    stale = shared_node.stale_allocations(builder) if builder.wanted_life == "presumedLost" else ()
+    with view.fleet.without([*(own.id for own in view.allocations), *dict.fromkeys((*leaving, *stale))]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
         result = schedule(
             [Ask(request, job.uid, preferred or home or None)],
@@ -442,7 +446,7 @@ def _find_node(
 def _begin_run(builder: DecisionBuilder, request: Request, node: str | None) -> DecisionBuilder:
     """Begin a run of the new spec, which the rules allow. `node` is preferred because it has the image."""
     job, allocation = builder.job, builder.wanted_allocation
-    if job.spec.runs_to_completion and allocation is not None and builder.wanted_life in ENDED:
+    if job.spec.runs_to_completion and allocation is not None and builder.wanted_life in REPLACEABLE:
         state = builder.states[allocation.instance]
         builder = cron.after_end(exits.after_end(builder, allocation, state))  # so the finished run is not repeated
     size = job.spec.gang_size

@@ -62,7 +62,8 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
 
 def defer_update(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilder | None:
     """Keep the old version running until the new version's dependencies are met. Returns None once they are."""
-    has_old_version = isinstance(builder.wanted_state, Running) or builder.view.kept is not None
+    has_instance = isinstance(builder.wanted_state, Running) or builder.wanted_life == "presumedLost"
+    has_old_version = has_instance or builder.view.kept is not None
     if not builder.job.spec.active or builder.active_move is not None or not has_old_version:
         return None
     blocking = find_blocking(builder.view.dependencies)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.life import ENDED
+from rmctl.controllers.kinds.job.core.life import REPLACEABLE
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Move
@@ -43,7 +43,7 @@ def _is_paused(builder: DecisionBuilder, move: Move) -> bool:
 
 
 def _awaits_target_exit(builder: DecisionBuilder, move: Move) -> bool:
-    return move.phase == "aborted" and builder.life(move.target) not in (None, *ENDED)
+    return move.phase == "aborted" and builder.life(move.target) not in (None, *REPLACEABLE)
 
 
 def _describe_release(builder: DecisionBuilder, move: Move) -> str:

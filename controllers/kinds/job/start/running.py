@@ -53,6 +53,9 @@ def reconcile_running(builder: DecisionBuilder, allocation: Allocation, state: I
     if _has_launched_node_connected(builder, allocation.node):
         builder = builder.with_status(restarts=builder.status.restarts.model_copy(update={"at": ()}))
     builder = builder.requeue_at(allocation.reserved_until)
+    if builder.give_up_at is not None:
+        partners = (partner.ref for partner in builder.colocated)
+        builder = builder.waiting("Instance", Ref("pool", builder.job.spec.pool), *partners, until=builder.give_up_at)
     match state:
         case Running(row=row):
             return _report_instance(builder, allocation, row)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.instances import start_of
+from rmctl.controllers.kinds.job.core.instances import find_loss, start_of
 from rmctl.controllers.scheduling.placement_requests import owner_of
 from rmctl.controllers.workloads.disruption.policy import co_located
 from rmctl.controllers.workloads.disruption.stop_time import longest_stop
@@ -89,10 +89,11 @@ def stale_allocations(builder: DecisionBuilder) -> list[str]:
     shared = {name for job, name in placed if spec.shares_replica and job.status.shares_replica}
     home = shared | ({data_node(builder)} - {None})
     lost = {name for name, node in nodes.items() if node.lost}
+    fenced = builder.view.fenced_partners
     stale = [
         (owner_of(job.ref), fleet.node(name))
         for job, name in placed
-        if (name in lost and (job.spec.on_disconnect == "replace" or job.ref in builder.view.lost_partners))
+        if (name in lost and find_loss(nodes[name], job.spec, builder.now, is_fenced=job.ref in fenced) is not None)
         or builder.view.node(name).failed_machine
         or (home and name not in home)
     ]

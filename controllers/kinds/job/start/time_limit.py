@@ -14,7 +14,7 @@ from rmctl.controllers.fleet.changes import Prolong
 from rmctl.controllers.kinds.job.core import effects
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import start_of
-from rmctl.controllers.kinds.job.core.life import ENDED
+from rmctl.controllers.kinds.job.core.life import REPLACEABLE
 from rmctl.placement import NodeView
 from rmctl.placement.request import driver_label
 from rmctl.resources.agent_features import CONTROL
@@ -45,7 +45,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     seconds, status = None if start is None else start.request["spec"].get("timeLimitSeconds"), builder.status
     if not (seconds or builder.job.spec.time_limit_seconds or status.time_limit_seconds or status.time_limit_pending):
         return builder
-    if allocation is None or start is None or builder.wanted_life in ENDED:
+    if allocation is None or start is None or builder.wanted_life in REPLACEABLE:
         return follow_instances(builder, (), view.effects.values())
     limited = Limited(allocation, view.instance(allocation.instance), seconds, not builder.outdated)
     return follow_instances(builder, (limited,), view.effects.values())

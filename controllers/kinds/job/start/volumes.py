@@ -8,7 +8,6 @@ from typing import NamedTuple
 from rmctl.controllers.fleet.volumes.requests import EnsureVolume
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Running, start_of
-from rmctl.controllers.kinds.job.core.life import RELEASABLE
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.start import image_volumes
 from rmctl.controllers.runtime.watches import Watches
@@ -91,7 +90,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     allocation = builder.wanted_allocation
     if not _has_volumes(builder) or allocation is None or builder.job.deleting:
         return builder
-    reason = "" if builder.wanted_life in RELEASABLE else _reason_to_stop(builder, allocation.node)
+    reason = "" if builder.wanted_life in ("allocated", "ended") else _reason_to_stop(builder, allocation.node)
     if not reason:
         return builder
     # A backup or a move has passed the rules before it held the volume, and has given the job its permit.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job.core import instances
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Running
-from rmctl.controllers.kinds.job.core.life import ENDED
+from rmctl.controllers.kinds.job.core.life import REPLACEABLE
 from rmctl.controllers.kinds.job.stop import open_requests
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.controllers.workloads.peers import is_listed_as_ready
@@ -30,7 +30,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     seconds = max((route.spec.max_hold_seconds for route in open_requests.own_routes(builder)), default=0)
     previous = instances.wanted(job.uid, job.status)
     state = builder.states.get(previous)
-    if not seconds or not _will_restart(builder) or builder.life(previous) in ENDED:
+    if not seconds or not _will_restart(builder) or builder.life(previous) in REPLACEABLE:
         return builder.with_status(hold_until=None)
     was_ready = isinstance(state, Running) and state.row.state == "ready" and state.row.ready
     if was_ready and previous in builder.draining and _is_last_backend(builder):

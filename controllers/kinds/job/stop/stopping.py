@@ -6,18 +6,17 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.node_loss import fenced
-from rmctl.controllers.kinds.job.core import effects, instances
+from rmctl.controllers.kinds.job.core import effects, instances, messages
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import (
+    NodeLost,
     Running,
     StartSent,
-    is_lost_with_node,
-    may_be_alive,
     report_due,
     start_of,
     unconfirmed_starts,
 )
-from rmctl.controllers.kinds.job.core.life import RELEASABLE
+from rmctl.controllers.kinds.job.core.life import RELEASABLE, REPLACEABLE, Life, life_without_allocation
 from rmctl.controllers.kinds.job.core.restart_policy import RESTART_BACKOFF_SECONDS
 from rmctl.controllers.kinds.job.core.transitions import to_stopping
 from rmctl.controllers.kinds.job.core.view import JobView
@@ -62,16 +61,17 @@ def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> Decision
     for allocation in view.allocations:
         state = builder.states[allocation.instance]
         start = start_of(view, allocation.instance)
-        is_lost = builder.life(allocation.instance) == "presumedLost"
+        is_lost = _has_lost_its_node(builder, allocation.instance)
         open_start = start is not None and not (start.final or start.cancelled)
         if start is not None and open_start and (is_lost or allocation.instance not in keep):
             cancel.append(start.key)
         started = isinstance(state, Running) or (isinstance(state, StartSent) and start and start.final)
-        if allocation.instance not in keep and started:
+        if allocation.instance not in keep and started and not is_lost:
             stops += _stop(builder, allocation.instance, allocation.node, kill=allocation.instance in kill)
     for row in unwanted_instances(view):
         if row.id not in keep and view.node(row.node).connected:
             stops += _stop(builder, row.id, row.node, kill=row.id in kill)
+            builder = _retry_rejected_stop(builder, row.id)
     cancel += _stops_on_lost_nodes(builder)
     signals = (r for r in view.effects.values() if r.kind == effects.SIGNAL and not (r.final or r.cancelled))
     cancel += [record.key for record in signals if record.request["instance"] not in keep]
@@ -107,8 +107,8 @@ def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:
     stops = [record for record in view.effects.values() if record.kind == effects.STOP]
     if not stops:
         return []
-    lost = {instance for instance in builder.states if builder.life(instance) == "presumedLost"}
-    lost |= {row.id for row in unwanted_instances(view) if _is_lost_with_node(builder, row)}
+    lost = {instance for instance in builder.states if _has_lost_its_node(builder, instance)}
+    lost |= {row.id for row in unwanted_instances(view) if _life(builder, row.id, row.node) in REPLACEABLE}
     return [r.key for r in stops if r.request["instance"] in lost and not (r.final or r.cancelled)]
 
 
@@ -136,9 +136,9 @@ def blocking_instances(builder: DecisionBuilder) -> list[LiveInstance]:
     view = builder.view
     older = [LiveInstance(row.id, row.node) for row in unwanted_instances(view)]
     if builder.job.spec.on_disconnect == "replace":
-        return [live for live in older if view.node(live.node).connected]
+        return [live for live in older if _life(builder, *live) == "ending"]
     older += [LiveInstance(start.request["instance"], start.target) for start in unconfirmed_starts(view)]
-    return [live for live in older if may_be_alive(view.node(live.node), start_of(view, live.instance))]
+    return [live for live in older if _life(builder, *live) != "ended"]
 
 
 def defer_for_older_instance(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilder | None:
@@ -174,7 +174,9 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
     ended = tuple(c for c in view.allocations if builder.life(c.instance) in RELEASABLE)
     holders = live_allocations(builder)
     unallocated = [
-        LiveInstance(row.id, row.node) for row in unwanted_instances(view) if not _is_lost_with_node(builder, row)
+        LiveInstance(row.id, row.node)
+        for row in unwanted_instances(view)
+        if _life(builder, row.id, row.node) not in REPLACEABLE
     ]
     live = holders + unallocated
     builder = changed(builder, ended_allocations=ended).releasing_allocations()
@@ -215,6 +217,10 @@ def describe_silence(builder: DecisionBuilder, instance: str, node: str) -> str:
         return "is being terminated by its provider; waiting for that to finish"
     if not state.lost:
         return f"has not responded since {utc_time(state.silent_since or builder.now)}"
+    if builder.give_up_at is not None and instance == builder.wanted:
+        return messages.awaiting_lost_node(node, builder.give_up_at)
+    if builder.life(instance) == "presumedLost":
+        return "is lost; waiting for it to return, or until a replacement can start"
     unfenced = f"; {UNFENCED}" if _unfenced(builder, instance) else ""
     return f"is lost{unfenced}; waiting for it to return, or for {node_lost_command(node)}"
 
@@ -234,9 +240,12 @@ def _unfenced(builder: DecisionBuilder, instance: str) -> bool:
     return builder.job.spec.on_disconnect == "stop" and not fenced(start_of(builder.view, instance))
 
 
-def _is_lost_with_node(builder: DecisionBuilder, row: Instance) -> bool:
-    view = builder.view
-    return is_lost_with_node(view.node(row.node), builder.job.spec, start_of(view, row.id))
+def _has_lost_its_node(builder: DecisionBuilder, instance: str) -> bool:
+    return isinstance(builder.states[instance], NodeLost) or builder.life(instance) == "presumedLost"
+
+
+def _life(builder: DecisionBuilder, instance: str, node: str) -> Life:
+    return life_without_allocation(instance, builder.view.node(node), builder.job.spec, builder.view, builder.now)
 
 
 def await_report(builder: DecisionBuilder, start: EffectRecord) -> DecisionBuilder:
@@ -256,8 +265,11 @@ def await_exits(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> Decis
             builder = builder.waiting("Instance", Ref("node", node), until=kill_at)
         if isinstance(state := builder.states.get(instance), StartSent):
             builder = await_report(builder, state.record)
-        stop_key = instances.parse_id(instance).stop_key
-        refused = (r for r in view.effects.values() if r.key.startswith(stop_key) and r.state == "rejected")
-        retries = ((record.completed_at or record.created_at) + RESTART_BACKOFF_SECONDS[0] for record in refused)
-        builder = builder.requeue_at(next_after(builder.now, retries))
+        builder = _retry_rejected_stop(builder, instance)
     return builder
+
+
+def _retry_rejected_stop(builder: DecisionBuilder, instance: str) -> DecisionBuilder:
+    refused = (record for record in instances.stops_of(builder.view, instance) if record.state == "rejected")
+    retries = ((record.completed_at or record.created_at) + RESTART_BACKOFF_SECONDS[0] for record in refused)
+    return builder.requeue_at(next_after(builder.now, retries))

@@ -1,0 +1,82 @@
+"""Keeps the slots on a lost node until their tasks can run elsewhere or, if they would not, until their deadline."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from rmctl.controllers.kinds.job.array import endings, placement
+from rmctl.controllers.kinds.job.array.state import ArrayState
+from rmctl.controllers.kinds.job.core import give_up
+from rmctl.controllers.kinds.job.core.instances import find_loss
+from rmctl.controllers.kinds.job.core.life import Life, life_of
+from rmctl.controllers.kinds.job.core.view import NodeState
+from rmctl.controllers.messages import counted
+from rmctl.resources.instants import earliest
+from rmctl.resources.names import Ref
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.task_rows import Slot
+
+
+def follow(array: ArrayState) -> None:
+    nodes = (array.view.job.node(name) for name in {slot.node for slot in array.slots.values()})
+    away = {node.name: node for node in nodes if not node.connected}
+    if not away:
+        return
+    is_assigning = array.may_assign and not (array.has_too_many_failures or array.job.spec.placing_stopped)
+    ended, replaceable = [], []
+    for slot in array.slots.values():
+        node = away.get(slot.node)
+        if node is None or slot.state in ("placed", "ended") or (life := _life(array, slot, node)) == "unheard":
+            continue
+        if life == "ended" or slot.state != "open":
+            ended.append(slot)
+        elif is_assigning and array.ledger.would_retry_lost(slot):
+            replaceable.append(slot)
+            array.builder = array.builder.requeue_at(node.awaited_until)
+        elif (deadline := _find_deadline(array, slot, node)) is not None and array.builder.now < deadline:
+            array.give_up_at[node.name] = max(deadline, array.give_up_at.get(node.name, deadline))
+            array.builder = array.builder.waiting("Instance", Ref("pool", array.job.spec.pool), until=deadline)
+        else:
+            ended.append(slot)
+    _abandon(array, [*ended, *_list_replaced(array, replaceable)])
+
+
+def _life(array: ArrayState, slot: Slot, node: NodeState) -> Life:
+    if node.lost and not slot.attempts:
+        return "ended"
+    loss = find_loss(node, array.job.spec, array.builder.now, is_fenced=slot.fenced)
+    return "unheard" if loss is None else life_of(loss, is_silent=True)
+
+
+def _find_deadline(array: ArrayState, slot: Slot, node: NodeState) -> float | None:
+    """A slot does not record when it got its batch, but that was before its node went silent."""
+    time_limit = give_up.end_of_time_limit(array.job, node.silent_since or array.builder.now, len(slot.attempts))
+    return earliest((node.give_up_at, time_limit))
+
+
+def _list_replaced(array: ArrayState, lost: Sequence[Slot]) -> Sequence[Slot]:
+    """Return the lost slots whose tasks can run again now. The array waits for capacity to replace the others."""
+    if not lost or placement.can_replace(array, lost):
+        return lost
+    array.needs_slots = True
+    array.wait("Capacity")
+    if not array.job.is_queued:
+        array.requeue()  # a member's array gets no slot before it has entered the backlog
+    free = (slot for slot in array.slots.values() if slot.state in ("placed", "open") and not slot.attempts)
+    takers = sum(not array.view.job.node(slot.node).silent for slot in free)
+    return lost[: max(takers - array.ledger.counts.requeued, 0)]
+
+
+def _abandon(array: ArrayState, slots: Sequence[Slot]) -> None:
+    """End the slots. Their open attempts may or may not have run."""
+    view = array.view.job
+    for slot in slots:
+        is_evicted = slot.node in view.evicting or slot.node in view.interrupted
+        ended = array.ledger.abandon(slot, "evicted" if is_evicted else "nodeLost", f"lost with {slot.node}")
+        array.put(ended._replace(state="ended"))
+    for name, number in sorted(Counter(slot.node for slot in slots).items()):
+        event = Event("JobUpdated", f"lost {counted(number, 'slot')} with {name}", "Warning")
+        array.builder = array.builder.adding(events=(event,))
+        endings.charge_launch(array, name, lost=True)
+        array.end_turn()

@@ -1,0 +1,51 @@
+"""Replaces a desired instance that is presumed lost, or keeps it so that it can be adopted when its node returns."""
+
+from __future__ import annotations
+
+from rmctl.controllers.kinds.job.core import give_up
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.instances import Running
+from rmctl.controllers.kinds.job.core.transitions import to_pending
+from rmctl.controllers.kinds.job.place.placement import reconcile_unplaced
+from rmctl.controllers.kinds.job.start import running
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.values import changed
+
+
+def replace_or_keep(builder: DecisionBuilder, recovered: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
+    """Give up the instance only if its replacement gets a node, or the job is not to run any more.
+
+    `recovered` is the state that the builder would be in if the instance had ended.
+    """
+    trial, row = reconcile_unplaced(recovered), builder.view.instance(allocation.instance)
+    if trial.needs_capacity:
+        return _keep_as_pending(builder, trial, allocation)
+    if row is None or give_up.has_replica_left(builder.job, builder.view, allocation.node):
+        return trial
+    if trial.status.phase == "pending":
+        return _keep_as_pending(builder, trial, allocation)
+    is_update_deferred = builder.outdated and builder.status.deferred is not None
+    if is_update_deferred or trial.status.phase == "backoff":
+        kept = running.reconcile_running(builder, allocation, Running(row))
+        return kept.requeue_at(builder.view.node(allocation.node).awaited_until, trial.next_reconcile)
+    return trial
+
+
+def _keep_as_pending(builder: DecisionBuilder, trial: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
+    """Report what the replacement is waiting for, and take its place in the backlog."""
+    newly_pending, pending = builder.status.phase != "pending", trial.status
+    waiting = builder.transition(to_pending).with_status(
+        conditions=pending.conditions,
+        blocker=pending.blocker,
+        plans=pending.plans,
+        planned_at=pending.planned_at,
+        waiting_since=pending.waiting_since,
+        queue=pending.queue,
+        node=pending.node,
+        wait=pending.wait,
+        instance_id=allocation.instance,
+        observed_generation=pending.observed_generation,
+    )
+    events = tuple(event for event in trial.events if newly_pending or event.type == "PlacementFailed")
+    trial = trial.requeue_at(builder.view.node(allocation.node).awaited_until)
+    return changed(trial, status=waiting.status, ledger_changes=builder.ledger_changes, events=events)
