@@ -473,7 +473,7 @@ class Schedule(Frozen):
     """A run that has not started this long after it was due is recorded as missed."""
     overlap: Literal["skip", "replace"] = "skip"
     """What to do if the previous run is still active: `skip` the new run, or `replace` the old one. A run on a lost
-    node follows `onDisconnect` instead."""
+    node also follows `onDisconnect`."""
 
 
 def _schedule(value: object) -> object:

@@ -53,6 +53,8 @@ class MachineView:
         match resource:
             case Job() if self._should_serve(resource) and not self._ready[resource.uid]:
                 return "no machine has a ready instance of it"
+            case Job() if self._is_run_missing(resource):
+                return "no machine is running it"
             case Bundle() | NodeService():
                 return self._owner_outage(resource)
             case Node() if not self._is_in_touch(resource.name):
@@ -67,6 +69,11 @@ class MachineView:
                 return self._route_outage(resource)
             case _:
                 return ""
+
+    def _is_run_missing(self, job: Job) -> bool:
+        """Finite work need not be running, but must be if the server says so."""
+        is_claimed = job.spec.runs_to_completion and job.status.phase == "running"
+        return is_claimed and not any(process.facts.uid == job.uid for process in self._world.processes())
 
     def is_sound(self, node: Node) -> bool:
         """Whether no fault has cut the node off, and nobody has asked for its machine to end."""

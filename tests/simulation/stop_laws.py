@@ -21,9 +21,9 @@ from rmctl.resources.quantities import milli
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.disruption_laws import ROUNDING_SECONDS
+from tests.simulation.loss_laws import LostNodes
 from tests.simulation.machine import Process, lacks_image_or_secret
 from tests.simulation.readiness_laws import ready_instance
-from tests.simulation.replica_laws import LossAware
 
 if TYPE_CHECKING:
     from tests.simulation.agent import SimAgent
@@ -40,7 +40,7 @@ def is_protected(world: World, job: Job) -> bool:
     return any(each is not None and each.until > world.scheduler.now + ROUNDING_SECONDS for each in protections)
 
 
-class StopLaws(LossAware):
+class StopLaws(LostNodes):
     """Judges an instance when the server decides to end it. The command may follow much later."""
 
     def __init__(self, world: World) -> None:
@@ -73,9 +73,11 @@ class StopLaws(LossAware):
 
     def _judge(self, before: Job, job: Job, instance: str) -> None:
         process = next((each for each in self.world.processes() if each.facts.id == instance), None)
-        if instance in self._given_up or instance in self.written_off or process is None:
+        if instance in self._given_up or process is None:
             return
         self._given_up.add(instance)
+        if process.facts.node in self.lost:  # LossLaws requires a replacement or a deadline instead
+            return
         if process.is_known_ready and not self._waives_every_rule(before, process):
             self.world.counts["voluntary stops"] += 1
             self._note_move(before, job, instance)

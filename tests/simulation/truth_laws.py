@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from rmctl.controllers.fleet.status_index import StatusIndex, StatusSnapshot
+from rmctl.controllers.kinds.node.phases import BRAKED_POLL_SECONDS
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.edge import Edge
@@ -47,7 +48,7 @@ class TruthLaws(Laws):
         self._resources: dict[str, AnyResource] = {}
         self._index = StatusIndex()
         self._started: set[str] = set()
-        """The UIDs of the jobs that a machine has reported as ready. A start that was called off is still the first."""
+        """The UIDs of the jobs that have been ready, or have crashed. A start that was called off is the first."""
         self._since: dict[tuple[str, str], float] = {}
         self._servers: list[object] = []
         self._blind_until = 0.0
@@ -66,6 +67,12 @@ class TruthLaws(Laws):
         world, now = self.world, self.world.scheduler.monotonic
         self._follow_servers(now)
         self._started |= {process.facts.uid for process in world.processes() if process.is_known_ready}
+        self._started |= {
+            process.facts.uid
+            for node in world.nodes
+            for process in node.machine.processes.values()
+            if process.exit_acknowledged and process.facts.code and not process.stop_requested
+        }
         if world.server is None:
             return
         with world.committed() as tx:
@@ -99,7 +106,8 @@ class TruthLaws(Laws):
             for began, ends in world.cluster.hangs:
                 self._blind_until = max(self._blind_until, min(ends, began + LEASE_SECONDS))
         is_mass_failure = sum(node.connected_at is None or not node.link.open for node in world.nodes) >= MASS_FAILURE
-        self._losses_held_until = now if is_mass_failure else max(self._losses_held_until, world.server.booted_at)
+        held_until = now + BRAKED_POLL_SECONDS if is_mass_failure else world.server.booted_at
+        self._losses_held_until = max(self._losses_held_until, held_until)
 
     def _detection_seconds(self, resource: AnyResource) -> float:
         """A volume follows the loss of its node, which waits for the nodes that went silent within one heartbeat."""
@@ -126,7 +134,8 @@ class TruthLaws(Laws):
     def _is_told(self, resource: AnyResource, verdicts: StatusSnapshot, machines: MachineView) -> bool:
         """Only the wait for a first start is no problem. A job that is waiting again is reported through its owner."""
         down = machines.list_down_jobs(resource) if isinstance(resource, Bundle) else [resource]
-        if isinstance(resource, Job | Bundle) and self._started.isdisjoint(job.uid for job in down):
+        is_first_start = isinstance(resource, Job | Bundle) and self._started.isdisjoint(job.uid for job in down)
+        if is_first_start and not any(map(machines.absent_node, down)):
             return True
         uids = (resource.uid, resource.owner) if isinstance(resource, Job) else (resource.uid,)
         return any(uid in verdicts.by_uid and verdicts.by_uid[uid].health.is_unready for uid in uids)

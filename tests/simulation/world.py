@@ -41,6 +41,7 @@ from tests.simulation.images import Registry
 from tests.simulation.improvement_laws import ImprovementLaws
 from tests.simulation.improvement_mix import ImprovementMix
 from tests.simulation.lab_mix import LAB_LAWS, LabMix
+from tests.simulation.loss_laws import LossLaws
 from tests.simulation.machine import Process
 from tests.simulation.machines import Machines
 from tests.simulation.mix import Mix
@@ -135,7 +136,7 @@ class World:
         feature_laws = groups.laws_of(self.groups) if self.groups else feature_laws
         self.readiness = ReadinessLaws(self)
         self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws, DrillLaws(self), self.readiness]
-        self.feature_laws.append(PhaseLaws(self))
+        self.feature_laws += (PhaseLaws(self), LossLaws(self))
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
 

@@ -502,7 +502,7 @@ def test_a_hello_enqueues_the_job_of_an_instance_without_an_allocation(
     store.write(lambda tx: ledger.release(tx, ledger.list_allocations(tx, uid=uid)[0].id))
     enqueued_keys.since()
     welcome = facts.hello(a_hello(instances=(an_instance(uid),), report_seq=1))
-    assert (welcome.superseded, JOB in enqueued_keys.since()) == (("i1",), True)
+    assert (welcome.superseded, JOB in enqueued_keys.since()) == ((), True)
 
 
 def test_a_returning_node_reports_an_instance_whose_capacity_was_released(store: Store, facts: UnbatchedFacts):

@@ -265,7 +265,9 @@ def test_the_brake_keeps_silent_nodes_from_being_lost() -> None:
         f"is not responding, but will not be declared lost while {cause}",
     )
     env.others = Silence(10, ("b",))
-    env.at(65)
+    assert env.at(65).requeue_after == 60
+    assert env.node.status.phase == "silent"
+    env.at(125)
     assert env.node.status.phase == "lost"
 
 

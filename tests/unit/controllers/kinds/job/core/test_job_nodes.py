@@ -14,9 +14,9 @@ def silent(env: JobStage, name: str = "node-a") -> JobStage:
     return env.state(name, silent=True, connected=False, silent_since=env.now)
 
 
-def lost(env: JobStage, name: str = "node-a") -> JobStage:
+def lost(env: JobStage, name: str = "node-a", *, abandoned: bool = False) -> JobStage:
     silent(env, name)
-    return env.state(name, lost=True)
+    return env.state(name, lost=True, lost_at=env.now, abandoned=abandoned)
 
 
 def test_silent_node_only_sets_readiness_to_unknown() -> None:
@@ -51,7 +51,7 @@ def test_backoff_after_node_loss_reports_the_loss_not_the_previous_exit() -> Non
     env.after(5).run()
     env.up()
     where = env.job.status.node
-    lost(env.after(7), where).settle()
+    lost(env.after(7), where, abandoned=True).settle()
     ready = env.condition_tuple()
     assert ready is not None
     assert ready[2].startswith(f"is restarting: lost with {where} after 7s, next start at ")
@@ -130,8 +130,8 @@ def test_pending_start_on_a_lost_node_is_cancelled() -> None:
 def test_second_node_loss_in_quick_succession_backs_off() -> None:
     env = lost(stage("node-a", "node-b", "node-c").up())
     env.run()
-    lost(complete_start(env).after(2), "node-b").run()
-    assert (env.job.status.phase, env.job.status.next_start_at) == ("backoff", env.now + 3)
+    decision = lost(complete_start(env).after(2), "node-b").run()
+    assert (env.job.status.node, decision.requeue_after) == ("node-b", 3)
     env.after(3).run()
     assert env.job.status.node == "node-c"
 
@@ -147,9 +147,10 @@ def test_new_run_generation_resets_the_attempt_number() -> None:
 def test_failing_job_also_backs_off_after_node_loss() -> None:
     env = stage().up()
     crash(env)
-    lost(env, "node-b").run()
-    assert (env.job.status.phase, env.job.status.next_start_at) == ("backoff", env.now + 5)
-    assert env.allocations == {}
+    decision = lost(env, "node-b").run()
+    assert (env.job.status.node, decision.requeue_after) == ("node-b", 5)
+    env.after(5).run()
+    assert env.job.status.node == "node-a"
 
 
 def test_no_instance_starts_while_a_stale_one_is_running_on_a_connected_node() -> None:
