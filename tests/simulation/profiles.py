@@ -88,6 +88,7 @@ class Profile:
     """Each fault begins at a random time within this window."""
     pace: float = 1.0
     """Multiplier for fault durations."""
+    give_up_seconds: float | None = None
     limits: tuple[tuple[float, float], ...] = ((15, 60), (12, 45))
     """Possible pairs of silent and lost timeouts, in seconds."""
     stops: tuple[float, ...] = (0.0, 0.2, 3.0)
@@ -405,6 +406,15 @@ PROFILES = {
             settle_seconds=400.0,
             batch=True,
             **MIXED,
+        ),
+        Profile(
+            "losses",
+            Rates(kills=0.5, cuts=2, agent_kills=0.4),
+            Rates(cuts=1.5),
+            settle_seconds=400.0,
+            batch=True,
+            give_up_seconds=80.0,
+            **{**MIXED, "pace": 1.0},
         ),
         Profile("resets", Rates(kills=1.2, reboots=5), settle_seconds=400.0, batch=True, **MIXED),
         Profile(

@@ -187,6 +187,8 @@ class World:
         latency = self.random.choice([0.001, 0.05, 0.3])
         with self.disk.write(self.outside) as tx:
             disconnect = {"silentSeconds": self.silent_seconds, "lostSeconds": self.lost_seconds}
+            if self.profile.give_up_seconds is not None:
+                disconnect["giveUpSeconds"] = self.profile.give_up_seconds
             pool = {**self.profile.pool, **({} if self.mix is None else self.mix.pool)}
             resources.create(tx, Ref("pool", "local"), a_pool(disconnect=disconnect, **pool))
             if self.groups:

@@ -99,11 +99,13 @@ def test_waiting_updates_keep_waiting(fleet):
     for name, (entry, _, _) in cases.items():
         apply(fleet, name, "--wait", **entry)
     expected = {name: ("running", pid, cases[name][2]) for name, (_, pid, _) in states().items()}
+    fleet.agent("b", "--capacity", "4")
     for name, (entry, change, reason) in cases.items():
         if reason == "Protected":
             run(fleet, "protect", f"bundle/{name}", "--for", "1h")
         apply(fleet, name, **entry | change)
     until(states, expected.__eq__)
+    run(fleet, "cordon", "b")  # so that no replacement can start
     with frozen(agent.popen.pid):
         until(states, lambda now: now["idle"][0] == "pending")
     until(states, expected.__eq__)
