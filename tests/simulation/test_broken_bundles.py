@@ -43,7 +43,7 @@ def after_loss(essential: dict[str, object], order: tuple[str, str], *, reboot: 
         node.reboot(wiped=False)
         if reboot:
             node.start()
-        until(world, 90, lambda: status(main).last_exit is not None and status(side).last_exit is not None)
+        until(world, 90, lambda: status(main).last_exit is not None and status(side).node != node.name)
         world.scheduler.sleep(15)
 
     world.play(story)

@@ -331,7 +331,8 @@ def _with_deadline(builder: DecisionBuilder, allocation: Allocation) -> Decision
     A gang that runs again ends with the node's loss, because it is placed only after all its members have stopped.
     """
     job, view, instance = builder.job, builder.view, allocation.instance
-    deadline = give_up.find_deadline(job, view, allocation)
+    has_left = give_up.has_replica_left(job, view, allocation.node)
+    deadline = builder.now if has_left else give_up.find_deadline(job, view, allocation)
     if deadline is None and job.spec.gang_size is None:
         return builder
     state: InstanceState = NodeLost(may_return=False)

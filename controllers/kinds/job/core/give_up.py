@@ -16,7 +16,7 @@ def find_deadline(job: Job, view: JobView, allocation: Allocation) -> float | No
     spec, status, node = job.spec, job.status, view.node(allocation.node)
     if not spec.runs_to_completion or job.deleting or allocation.instance != instances.wanted(job.uid, status):
         return None
-    if node.lost_at is None or _would_run_again(job, view, node.lost_at) or has_replica_left(job, view, node.name):
+    if node.lost_at is None or _would_run_again(job, view, node.lost_at):
         return None
     start = instances.start_of(view, allocation.instance)
     if spec.gang_size is not None:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job.core import give_up
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.instances import Running
+from rmctl.controllers.kinds.job.core.instances import state_of
 from rmctl.controllers.kinds.job.core.transitions import to_pending
 from rmctl.controllers.kinds.job.place.placement import reconcile_unplaced
 from rmctl.controllers.kinds.job.start import running
@@ -17,16 +16,13 @@ def replace_or_keep(builder: DecisionBuilder, recovered: DecisionBuilder, alloca
 
     `recovered` is the state that the builder would be in if the instance had ended.
     """
-    trial, row = reconcile_unplaced(recovered), builder.view.instance(allocation.instance)
-    if trial.needs_capacity:
-        return _keep_as_pending(builder, trial, allocation)
-    if row is None or give_up.has_replica_left(builder.job, builder.view, allocation.node):
-        return trial
+    trial = reconcile_unplaced(recovered)
     if trial.status.phase == "pending":
         return _keep_as_pending(builder, trial, allocation)
     is_update_deferred = builder.outdated and builder.status.deferred is not None
     if is_update_deferred or trial.status.phase == "backoff":
-        kept = running.reconcile_running(builder, allocation, Running(row))
+        last_known = state_of(allocation, builder.job.spec, builder.view, builder.now, is_awaited=True)
+        kept = running.reconcile_running(builder, allocation, last_known)
         return kept.requeue_at(builder.view.node(allocation.node).awaited_until, trial.next_reconcile)
     return trial
 
