@@ -1,4 +1,4 @@
-"""The deadline of finite work that is on a lost node, and would not run again. Giving it up earlier gains nothing."""
+"""The deadline of finite work that is on a lost node, and would not run again."""
 
 from __future__ import annotations
 
