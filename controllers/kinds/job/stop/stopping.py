@@ -16,7 +16,7 @@ from rmctl.controllers.kinds.job.core.instances import (
     start_of,
     unconfirmed_starts,
 )
-from rmctl.controllers.kinds.job.core.life import RELEASABLE, REPLACEABLE, Life, life_without_allocation
+from rmctl.controllers.kinds.job.core.life import HEARD, RELEASABLE, REPLACEABLE, Life, life_without_allocation
 from rmctl.controllers.kinds.job.core.restart_policy import RESTART_BACKOFF_SECONDS
 from rmctl.controllers.kinds.job.core.transitions import to_stopping
 from rmctl.controllers.kinds.job.core.view import JobView
@@ -241,6 +241,8 @@ def _unfenced(builder: DecisionBuilder, instance: str) -> bool:
 
 
 def _has_lost_its_node(builder: DecisionBuilder, instance: str) -> bool:
+    if builder.lives[instance] in HEARD:
+        return False
     return isinstance(builder.states[instance], NodeLost) or builder.life(instance) == "presumedLost"
 
 

@@ -1,0 +1,34 @@
+"""The laws on lost instances hold for a run that outlasts its deadline, which few seeds reach."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from rmctl.resources.names import Ref
+from tests.simulation.profiles import Profile
+from tests.simulation.stories import put, until, write
+from tests.simulation.world import World
+from tests.support.builders import a_bundle, a_job_entry
+
+
+def test_a_run_is_given_up_at_its_deadline_and_stops_before_the_next_one_starts() -> None:
+    world = World(1, Profile("loss", limits=((8, 30),), give_up_seconds=60.0, drift=0.0, stops=(8.0,)))
+
+    def submit(name: str, node: str) -> None:
+        entry = a_job_entry(node=node, runToCompletion=True, requirements={"onRuntimeFailure": "drop"})
+        write(world, partial(put, Ref("bundle", name, "default"), a_bundle(entry)))
+
+    def phases() -> list[str]:
+        return sorted(job.status.phase for job in world.watcher.jobs.values())
+
+    def story() -> None:
+        node = world.nodes[0]
+        submit("first", node.name)
+        until(world, 30, lambda: any(process.is_known_ready for process in world.processes()))
+        node.link.cut()
+        until(world, 90, lambda: phases() == ["dropped"])
+        submit("second", node.name)
+        node.link.restore()
+        until(world, 90, lambda: phases() == ["dropped", "running"])
+
+    world.play(story)
