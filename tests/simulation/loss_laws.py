@@ -102,7 +102,7 @@ class LossLaws(LostNodes):
             return
         for process in self._given_up:
             is_unclaimed = process.facts.node == agent.name and process.facts.id not in self.world.watcher.allocations
-            if is_unclaimed and agent.connected_at and agent.connected_for() < process.command.spec.stop_grace_seconds:
+            if is_unclaimed and agent.connected_for() < process.command.spec.stop_grace_seconds:
                 self.world.fail(
                     f"{allocation.owner} gets capacity on {agent.name}, where {process.facts.id} is stopping"
                 )
