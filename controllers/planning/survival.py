@@ -239,9 +239,9 @@ class SurvivalCheck:
 
     def _waits_for_its_node(self, job: Job) -> bool:
         """Return True if the job keeps its claim on a lost node for as long as it gets no other node."""
-        is_plain = job.spec.gang_size is None and job.spec.tasks is None and job.spec.schedule is None
-        may_return = job.spec.on_disconnect == "replace" and is_plain and not self._is_at_restart_limit(job)
-        return may_return or job.spec.on_disconnect == "hold"
+        if job.spec.on_disconnect != "replace":
+            return job.spec.on_disconnect == "hold"
+        return job.spec.runs_to_completion if self._is_at_restart_limit(job) else job.spec.gang_size is None
 
     def _bundle_of(self, job: Job) -> Sequence[Job]:
         return self._bundles[job.spec.bundle, job.project]

@@ -7,6 +7,8 @@ from rmctl.controllers.kinds.job.core.instances import state_of
 from rmctl.controllers.kinds.job.core.transitions import to_pending
 from rmctl.controllers.kinds.job.place.placement import reconcile_unplaced
 from rmctl.controllers.kinds.job.start import running
+from rmctl.resources.instants import next_after
+from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.values import changed
 
@@ -23,7 +25,8 @@ def replace_or_keep(builder: DecisionBuilder, recovered: DecisionBuilder, alloca
     if is_update_deferred or trial.status.phase == "backoff":
         last_known = state_of(allocation, builder.job.spec, builder.view, builder.now, is_awaited=True)
         kept = running.reconcile_running(builder, allocation, last_known)
-        return kept.requeue_at(builder.view.node(allocation.node).awaited_until, trial.next_reconcile)
+        until = next_after(builder.now, (builder.view.node(allocation.node).awaited_until, trial.status.next_start_at))
+        return kept.waiting("Instance", Ref("node", allocation.node), until=until)
     return trial
 
 
