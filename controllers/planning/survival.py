@@ -14,6 +14,7 @@ from typing import Literal, NamedTuple
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.kinds.job.core.kept_spec import as_restarted
 from rmctl.controllers.kinds.job.core.restart_policy import recent_restarts, restart_limit
 from rmctl.controllers.kinds.job.place.scheduling import seed_of
 from rmctl.controllers.planning.explanation import members_of, request_of
@@ -171,7 +172,9 @@ class SurvivalCheck:
         """Last come the jobs that must first release an unused claim, and those that wait for their backoff."""
         owners = (each.owner for each in allocations if each.owner.kind == "job")
         names = {(key.bundle, owner.project) for owner in owners if (key := job_key(owner.name))}
-        self._bundles = {name: self._reader.bundle_jobs(*name) for name in names}
+        self._bundles = {
+            name: [as_restarted(job, self._reader) for job in self._reader.bundle_jobs(*name)] for name in names
+        }
         found = {
             job.ref: job for jobs in self._bundles.values() for job in jobs if job.spec.active and not job.deleting
         }

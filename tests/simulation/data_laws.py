@@ -242,10 +242,12 @@ class DataLaws(LossAware):
         return is_waiting and (is_split or any(volume.status.state in ("Lost", "Unclaimed") for volume in volumes))
 
     def _awaits_blocked_update(self, volume: Volume) -> bool:
-        """A backup does not stop a job that could not start again, which other laws must explain."""
-        users = (job for job in self.world.watcher.jobs.values() if job_display_name(job.name) in volume.status.users)
+        """A backup or a move does not stop a job whose update cannot start, which other laws must explain."""
+        group = (each for each in self.volumes.values() if each.name in volume.status.operation.group)
+        names = {name for each in (volume, *group) for name in each.status.users}
+        users = (job for job in self.world.watcher.jobs.values() if job_display_name(job.name) in names)
         is_blocked = any(job.status.deferred is not None and job.status.deferred.reason == "NoFit" for job in users)
-        return is_blocked and volume.status.operation.action == "backup" and not volume.status.hold
+        return is_blocked and volume.status.operation.action in ("backup", "move") and not volume.status.hold
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
         listed = set()
@@ -259,7 +261,8 @@ class DataLaws(LossAware):
             ):
                 yield f"{volume.ref} still holds its users"
             for copy in status.copies:
-                if copy.state in ("filling", "moved", "removing") and copy.node in self._connected():
+                is_owned = status.operation is not None and status.operation.copy_id == copy.id  # judged above
+                if copy.state in ("filling", "moved", "removing") and copy.node in self._connected() and not is_owned:
                     yield f"copy {copy.id} of {volume.ref} is still {copy.state}"
         for node in (node for node in self.world.nodes if node.name in self._connected()):
             unlisted = (name for name in node.machine.volumes.by_name if (node.name, name) not in listed)

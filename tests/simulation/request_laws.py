@@ -65,11 +65,13 @@ class RequestLaws(Laws):
     def command_issued(self, command: EffectRecord) -> None:
         watcher = self.world.watcher
         job = watcher.jobs.get(command.uid)
-        if command.kind != "StopJob" or job is None or not job.spec.routed:
+        if command.kind != "StopJob" or job is None:
             return
         instance, waits = command.request["instance"], "drainSeconds" in command.request
         is_first = instance not in self._stopped
         self._stopped.add(instance)
+        if not job.spec.routed:
+            return
         self.world.counts["stops that wait for requests"] += waits
         if waits and (job.status.ended or (job.status.disruption and job.status.disruption.cause == "eviction")):
             self.world.fail(f"{job.ref} has to stop now, but {command.description} waits for its requests")

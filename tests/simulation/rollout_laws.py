@@ -306,7 +306,8 @@ def _group_version(job: Job, version: str) -> tuple[object, ...]:
 
 def _gives_up_turn(owner: Owner, job: Job) -> bool:
     is_held = job.status.deferred is not None and any(protection_of(holder) for holder in (job, owner))
-    return is_held or job.name in owner.status.rollout.postponed
+    is_superseded = job.status.deferred is not None and job_display_name(job.name) in _held(owner)
+    return is_held or is_superseded or job.name in owner.status.rollout.postponed
 
 
 def _is_service(job: Job) -> bool:

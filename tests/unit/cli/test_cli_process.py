@@ -94,7 +94,7 @@ def test_client_commands_import_no_heavy_libraries(api: FakeApi, tmp_path: Path,
     assert [name for name in modules if name.partition(".")[0] in HEAVY] == []
 
 
-@pytest.mark.parametrize(("plural", "max_modules"), [("pools", 36), ("resources", 41)])
+@pytest.mark.parametrize(("plural", "max_modules"), [("pools", 38), ("resources", 41)])
 def test_get_imports_only_the_modules_it_needs(api: FakeApi, plural: str, max_modules: int) -> None:
     """Guards benchmark B12: beyond the baseline libraries, `get` imports only a few rmctl modules, and no Typer."""
     for name, items in the_demo().items():

@@ -15,6 +15,7 @@ from rmctl.controllers.kinds.job.core import view as job_view
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import parse_id
 from rmctl.controllers.kinds.job.core.view import JobView, KeptSpec
+from rmctl.controllers.workloads.disruption.policy import Subject
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.controllers.workloads.rollout.inputs import spec_version
@@ -60,6 +61,13 @@ def observe(job: Job, reader: FleetReader) -> JobView:
     old = changed(job, spec=_with_current_fields(JobSpec.model_validate(row.document), job))
     kept = KeptSpec(row.number, old, job_view.observe(old, reader, has_kept_spec=True))
     return changed(job_view.observe(job, reader, has_kept_spec=True), kept=kept)
+
+
+def as_restarted(job: Job, reader: FleetReader) -> Job:
+    """Return the job with the spec that it would start with after a failure, for a prediction."""
+    is_held = job.status.kept_generation is not None and Subject.of(job).pending_change != "none"
+    row = reader.kept_spec(job) if is_held else None
+    return job if row is None else changed(job, spec=_with_current_fields(JobSpec.model_validate(row.document), job))
 
 
 def _may_have_kept_spec(job: Job) -> bool:

@@ -194,7 +194,7 @@ def test_a_crash_in_a_new_bundle_does_not_halt_but_one_in_a_new_entry_does() -> 
     stage.change(a_job_entry(), a_job_entry("db")).run()
     crash(stage.mark_observed(), "ch.primary.db").run()
     assert stage.bundle.status.rollout.halt == Halt(
-        reason="Failed", job="ch.primary.db", message="ch/primary/db: exit 1 after 15s"
+        reason="Failed", job="ch.primary.db", message="ch/primary/db: exit 1 after 15s", group="db"
     )
 
 

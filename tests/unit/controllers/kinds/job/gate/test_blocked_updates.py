@@ -71,7 +71,7 @@ def test_a_backup_stops_no_job_whose_dependency_has_failed(fleet, is_silent):
         fleet.unheard.clear()
         fleet.advance(6, step=2)
     assert (alive(fleet), waits_for(fleet, DB)) == ({"shop.primary.db": before}, "DependencyFailed")
-    assert "shop/primary/db could not start again" in fleet.condition(PG)[1]
+    assert "shop/primary/db has a pending update" in fleet.condition(PG)[1]
 
 
 @variants("problem", NO_SECRET, {"command": ["missing"]})

@@ -559,4 +559,4 @@ def test_a_backup_stops_no_job_whose_update_is_waiting_for_a_dependency(fleet):
     assert fleet.get(DB).status.deferred.reason == "WaitingForJob"
     operate(fleet, "backup")
     assert alive(fleet) == before
-    assert "shop/primary/db could not start again" in fleet.condition(PG)[1]
+    assert "shop/primary/db has a pending update" in fleet.condition(PG)[1]

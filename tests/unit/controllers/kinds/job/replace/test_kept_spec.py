@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from rmctl.controllers.fleet import drains
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes import requests as volume_requests
+from rmctl.controllers.planning.survival import SurvivalCheck
 from rmctl.controllers.providers.agent_commands import WriteFiles
 from rmctl.resources.instants import rfc3339
 from rmctl.store.specs import generations, texts
@@ -247,3 +249,12 @@ def test_scaling_away_the_job_on_which_a_version_has_crashed_is_no_fix(fleet):
     protect(fleet, WEB, None)
     fleet.advance(10, step=5)
     assert versions(fleet) == ["good"]
+
+
+def test_the_survival_check_places_the_kept_spec(fleet):
+    deploy(fleet, "old")
+    deploy(fleet, "large", **TOO_LARGE)
+    copy, pool = fleet.manager.fleet.copy(), fleet.get("pool/local")
+    with fleet.store.read() as tx:
+        check = SurvivalCheck(FleetReader(tx, copy, 0.0), copy, pool)
+        assert [check.test(case).down for case in check.cases()] == [0, 0]
