@@ -323,6 +323,8 @@ def _store_instances(
             if not _may_stop_gracefully(tx, instance, ownership):
                 superseded.append(instance.id)
             enqueue_job(tx, instance.uid)
+        elif known is not None and known.alive and not instance.alive:
+            enqueue_job(tx, instance.uid)  # if its job has given it up, no allocation leads to that job
     return (*superseded, *sorted(orphans))
 
 

@@ -44,7 +44,8 @@ def _follows_addresses(job: Job) -> bool:
     """An instance counts once it has been ready. Moving another job is no fix for it, so a failing probe is ignored."""
     if not job.status.peers or job.deleting or job.spec.runs_to_completion or not job.spec.active:
         return False
-    return job.status.phase == "running" and job.status.ready_at is not None
+    # A pending job has `readyAt` only if its instance is on a lost node, with which it may return.
+    return job.status.phase in ("running", "pending") and job.status.ready_at is not None
 
 
 def _used_jobs(user: Job) -> Iterator[str]:

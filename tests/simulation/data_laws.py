@@ -241,12 +241,19 @@ class DataLaws(LossAware):
         is_split = len({volume.node for volume in volumes} - {None}) > 1
         return is_waiting and (is_split or any(volume.status.state in ("Lost", "Unclaimed") for volume in volumes))
 
-    def _awaits_blocked_update(self, volume: Volume) -> bool:
-        """A backup or a move does not stop a job whose update cannot start, which other laws must explain."""
+    def awaits_blocked_update(self, volume: Volume) -> bool:
+        """A backup or a move waits for an update that is halted or cannot start, which other laws must explain."""
         group = (each for each in self.volumes.values() if each.name in volume.status.operation.group)
         names = {name for each in (volume, *group) for name in each.status.users}
-        users = (job for job in self.world.watcher.jobs.values() if job_display_name(job.name) in names)
-        is_blocked = any(job.status.deferred is not None and job.status.deferred.reason == "NoFit" for job in users)
+        jobs = self.world.watcher.jobs.values()
+        users = [job for job in jobs if job_display_name(job.name) in names]
+        if volume.status.operation.action == "move":
+            users += [
+                job
+                for job in jobs
+                if any(job.owner == user.owner and user.spec.is_colocated_with(job.spec) for user in users)
+            ]
+        is_blocked = any(each.reason == "NoFit" or each.halted for job in users if (each := job.status.deferred))
         return is_blocked and volume.status.operation.action in ("backup", "move") and not volume.status.hold
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
@@ -254,7 +261,7 @@ class DataLaws(LossAware):
         for volume in resources.list_all(tx, "volume"):
             status = volume.status
             listed |= {(copy.node, copy.name) for copy in status.copies}
-            if status.operation is not None and not self._awaits_blocked_update(volume):
+            if status.operation is not None and not self.awaits_blocked_update(volume):
                 yield f"the {status.operation.action} of {volume.ref} is still {status.operation.phase}"
             if not status.unclaimed and (
                 status.hold or (status.state != "Lost" and any(c.sealed for c in status.copies))

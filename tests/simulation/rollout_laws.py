@@ -189,8 +189,10 @@ class RolloutLaws:
 
     def _is_overtaken_by_restart(self, other: Job, job: Job) -> bool:
         """A restart begins a new rollout, in which a job whose old instance still serves has not had its turn."""
-        is_overlapping = other.status.move is not None and self._world.readiness.is_serving(other)
-        return is_overlapping and other.spec.restarted_at != job.spec.restarted_at
+        is_waiting = (other.status.move or other.status.deferred) is not None
+        return (
+            is_waiting and self._world.readiness.is_serving(other) and other.spec.restarted_at != job.spec.restarted_at
+        )
 
     def _is_undo(self, owner: Owner) -> bool:
         with self._world.committed() as tx:

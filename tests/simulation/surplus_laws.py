@@ -29,12 +29,12 @@ def check_deletion(world: World, job: Job) -> None:
     """A ready job is deleted only if the remaining jobs are all updated, and its entry keeps as many ready jobs.
 
     If a job is waiting for capacity, the entry may instead fall short by `maxUnavailable`, as in an update. A job that
-    is already stopping may be deleted at any time.
+    is already stopping, or whose node is lost, may be deleted at any time.
     """
     bundle = world.watcher.owners.get(job.owner or "")
     if not isinstance(bundle, Bundle) or bundle.deleting or bundle.spec.update.strategy == "allAtOnce":
         return
-    if not world.readiness.is_serving(job) or not _is_service(job) or job.status.phase == "stopping":
+    if not world.readiness.is_serving(job) or not _is_service(job) or job.status.phase in ("stopping", "pending"):
         return
     siblings = [other for other in world.watcher.jobs.values() if other.owner == job.owner and not other.deleting]
     entry = [other for other in siblings if other.spec.entry == job.spec.entry]

@@ -80,9 +80,10 @@ class VolumeMix(Mix):
 
         for node in list(self.world.nodes) if self.world.groups else ():  # other groups' drains leave cordons behind
             self.movers.uncordon(node.name)
+        laws = self.world.data_laws
         for step in (resolve, gather):
             self.request(step)
-            while any(volume.status.operation for volume in self.world.data_laws.volumes.values()):
+            while any(each.status.operation and not laws.awaits_blocked_update(each) for each in laws.volumes.values()):
                 self.world.scheduler.sleep(2.0)
         self.world.data_laws.explains = lambda _job: False  # type: ignore[method-assign]
 

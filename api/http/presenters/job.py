@@ -563,6 +563,8 @@ def _pending_change(tx: Tx, job: Job) -> Section:
     if job.status.kept_generation is not None and Subject.of(job).pending_change in ("blocked", "halted"):
         return Section("held", "Pending change", ("if the job restarts meanwhile, it keeps its previous spec",))
     waiting = f"waiting for its turn in the rollout; {quoted('why', job.belongs_to)} shows the progress"
+    if bundle is not None and bundle.status.rollout.halt is not None:
+        waiting = f"held back, because the rollout has halted; see {quoted('why', job.belongs_to)}"
     return Section("held", "Pending change", (waiting,) if is_held else ())
 
 

@@ -15,6 +15,7 @@ from rmctl.controllers.kinds.job.replace import cron, eviction
 from rmctl.controllers.kinds.job.start import running
 from rmctl.controllers.kinds.job.stop import stopping
 from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.resources.kinds.job_fields.references import format_peers
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.values import changed
 
@@ -60,9 +61,10 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _as_if_ended(builder: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
     """Recover as of the node's loss, since a restart delay that began anew with each reconcile would never end."""
+    peers = format_peers(builder.job.spec.peers)
     at_loss = changed(builder, now=min(builder.view.node(allocation.node).lost_at or builder.now, builder.now))
     recovered = cron.after_end(exits.after_end(at_loss, allocation, builder.states[allocation.instance]))
-    return _with_ended_allocations(changed(recovered, now=builder.now))
+    return _with_ended_allocations(changed(recovered, now=builder.now).with_status(peers=peers))
 
 
 def _release_abandoned_allocations(builder: DecisionBuilder) -> DecisionBuilder:

@@ -24,6 +24,7 @@ from rmctl.controllers.kinds.job.stop import stopping
 from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.controllers.providers.slot_commands import START_SLOTS
 from rmctl.controllers.scheduling.queue_messages import describe_victims
+from rmctl.controllers.workloads.task_ledger import retry_limit
 from rmctl.resources import deletion
 from rmctl.resources.conditions import COMPLETED, Condition, condition
 from rmctl.resources.instants import rfc3339
@@ -188,7 +189,7 @@ def _silence(array: ArrayState) -> str:
         return f"{name}, which {awaiting_lost_node(name, array.give_up_at[name])}"
     if nodes[name].lost and array.job.spec.on_disconnect == "replace":
         return f"{name}, which is lost; waiting for it to return, or for capacity to run them again"
-    is_held = nodes[name].lost or array.job.spec.on_disconnect == "hold"
+    is_held = nodes[name].lost or array.job.spec.on_disconnect == "hold" or not retry_limit(array.job.spec)
     state = "is lost" if nodes[name].lost else "is not responding"
     until = "for it to return" if is_held else "until it is declared lost"
     return f"{name}, which {state}; waiting {until}, or for {node_lost_command(name)}"

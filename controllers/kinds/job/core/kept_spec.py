@@ -25,6 +25,7 @@ from rmctl.resources.model import updated
 from rmctl.resources.resource import ManagedResource
 from rmctl.resources.status.health import health_of
 from rmctl.resources.values import changed
+from rmctl.store import nodes
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations
 
@@ -39,7 +40,7 @@ class ForgetKeptSpec:
 
 
 def keep(tx: Tx, before: Job, job: Job) -> None:
-    """Record the spec that a write replaces, if an instance has become ready with it."""
+    """Record the spec that a write replaces, unless it has never worked."""
     running = before.status.run_fingerprint
     if not running or not is_service(before.spec) or spec_version(before.spec) == spec_version(job.spec):
         return
@@ -48,10 +49,17 @@ def keep(tx: Tx, before: Job, job: Job) -> None:
             generations.forget(tx, job.uid)
         return
     has_pending_reload = before.spec.reload_signal is not None and bool(generations.of(tx, job.uid))
-    # In these two phases, `readyAt` may belong to the previous run.
-    has_been_ready = before.status.ready_at is not None and before.status.phase not in ("stopping", "starting")
-    if has_been_ready and not has_pending_reload:
+    if not has_pending_reload and _may_work(tx, before):
         generations.keep_only(tx, before)
+
+
+def _may_work(tx: Tx, job: Job) -> bool:
+    """Return True if an instance of the current run has been ready, or is on its way without a failure so far."""
+    status = job.status
+    if status.phase == "running" and not status.consecutive_failures:
+        return True
+    rows = nodes.list_instances(tx, uid=job.uid)
+    return any(row.ready_at is not None and parse_id(row.id).generation == status.run_generation for row in rows)
 
 
 def observe(job: Job, reader: FleetReader) -> JobView:

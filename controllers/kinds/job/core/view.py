@@ -158,7 +158,7 @@ class JobView:
     kept: KeptSpec | None = None
     """Set while a change is pending, if the job can restart without it."""
     is_superseded: bool = False
-    """The job's bundle has a newer spec for it, which the rollout has not released yet, or its turn was postponed."""
+    """The rollout has yet to release a newer spec to the job, or has postponed its turn, or the job is surplus."""
     halted_by: str | None = None
     """The display name of the peer that has tried the job's version, and halted the rollout."""
     is_owner_staying: bool = False
@@ -394,7 +394,8 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
     name = job.spec.bundle
     owner = reader.by_name(NodeService, name) if job.spec.node_service else reader.by_name(Bundle, name, job.project)
     missing = find_missing_secret(job, reader.has_secret) if may_start else ""
-    if owner is not None and (owner.status.rollout.groups or (isinstance(owner, Bundle) and owner.status.held)):
+    has_held_jobs = isinstance(owner, Bundle) and (owner.status.held or owner.status.surplus)
+    if owner is not None and (owner.status.rollout.groups or has_held_jobs):
         view = _with_rollout(job, view, owner, reader)
     return changed(
         view,
@@ -409,9 +410,10 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
 
 def _with_rollout(job: Job, view: JobView, owner: Bundle | NodeService, reader: FleetReader) -> JobView:
     is_postponed = job.name in owner.status.rollout.postponed
+    held = (*owner.status.held, *owner.status.surplus) if isinstance(owner, Bundle) else ()
     return changed(
         view,
-        is_superseded=is_postponed or (isinstance(owner, Bundle) and job_display_name(job.name) in owner.status.held),
+        is_superseded=is_postponed or job_display_name(job.name) in held,
         halted_by=_find_halting_peer(job, owner, reader),
     )
 

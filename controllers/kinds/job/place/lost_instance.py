@@ -22,7 +22,7 @@ def replace_or_keep(builder: DecisionBuilder, recovered: DecisionBuilder, alloca
     if trial.status.phase == "pending":
         return _keep_as_pending(builder, trial, allocation)
     is_update_deferred = builder.outdated and builder.status.deferred is not None
-    if is_update_deferred or trial.status.phase == "backoff":
+    if is_update_deferred or trial.status.phase in ("backoff", "stopping"):
         last_known = state_of(allocation, builder.job.spec, builder.view, builder.now, is_awaited=True)
         kept = running.reconcile_running(builder, allocation, last_known)
         until = next_after(builder.now, (builder.view.node(allocation.node).awaited_until, trial.status.next_start_at))

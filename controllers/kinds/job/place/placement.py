@@ -15,6 +15,7 @@ from rmctl.controllers.kinds.job.core.conversions import (
     with_placement,
 )
 from rmctl.controllers.kinds.job.core.decision import LARGE_BACKLOG, DecisionBuilder
+from rmctl.controllers.kinds.job.core.effects import CHECK
 from rmctl.controllers.kinds.job.core.exits import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.core.restart_policy import (
     NO_EXCLUSION,
@@ -121,6 +122,17 @@ def _wait_for_bundle(builder: DecisionBuilder) -> DecisionBuilder | None:
 def _wait_for_older_instance(builder: DecisionBuilder) -> DecisionBuilder | None:
     older = blocking_instances(builder)
     return wait_for_stop(builder, older) if older else None
+
+
+def _wait_for_program_check(builder: DecisionBuilder) -> DecisionBuilder | None:
+    """The kept spec is not started on another node if a moment later the update would replace it there."""
+    if builder.stored is None or builder.keeping_allocations().status.node is not None:
+        return None
+    records = (record for record in builder.view.effects.values() if record.kind == CHECK)
+    is_checking = any(not (each.final or each.error or each.cancelled) for each in records)
+    if not (builder.is_about_to_update and (is_checking or any(each.kind == CHECK for each in builder.effects))):
+        return None
+    return _pending(builder).holding("Pulling", "is waiting to learn whether its update can start")
 
 
 def _wait_for_pool(builder: DecisionBuilder) -> DecisionBuilder | None:
@@ -294,6 +306,7 @@ GATES: tuple[Callable[[DecisionBuilder], DecisionBuilder | None], ...] = (
     decide_if_idle,
     _wait_for_bundle,
     _wait_for_older_instance,
+    _wait_for_program_check,
     _wait_for_pool,
     _let_waiting_jobs_go_first,
     _wait_for_primary,

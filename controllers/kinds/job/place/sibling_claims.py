@@ -35,6 +35,8 @@ def list_replaced(builder: DecisionBuilder) -> list[Job]:
 
     Jobs in this job's own entry restart one after another, so they are left out unless the update is `allAtOnce`.
     """
+    if builder.wanted_life == "presumedLost":  # it is given up only for capacity that is free now
+        return []
     view, entry = builder.view, builder.job.spec.entry
 
     def is_restarted(job: Job) -> bool:

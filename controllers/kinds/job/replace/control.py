@@ -44,7 +44,7 @@ def follow_rescue(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     if builder.wanted_life == "serving" or builder.active_move is not None or not job.spec.active:
         return builder
-    return _requeue(builder, builder.status.attempt, Request("move"))
+    return _requeue(builder, builder.status.attempt, Request("move", made_at=builder.now))  # it is a fix
 
 
 def _requeue(builder: DecisionBuilder, attempt: int, request: Request) -> DecisionBuilder:

@@ -25,6 +25,8 @@ def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
     current = format_peers(spec.peers)
     if current == status.peers or builder.outdated:
         return builder
+    if builder.wanted_life == "presumedLost":  # if it is adopted, it still has the old addresses
+        return builder
     is_running = builder.wanted_life not in (None, *RELEASABLE)
     changed = [spec.peers[key] for key in changed_peers(spec.peers, status.peers)]
     if not is_running or not changed:

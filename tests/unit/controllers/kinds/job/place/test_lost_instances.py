@@ -349,3 +349,54 @@ def test_a_forced_drain_does_not_claim_to_have_stopped_a_job_on_a_silent_node(fl
             "it will restart elsewhere without penalty"
         )
     ]
+
+
+# What happens elsewhere meanwhile
+
+
+def start_client(fleet):
+    """The client is pinned to the node that will be lost."""
+    fleet.join("b")
+    apply(fleet, "db", node="b", requirements={"requiredHostPorts": ["5432/tcp"]})
+    start(fleet, node="a", env={"DB": "${job.db/j.port}"})
+
+
+def test_an_adopted_instance_restarts_for_an_address_that_has_changed(fleet):
+    start_client(fleet)
+    agent = lose(fleet)
+    apply(fleet, "db", node="b", requirements={"requiredHostPorts": ["5433/tcp"]})
+    come_back(fleet, agent)
+    assert [each.spec.env["DB"] for each in agent.starts] == ["5432", "5433"]
+
+
+def test_the_protection_of_a_lost_instance_holds_back_the_move_of_its_database(fleet):
+    start_client(fleet)
+    fleet.join("c")
+    protect(fleet, JOB)
+    lose(fleet)
+    apply(fleet, "db", node="c", requirements={"requiredHostPorts": ["5432/tcp"]})
+    assert waits_for(fleet, "job/db/primary/j") == "Protected"
+
+
+def test_a_success_that_is_reported_too_late_is_not_to_be_repeated_unknowingly(fleet):
+    start(fleet, **ONCE)
+    instance, agent = fleet.get(JOB).status.instance_id, lose(fleet)
+    fleet.advance(1800, step=600)
+    agent.report(instance, state="exited", code=0, cause="exited")
+    come_back(fleet, agent)
+    assert phase(fleet) == "dropped"
+    for name in (JOB, "bundle/b"):
+        assert "a restart would repeat finished work" in fleet.condition(name, "Stalled")[1]
+
+
+def test_a_lost_instance_is_kept_while_its_predecessor_is_stopping(fleet):
+    start(fleet, runToCompletion=True)
+    fleet.join("b")
+    first = lose(fleet, "a")
+    instance, second = fleet.get(JOB).status.instance_id, lose(fleet, "b")
+    respond(first, StopJob, lambda command: Applied(command.instance))
+    fleet.reconnect(first)
+    fleet.advance(2)
+    second.report(instance, state="exited", code=0, cause="exited")
+    come_back(fleet, second)
+    assert phase(fleet) == "completed"

@@ -13,6 +13,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.store.specs import generations, texts
 from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle, a_job_entry
+from tests.support.disrupted_shop import check_programs
 from tests.support.disruptions import BACKUP, alive, protect, waits_for
 from tests.support.elastic_fleet import ref_of
 from tests.support.traffic_fleet import traffic_fleet
@@ -258,3 +259,40 @@ def test_the_survival_check_places_the_kept_spec(fleet):
     with fleet.store.read() as tx:
         check = SurvivalCheck(FleetReader(tx, copy, 0.0), copy, pool)
         assert [check.test(case).down for case in check.cases()] == [0, 0]
+
+
+def test_a_spec_is_kept_if_the_update_arrives_just_before_it_is_ready(fleet):
+    fleet.becomes_ready = False
+    deploy(fleet, "old")
+    deploy(fleet, "large", **TOO_LARGE)
+    crash(fleet)
+    assert versions(fleet) == ["old", "old"]
+
+
+def test_a_spec_that_has_worked_is_kept_if_the_update_arrives_during_a_backoff(fleet):
+    deploy(fleet, "old")
+    fleet.exit(WEB, 1)
+    deploy(fleet, "large", **TOO_LARGE)
+    fleet.advance(10, step=5)
+    assert versions(fleet) == ["old", "old"]
+
+
+def test_a_surplus_job_does_not_apply_the_update_that_it_was_waiting_for(fleet):
+    deploy(fleet, "good", count=2)
+    protect(fleet, SHOP)
+    deploy(fleet, "new", count=2)
+    deploy(fleet, "new")
+    protect(fleet, WEB)
+    protect(fleet, SHOP, None)
+    assert versions(fleet, PEER) == ["good"]
+
+
+@pytest.mark.parametrize("disrupt", [lose_node, evict])
+def test_a_job_that_leaves_its_node_starts_only_once_if_its_update_can_start(fleet, disrupt):
+    check_programs(fleet)
+    deploy(fleet, "old")
+    protect(fleet, WEB)
+    deploy(fleet, "new")
+    disrupt(fleet, WEB)
+    fleet.advance(10, step=5)
+    assert versions(fleet) == ["old", "new"]
