@@ -36,6 +36,12 @@ def test_no_two_events_break_a_promise_to_a_service_or_a_batch_job():
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.parametrize("history", ["batch --replay lose0 lose1 finish1", "pair --replay lose0 update shrink"])
+def test_a_lost_instance_is_kept_while_another_instance_is_stopping(history):
+    result = explore(history)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_every_fleet_lists_only_known_events():
     assert {name for fleet in FLEETS.values() for name in fleet.events.split()} <= EVENTS.keys()
 

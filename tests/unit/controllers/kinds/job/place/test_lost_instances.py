@@ -387,16 +387,3 @@ def test_a_success_that_is_reported_too_late_is_not_to_be_repeated_unknowingly(f
     assert phase(fleet) == "dropped"
     for name in (JOB, "bundle/b"):
         assert "a restart would repeat finished work" in fleet.condition(name, "Stalled")[1]
-
-
-def test_a_lost_instance_is_kept_while_its_predecessor_is_stopping(fleet):
-    start(fleet, runToCompletion=True)
-    fleet.join("b")
-    first = lose(fleet, "a")
-    instance, second = fleet.get(JOB).status.instance_id, lose(fleet, "b")
-    respond(first, StopJob, lambda command: Applied(command.instance))
-    fleet.reconnect(first)
-    fleet.advance(2)
-    second.report(instance, state="exited", code=0, cause="exited")
-    come_back(fleet, second)
-    assert phase(fleet) == "completed"
