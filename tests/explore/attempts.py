@@ -103,7 +103,17 @@ class Attempts(Laws):
                 self._end(process, "stopped")
             case "exited":
                 self._end(process, "succeeded" if process.facts.code == 0 else "failed")
+                self._note_erased_results(process)
         report(process)
+
+    def _note_erased_results(self, process: Process) -> None:
+        """A reset erases a task's unsynced result, like its output. Unless that was reported, no evidence remains."""
+        if process.slot is None or not process.slot.progress.uncertain:
+            return
+        for attempt in [each for each in self.all if each.process is process and each.outcome == "succeeded"][-1:]:
+            if attempt.is_cut_off:
+                attempt.outcome = "failed"
+                self._log(f"machine  {attempt} lost its result")
 
     def _start(self, attempt: Attempt) -> None:
         self.all.append(attempt)
