@@ -61,6 +61,8 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
         return Replay(None, decided, {}, "it predates the placement log")
     if "unheard" in inputs:
         return Replay(None, decided, {}, "some agents had not connected since the server started")
+    if "keptSpec" in inputs:
+        return Replay(None, decided, {}, "it placed the job's kept spec, which is not in the log")
     if "ordered" in inputs:
         return Replay(None, decided, {}, "an instance was being launched concurrently")
     try:

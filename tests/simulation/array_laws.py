@@ -107,7 +107,7 @@ class ArrayLaws(Laws):
             elif progress is None or (progress.completed, progress.failed) != (counts.completed, counts.failed):
                 yield f"{job.ref} reports {progress}, but has {counts}"
             elif counts.pending(job.spec.tasks.size):
-                if ready is None or (ready.reason not in IDLE_REASONS and job.status.verdict is None):
+                if ready is None or (ready.reason not in IDLE_REASONS and not (job.status.verdict or job.status.ended)):
                     yield f"{job.ref} has pending tasks, but is {ready}"
             elif job.status.phase != ("dropped" if counts.failed or job.status.cancellation else "completed"):
                 yield f"{job.ref} has run all of its tasks, but is {job.status.phase}"

@@ -31,6 +31,7 @@ from tests.simulation import backup_features, drill_features, features, lab_mix,
 from tests.simulation.features import Feature, register
 from tests.simulation.machine import Machine, Process
 from tests.simulation.mix import BUNDLE
+from tests.simulation.rollout_features import swap_claims
 from tests.simulation.traffic_mix import backup_fields
 from tests.support.builders import a_bundle, a_job_entry
 
@@ -59,6 +60,7 @@ FIRST_SEEDS = {
     "halted_update": 17_000,
     "crash_under_halt": 800_000,
     "flap_under_protection": 800_000,
+    "protected_claim": 1_300_000,
 }
 """For the traits that are newer than the seeds that have been pinned since."""
 TRAITS: list[Feature] = []
@@ -454,6 +456,19 @@ def flap_under_protection(mix: EverythingMix) -> None:
             if process.alive:
                 machine.become(process, ready=True)
         mix.world.run_fault("protection", partial(mix.world.scheduler.sleep, 25.0))
+
+    mix.openings.append(opening)
+
+
+@register(TRAITS, 0.5, requires=("neighbors",))
+def protected_claim(mix: EverythingMix) -> None:
+    """An update needs the port of a sibling that is protected."""
+
+    def opening() -> None:
+        for job in [job for job in mix.world.watcher.jobs.values() if job.spec.entry == "right"]:
+            stories.write(mix.world, partial(_protect_briefly, job.ref))
+        swap_claims(mix)
+        mix.world.scheduler.sleep(42.0)
 
     mix.openings.append(opening)
 

@@ -95,7 +95,7 @@ class Planner:
         candidates = self._list_candidates(reason, node)
         actions = [updated(each, tier=self._tier_of(each.node)) for each in candidates if isinstance(each, Action)]
         if reason in SAVING:
-            actions.sort(key=lambda action: -action.saving_per_hour / len(action.moves))
+            actions.sort(key=lambda action: -action.saving_per_hour / max(len(action.moves), 1))
         options = [(action, self._find_hold(action)) for action in actions]
         options.sort(key=lambda option: (option[1] is not None, self.rejected_at.get(option[0].node, 0.0)))
         rejected: list[Blocked] = []

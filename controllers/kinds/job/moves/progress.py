@@ -137,6 +137,8 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     """Add the move to the conditions, and reconcile again when its phase times out."""
     move = builder.status.move
     if move is None or move.is_finished:  # an update's move has no migration to enqueue the job for cleanup
+        if move is not None and move.is_replacement and _is_next_migration_due(builder, move):
+            return builder.requeue_at(builder.now)
         closes_at = move.steps[-1].started_at + CLOSE_SECONDS if move is not None and move.is_replacement else None
         return builder.requeue_at(next_after(builder.now, [closes_at, _retained_until(builder)]))
     destination = f" to {move.target_node}" if move.target_node else ""
@@ -161,6 +163,11 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     peers = (peer.ref for peer in builder.colocated)
     on = (Ref("pool", builder.job.spec.pool), *(ref for ref in nodes if ref.name), *peers)
     return builder.waiting("Capacity" if move.phase == "placing" else "Moving", *on, until=deadline)
+
+
+def _is_next_migration_due(builder: DecisionBuilder, move: Move) -> bool:
+    is_waiting = any(not migration.status.is_finished for migration in builder.view.migrations)
+    return is_waiting and move.phase == "done" and _is_settled(builder, move)
 
 
 def _as_moving(ready: Condition, progress: str) -> Condition:

@@ -133,6 +133,7 @@ def _fleet_inputs(builder: DecisionBuilder, provisioner: Provisioner, held: Sequ
     view = builder.view
     optional = {
         "scheduling": view.scheduling.to_document(),
+        "keptSpec": builder.stored is not None,
         "unheard": len(view.unconnected),
         "soldOut": [entry.__dict__ for entry in view.supply.launch_backoffs],
         "spent": view.supply.spent,
