@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rmctl.controllers.kinds.bundle.view import SCHEDULED_PHASES, BundleView, ready_of
-from rmctl.controllers.workloads.disruption.policy import is_available, is_serving
+from rmctl.controllers.runtime.pausing import was_paused
+from rmctl.controllers.workloads.disruption.policy import Budget, is_available, is_serving, protection_in_force
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.controllers.workloads.move_phases import handover_grace_ends_at
@@ -147,8 +148,15 @@ def _find_cause(
     for job in own:
         deferred = job.status.deferred
         if deferred and deferred.reason == "Active" and replicas.can_take_over(other_role(active.role), deferred.cause):
+            if any(_is_newly_protected(each, bundle, replicas.now) for each in own):
+                return None  # the request predates that, and is about to be withdrawn unless it is forced
             return "Planned", f"before the {deferred.cause} of {job_display_name(job.name)}"
     return None
+
+
+def _is_newly_protected(job: Job, bundle: Bundle, now: float) -> bool:
+    is_unaware = job.status.protection is None and is_serving(job) and not was_paused(job)
+    return is_unaware and protection_in_force(job, Budget.of(bundle), now) is not None
 
 
 def _counts(gap: Gap, active: Active, replicas: _Replicas) -> bool:

@@ -167,11 +167,25 @@ def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisio
     if operation.action == "import":
         return _await_archive(builder, operation, copy, record)
     if operation.snapshot:
-        restored, last = _backup_of(Snapshot.parse(record.external_ref or "")), builder.status.last_backup
+        snapshot = Snapshot.parse(record.external_ref or "")
+        if operation.snapshot == "latest" and (problem := _find_origin_problem(builder, copy, snapshot)):
+            return _fail(builder, operation, problem)
+        restored, last = _backup_of(snapshot), builder.status.last_backup
         operation = updated(operation, backup=last if last is not None and last.id == restored.id else restored)
     if operation.drill is not None:
         return _enter(builder, operation, "checking", drill=updated(operation.drill, restored_at=builder.now))
     return _finish(builder, operation) if operation.action == "verify" else _enter(builder, operation, "filled")
+
+
+def _find_origin_problem(builder: VolumeDecisionBuilder, copy: Copy, snapshot: Snapshot) -> str | None:
+    """An agent before 0.4.0 takes the repository's newest backup, even if another fleet has made it."""
+    last = builder.status.last_backup
+    if builder.site(copy).is_current or last is None or not snapshot.host:
+        return None
+    if snapshot.id == last.id or snapshot.host in builder.status.own_backups:
+        return None
+    remedy = f"upgrade the agent on {copy.node}, or use `--from {last.id[:8]}` for this volume's last backup"
+    return f"the newest backup, {snapshot.id[:8]}, is of other data; {remedy}"
 
 
 def _await_archive(
