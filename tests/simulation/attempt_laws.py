@@ -130,6 +130,8 @@ class AttemptLaws(Laws):
             return False
         if any(nomination_of(other) for other in watcher.jobs.values() if other.uid != rival.uid):
             return False
+        if self._policy.half_life_hours and rival.project != job.project and spec.priority == job.spec.priority:
+            return False  # past usage decides, which `order_of` does not know
         others = [other for other in watcher.allocations.values() if other.id != claim.id]
         used = sum(other.capacity_milli for other in others if other.node == claim.node)
         fits = used + vcpu_of(rival) <= self.world.capacity_of(claim.node)

@@ -33,7 +33,7 @@ from rmctl.store.resource_rows import RESOURCES
 POLL_INTERVAL_SECONDS = 2.0
 """Polling interval for target nodes, and for jobs that left without a migration."""
 OBSTACLE_POLL_SECONDS = 30.0
-"""A drain that has timed out still says how to remove each obstacle, so it has to notice when one is gone."""
+"""A drain that has timed out still says how to remove each obstacle, so it has to notice when they change."""
 TERMINATION_TIMEOUT_SECONDS = 600.0
 """Timeout for the `terminating` phase."""
 DEBOUNCE_SECONDS_PER_JOB = 0.005
@@ -122,8 +122,8 @@ def _poll_seconds(status: DrainStatus) -> float | None:
         return None
     if any(entry.status == "migrating" for entry in status.jobs):
         return POLL_INTERVAL_SECONDS
-    has_obstacle = any(entry.obstacle not in (None, "NoFit") for entry in status.jobs)
-    return OBSTACLE_POLL_SECONDS if has_obstacle or status.reservations else None
+    has_stuck_job = any(entry.status == "stuck" for entry in status.jobs)
+    return OBSTACLE_POLL_SECONDS if has_stuck_job or status.reservations else None
 
 
 @dataclass(frozen=True)

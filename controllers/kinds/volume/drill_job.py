@@ -10,14 +10,12 @@ from typing import Any, NamedTuple
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes.lookup import Site
-from rmctl.controllers.kinds.volume.targets import TargetNode
+from rmctl.controllers.kinds.volume.targets import TargetNode, target_within_limits
 from rmctl.controllers.scheduling.placement_requests import request_for
 from rmctl.controllers.scheduling.provisioner import Provisioner
-from rmctl.controllers.scheduling.queue_messages import describe_limit
 from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
 from rmctl.controllers.scheduling.turn import Contender, Turn
 from rmctl.controllers.workloads.expansion.bundle_jobs import INSTANCE_FINALIZER
-from rmctl.placement import FleetView
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drill import Verify
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -192,8 +190,7 @@ def _choose_node(
             with fleet.with_claims([] if turn is None else turn.held_claims()):
                 result = schedule([Ask(request, volume.uid)], fleet, provisioner)
             if isinstance(result, Granted):
-                limit = _describe_exceeded_limit(turn, result, fleet)
-                return TargetNode(None, limit) if limit else TargetNode(result.placed.node)
+                return target_within_limits(result, turn, fleet)
             problem = result.reason
     return TargetNode(None, f"no existing node fits a second {original.ref}: {problem}")
 
@@ -204,13 +201,6 @@ def _find_turn(ref: Ref, original: Job, reader: FleetReader) -> Turn | None:
         return None
     contender = Contender("", ref, LOWEST_PRIORITY, ref, is_charged_whole=turn.contender.is_charged_whole)
     return Turn.among(turn.nominees, contender, turn.policy, turn.now, preemptible=turn.preemptible)
-
-
-def _describe_exceeded_limit(turn: Turn | None, granted: Granted, fleet: FleetView) -> str | None:
-    if turn is None:
-        return None
-    resource = turn.exceeded_limit(granted.request, turn.charges(fleet).of_placement(granted.assignments), fleet)
-    return None if resource is None else describe_limit(turn.project, resource, turn.limits[resource])
 
 
 def _find_problem(site: Site) -> str | None:

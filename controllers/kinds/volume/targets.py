@@ -12,8 +12,10 @@ from rmctl.controllers.fleet.volumes.lookup import Site, VolumeGroup
 from rmctl.controllers.fleet.volumes.requests import REPLACING
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.queue_messages import describe_limit
 from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, Trial
-from rmctl.placement import CONTAINER
+from rmctl.controllers.scheduling.turn import Turn
+from rmctl.placement import CONTAINER, FleetView
 from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
@@ -102,7 +104,8 @@ def _choose(
     candidates = [other.name for other in reader.nodes(None) if not (other.status.no_schedule or other.is_spare)]
     excluded = {name: problem for name in candidates if (problem := _unsuitable(name, volume, operation, reader))}
     if jobs and operation.action != "verify":
-        return _place(jobs[0], group, node, excluded, chosen, reader)
+        stops_jobs = operation.action == "move" or any(job.status.phase == "running" for job in jobs)
+        return _place(jobs[0], group, node, excluded, chosen, reader, turn=reader.turn(jobs[0]) if stops_jobs else None)
     reason = next((f"{name} {problem}" for name, problem in excluded.items()), "none is schedulable")
     return next(
         (TargetNode(name) for name in candidates if name not in excluded), TargetNode(None, f"no node fits: {reason}")
@@ -129,21 +132,36 @@ def _place(
     excluded: dict[str, str],
     chosen: Sequence[Chosen],
     reader: FleetReader,
+    *,
+    turn: Turn | None,
 ) -> TargetNode:
-    """Place the group as if none of its jobs had a node or data, and the `chosen` jobs were on their new nodes."""
+    """Place the group as if none of its jobs had a node or data, and the `chosen` jobs were on their new nodes.
+
+    With `turn`, the pool's queue must also let the job start, because it gives up its capacity when it stops.
+    """
     for name in (job.spec.pool, *(each.job.spec.pool for each in chosen)):
         if reader.by_name(Pool, name) is None:
             return TargetNode(None, f"pool {name} does not exist")
     members = (*group.jobs, *(each.job for each in chosen))
     allocations = [allocation.id for member in members for allocation in reader.allocations(uid=member.uid)]
     names = tuple(other.spec.job_name for other in group.jobs if other.owner == job.owner and other is not job)
-    with reader.fleet().without(allocations) as fleet, Trial(fleet) as trial:
-        for each in chosen:
-            _try(trial, each.job, (), each.node, {}, reader)
-        result = _try(trial, job, names, node, excluded, reader)
-    if isinstance(result, Granted):
-        return TargetNode(result.placed.node)
+    with reader.fleet().without(allocations) as fleet:
+        with fleet.with_claims([] if turn is None else turn.held_claims()), Trial(fleet) as trial:
+            for each in chosen:
+                _try(trial, each.job, (), each.node, {}, reader)
+            result = _try(trial, job, names, node, excluded, reader)
+        if isinstance(result, Granted):
+            return target_within_limits(result, turn, fleet)
     return TargetNode(None, f"no existing node fits {job.ref}: {result.reason}")
+
+
+def target_within_limits(granted: Granted, turn: Turn | None, fleet: FleetView) -> TargetNode:
+    """Return the granted node, unless the job would exceed a limit of its project there."""
+    if turn is not None:
+        charge = turn.charges(fleet).of_placement(granted.assignments)
+        if resource := turn.exceeded_limit(granted.request, charge, fleet, inside=granted.placed.reservation):
+            return TargetNode(None, describe_limit(turn.project, resource, turn.limits[resource]))
+    return TargetNode(granted.placed.node)
 
 
 def _try(

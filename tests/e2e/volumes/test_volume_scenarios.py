@@ -20,6 +20,7 @@ from tests.architecture.tree import PACKAGES, ROOT
 from tests.fixtures.databases import empty_database_site, filled_database_site  # noqa: F401
 from tests.support.database_site import (
     BASE_BACKUP,
+    IMAGE,
     VOLUME_PROGRAMS,
     DatabaseSite,
     a_bundle,
@@ -419,3 +420,27 @@ def test_a_docker_volume_is_adopted_and_a_named_volume_belongs_to_its_compose_fi
     assert site.rows() == 0
     site.ok("delete", "-f", "-", "--delete-volumes", stdin=json.dumps(named))
     until(site.hosts["a"].volumes, lambda names: names == ["legacy"])
+
+
+@night
+def test_a_backup_during_a_halted_rollout_restarts_the_good_version(empty: DatabaseSite) -> None:
+    site, job, volume = empty, "job/shop/web-2", "shop/primary/web-2/d"
+
+    def release(version: str, *flags: str) -> None:
+        command = ["/bin/busybox", "sh", "-c", "test $V = good && echo $V > /data/v && exec /bin/busybox sleep 1000"]
+        web = {"jobName": "web", "count": 2, "image": IMAGE, "env": {"V": version}, "stopGraceSeconds": 0}
+        web |= {"container": {"volumes": {"/data": "d"}, "entrypoint": command}}
+        site.apply(a_bundle(volumes=[], persistentVolumes=True, update={"maxUnavailable": 2}, jobs=[web]), *flags)
+
+    site.server()
+    site.add_node("a")
+    release("good", "--wait")
+    site.ok("secret", "set", "backups", "password", stdin="correct horse")
+    spec = {"backup": {"to": str(site.backups), "secret": "backups", "stop": True}}
+    site.apply({"apiVersion": "rmctl/v1", "kind": "volume", "metadata": {"name": volume}, "spec": spec})
+    release("bad")
+    until(lambda: site.status("bundle/shop").get("rollout", {}).get("halt"), bool)
+    pid = site.status(job)["pid"]
+    assert "was backed up" in site.ok("volume", "backup", volume)
+    until(lambda: site.status(job), lambda status: status["phase"] == "running" and status["pid"] != pid)
+    assert "V=good" in until(lambda: site.rmctl("exec", job, "--", "/bin/busybox", "env").out, bool)

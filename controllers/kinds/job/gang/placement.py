@@ -21,7 +21,7 @@ from rmctl.controllers.scheduling.placement_requests import SiblingSpec, owner_o
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import NoFit
 from rmctl.controllers.workloads.expansion.bundle_jobs import INSTANCE_FINALIZER
-from rmctl.placement import FleetView, Request
+from rmctl.placement import FleetView, Request, plan
 from rmctl.placement.nomination import fits_when_empty
 from rmctl.placement.result import NO_CAPACITY
 from rmctl.resources.commands import Name, quoted
@@ -184,4 +184,6 @@ def _diagnose(
         reason = f"{gang_of}pool {pool.name} has only {nodes}" if is_small else with_never_fits(reason)
     anywhere = [changed(request, excluded={}) for request in requests]
     is_stuck = never_fits and bool(builder.status.refusals) and fits_when_empty(anywhere, fleet, policy)
+    if is_stuck and any(each.filter == "schedulable" for each in plan(requests[0], fleet, policy).rejections):
+        is_stuck = False  # a cordoned node may have what the others lack
     return placement.Failure(NO_CAPACITY, "NoFit", no_fit.describe(fleet, policy, reason), is_stuck)

@@ -84,6 +84,8 @@ def _find_obstacle(builder: DecisionBuilder, job: Job) -> tuple[DeferralReason, 
         return "Busy", "whose update is being prepared"
     if deferred.needs or meaning_of("job", deferred.reason).awaits_turn:
         return None
+    if deferred.reason == "WaitingForJob" and builder.job.spec.entry in job.spec.after:
+        return "NoFit", "whose own update comes after this one; add capacity"  # neither wait would ever end
     return "Busy", f"whose update is waiting: {deferred.reason}"
 
 

@@ -470,3 +470,17 @@ def test_a_job_that_is_waiting_for_a_backup_reports_its_silent_node(fleet: Elast
     fleet.disconnect("a")
     fleet.advance(20, step=5)
     assert fleet.condition(DB)[0] == "NodeSilent"
+
+
+@pytest.mark.parametrize(
+    ("queue", "problem"),
+    [({"backfill": True}, "no existing node fits"), ({"projects": {"*": {"limits": {"vcpu": 0.25}}}}, "limit")],
+)
+def test_a_move_does_not_stop_a_job_that_would_then_be_queued(fleet: ElasticFleet, queue: Any, problem: str) -> None:
+    shop(fleet, vcpu=0.5)
+    fleet.join("b")
+    fleet.apply("bundle/small", {"pool": "local", "jobs": [service("small", vcpu=0.5, node="b")]})
+    fleet.apply("pool/local", {"queue": queue})
+    fleet.apply("bundle/large", {"pool": "local", "jobs": [service("large", vcpu=2, node="b")]})
+    assert problem in run(fleet, "move").error
+    assert (running(fleet)["a"], len(fleet.agents["a"].starts)) == (["db"], 1)
