@@ -66,8 +66,9 @@ def observe(job: Job, reader: FleetReader) -> JobView:
     row = reader.kept_spec(job) if _may_have_kept_spec(job) else None
     if row is None:
         return job_view.observe(job, reader)
-    old = changed(job, spec=_with_current_fields(JobSpec.model_validate(row.document), job))
-    kept = KeptSpec(row.number, old, job_view.observe(old, reader, has_kept_spec=True))
+    spec = JobSpec.model_validate(row.document)
+    old = changed(job, spec=_with_current_fields(spec, job))
+    kept = KeptSpec(row.number, old, job_view.observe(old, reader, has_kept_spec=True), spec.data_node)
     return changed(job_view.observe(job, reader, has_kept_spec=True), kept=kept)
 
 

@@ -131,6 +131,8 @@ class KeptSpec:
     generation: int
     job: Job
     view: JobView
+    data_node: str | None = None
+    """Where its replica's data was when the spec was kept."""
 
 
 @dataclass(frozen=True)

@@ -76,8 +76,9 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     if not builder.outdated or _is_stopped_midway(builder):
         return builder
     request = _request(builder)
-    if _restarts_kept_spec(builder, request):
-        return _restart_kept_spec(builder, request)
+    starts_over = _starts_over(builder, request)
+    if starts_over or _restarts_kept_spec(builder, request):
+        return _restart_kept_spec(builder, request, dependencies_met=not starts_over)
     return _update(builder, request)
 
 
@@ -116,7 +117,15 @@ def _restarts_kept_spec(builder: DecisionBuilder, request: Request) -> bool:
     return spec_version(updated(kept.job.spec, restarted_at=spec.restarted_at)) != spec_version(spec)
 
 
-def _restart_kept_spec(builder: DecisionBuilder, request: Request) -> DecisionBuilder:
+def _starts_over(builder: DecisionBuilder, request: Request) -> bool:
+    """Return True if the job restarts without its replica's data. Its old run must not continue on empty volumes."""
+    kept = builder.view.kept
+    if kept is None or request.cause != "jobRestart" or builder.wanted_life not in (None, "ended", "presumedLost"):
+        return False
+    return kept.data_node not in (None, builder.job.spec.data_node)
+
+
+def _restart_kept_spec(builder: DecisionBuilder, request: Request, *, dependencies_met: bool) -> DecisionBuilder:
     kept, restarted_at = builder.view.kept, builder.job.spec.restarted_at
     assert kept is not None
     if isinstance(verdict := permits.check(builder, request), Wait):
@@ -127,7 +136,8 @@ def _restart_kept_spec(builder: DecisionBuilder, request: Request) -> DecisionBu
     builder = changed(builder, view=changed(builder.view, kept=kept))
     restarted = kept_spec.leave(_begin_run(kept_spec.effective(builder), request, None))
     digest = builder.status.image_digest  # the tag may name the held version by now
-    return advance(restarted.with_status(restarted_at=restarted_at, dependencies_met=True, image_digest=digest))
+    restarted = restarted.with_status(restarted_at=restarted_at, dependencies_met=dependencies_met, image_digest=digest)
+    return advance(restarted)
 
 
 def _is_stopped_midway(builder: DecisionBuilder) -> bool:

@@ -143,6 +143,23 @@ def test_a_replica_with_data_starts_over_only_when_its_node_is_declared_lost(fle
     assert running(fleet) == {"b": ["web"]}
 
 
+def test_a_kept_spec_that_starts_over_waits_for_its_dependencies_again(fleet: ElasticFleet) -> None:
+    init, after = service("init", "data"), {"init": "completed"}
+    deploy(fleet, init, service("web", "data:ro", after=after), volumes=["data"])
+    fleet.exit(INIT, 0)
+    fleet.join("b")
+    deploy(
+        fleet,
+        init,
+        service("web", "data:ro", after=after, secretEnv={"K": {"secret": "s", "key": "k"}}),
+        volumes=["data"],
+    )
+    declare_lost(fleet, "a")
+    assert running(fleet) == {"b": ["init"]}
+    fleet.exit(INIT, 0)
+    assert (running(fleet), fleet.get(WEB).status.deferred.reason) == ({"b": ["web"]}, "NoSecret")
+
+
 def test_a_replica_that_returns_to_an_abandoned_node_does_not_find_its_stale_data(fleet: ElasticFleet) -> None:
     deploy(fleet, service("db", "data"), volumes=["data"])
     data, agent = volume(fleet), fleet.agents["a"]
