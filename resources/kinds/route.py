@@ -108,7 +108,7 @@ class BasicAuth(Frozen):
 
 
 def users_problem(secret: str, count: int) -> str | None:
-    """Return why a secret with this many keys cannot be used for `basicAuth`, or None."""
+    """Return why the number of keys makes a secret unusable for `basicAuth`, or None."""
     if count > MAX_USERS:
         return f'secret "{secret}" has {count} users; the limit is {MAX_USERS}'
     return None if count else f'secret "{secret}" not found'

@@ -464,7 +464,7 @@ def _could_go_now(member: RolloutMember) -> bool:
 
 
 def _awaits_backup(member: RolloutMember, lagging: Sequence[RolloutMember]) -> bool:
-    """A protected backup keeps its place only ahead of the primaries that are protected too."""
+    """A protected backup precedes only the primaries that are protected too."""
     return not member.backup and any(member.protected or not backup.protected for backup in lagging)
 
 

@@ -184,6 +184,7 @@ def _diagnose(
         reason = f"{gang_of}pool {pool.name} has only {nodes}" if is_small else with_never_fits(reason)
     anywhere = [changed(request, excluded={}) for request in requests]
     is_stuck = never_fits and bool(builder.status.refusals) and fits_when_empty(anywhere, fleet, policy)
-    if is_stuck and any(each.filter == "schedulable" for each in plan(requests[0], fleet, policy).rejections):
-        is_stuck = False  # a cordoned node may have what the others lack
+    if is_stuck:  # a cordoned node may have what the others lack
+        rejections = plan(requests[0], fleet, policy).rejections
+        is_stuck = all(rejection.filter != "schedulable" for rejection in rejections)
     return placement.Failure(NO_CAPACITY, "NoFit", no_fit.describe(fleet, policy, reason), is_stuck)
