@@ -59,7 +59,7 @@ class PreemptionLaws(Laws):
         if last is not None and last.cause == "preempted" and (job.uid, last.attempt) not in self._preempted:
             self._preempted.add((job.uid, last.attempt))
             if not any(self._is_member(job, uid) and attempt == last.attempt for uid, attempt in self._preempted):
-                self._check_victim(job, self._placed[job.uid])
+                self._check_victim(job, note.before.status.instance_id or self._placed[job.uid])
 
     def _is_member(self, job: Job, uid: str) -> bool:
         """Whether this is another member of the job's gang, which takes the job with it."""

@@ -78,6 +78,8 @@ class RequestLaws(Laws):
         process = self.world.find_process(command.target, instance)
         if not is_first or process is None or not process.is_known_ready or not self._is_unhurried(job, instance):
             return
+        if watcher.drains.forced_share_elapsed(command.target) >= 0:
+            return  # the status of a moving job may already name its next node
         if not waits:
             self.world.fail(f"{job.ref} issues {command.description} without waiting for its requests")
         self._check_held(job, process)

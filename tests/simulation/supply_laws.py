@@ -203,6 +203,7 @@ class SupplyLaws:
             instance_type in capabilities  # the tier may have been given another type
             and needs.required_capacity + reserved <= instance_type.vcpus
             and (needs.required_gpu_capacity or 0) <= instance_type.gpus
+            and sum(device.count or 1 for device in needs.devices) <= instance_type.gpus
             and set(needs.required_capabilities) <= set(capabilities[instance_type])
             and (job.spec.image is None or (tier.machine is not None and tier.machine.containers))
         )

@@ -150,7 +150,8 @@ SETTLE: Stage = (
     # After `run_wanted`, which decides whether the job holds capacity, or still needs what is held for it.
     preemption.record_terms,
     queueing.keep_nomination,
-    # Last, because it compares the final status with the stored one.
+    # Last, because these compare the final status with the stored one.
+    colocation.notify_partners,
     gang.notify_members,
 )
 """Releases what the job no longer needs, and enqueues the jobs that are waiting for it."""

@@ -8,7 +8,7 @@ from typing import Final
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import CHALLENGES, list_overlapping, revision_of, routes_named, table_entry
 from rmctl.controllers.kinds.route import issuance
-from rmctl.controllers.kinds.route.view import Misaddressed, RouteView, observe
+from rmctl.controllers.kinds.route.view import Misaddressed, RouteView, is_starting, observe
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts, ForgetEffects
 from rmctl.controllers.runtime.reader import Reader
@@ -48,13 +48,16 @@ def _proxy_changed(before: Job, after: Job) -> bool:
 
 
 def _state_of(proxy: Job) -> object:
-    return proxy.status.proxied, is_serving(proxy), proxy.status.deferred
+    return proxy.status.proxied, _activity(proxy)
+
+
+def _activity(proxy: Job) -> object:
+    return is_serving(proxy), is_starting(proxy), proxy.status.deferred
 
 
 def _affected_routes(tx: Tx, before: Job, after: Job) -> Sequence[Ref]:
     names = {name for name, _ in before.status.proxied.items() ^ after.status.proxied.items()}
-    is_same = (is_serving(before), before.status.deferred) == (is_serving(after), after.status.deferred)
-    if CHALLENGES in names or not is_same:
+    if CHALLENGES in names or _activity(before) != _activity(after):
         return _routes_of_proxy(tx, after)
     return routes_named(tx, names)
 
@@ -99,7 +102,7 @@ class RouteController:
         revision = revision_of(table_entry(resource, certificate, view.users))
         proxies = () if view.refusal else view.proxies
         edges = tuple(job.spec.job_name for job in proxies if job.status.proxied.get(resource.name) == revision)
-        is_confirmed = len(edges) == len(proxies)
+        is_confirmed = len(edges) == len(proxies) and not view.has_starting_proxy
         in_use = spec.backends if is_confirmed else tuple(dict.fromkeys((*spec.backends, *before.in_use)))
         status = RouteStatus(
             certificate=certificate, issuance=step and step.issuance, users=view.users, in_use=in_use, edges=edges

@@ -19,6 +19,7 @@ from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.status.health import health_of
 from rmctl.store.auth.certificates import name_for
 
 
@@ -56,6 +57,7 @@ class RouteView:
     """Read for a port, whose proxy checks nothing, and for a host that is `failing`."""
     ready_since: float = 0.0
     """When the first of the backends became ready. Read only for a host that is `failing`."""
+    has_starting_proxy: bool = False
 
     @property
     def users(self) -> Users | None:
@@ -81,7 +83,8 @@ def observe(route: Route, reader: FleetReader) -> RouteView:
         source = "-".join(digests) if all(digests) else ""
     elif spec.has_tls and edge is not None and edge.spec.acme is not None:
         certificate, source = name_for("acme", edge.spec.acme.directory, spec.entrance), edge.status.thumbprint
-    proxies = [job for job in reader.bundle_jobs(name, PROJECT) if job.spec.proxy and is_serving(job)]
+    jobs = [job for job in reader.bundle_jobs(name, PROJECT) if job.spec.proxy]
+    proxies = [job for job in jobs if is_serving(job)]
     agents = filter(None, (reader.facts(job.spec.job_name) for job in proxies if spec.host))
     failing = [facts.node for facts in agents if route.name in facts.hosts_without_backend]
     overlapping = list_overlapping(reader, spec)
@@ -100,7 +103,13 @@ def observe(route: Route, reader: FleetReader) -> RouteView:
         reader.secret_digests(route.project, spec.basic_auth.secret) if spec.basic_auth else {},
         _list_misaddressed(route, reader) if spec.listen or failing else (),
         _ready_since(route, reader) if failing else 0.0,
+        has_starting_proxy=any(map(is_starting, jobs)),
     )
+
+
+def is_starting(proxy: Job) -> bool:
+    """Return True if the proxy is about to serve with the table that it was started with."""
+    return proxy.status.phase in ("starting", "running") and health_of(proxy).reason == "Starting"
 
 
 def _list_misaddressed(route: Route, reader: FleetReader) -> list[Misaddressed]:

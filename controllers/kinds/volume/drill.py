@@ -26,8 +26,11 @@ from rmctl.resources.values import changed
 
 RECHECK_SECONDS = 30.0
 """Capacity that becomes free does not enqueue the volume."""
+CAPACITY_TIMEOUT_SECONDS = 60.0
+"""Covers the stop of an earlier drill's job. No backup runs during the wait."""
 GAVE_WAY = "a job that mounts the volume needed its capacity"
-INCONCLUSIVE = (ABORTED, GAVE_WAY, SERVER_RESTORED)
+LOST_CAPACITY = "its node no longer has capacity for its job"
+INCONCLUSIVE = (ABORTED, GAVE_WAY, LOST_CAPACITY, SERVER_RESTORED)
 """The errors that say nothing about the backup."""
 
 
@@ -64,6 +67,8 @@ def _check(
     instance, step = next(started, ""), f"check/{operation.id}"
     if not instance and f"{copy.id}/{step}" not in builder.view.effects:
         state = f"{job.ref} {health_of(job).message or 'is starting'}"
+        if health_of(job).meaning.needs_capacity and builder.now >= job.created_at + CAPACITY_TIMEOUT_SECONDS:
+            return _fail(builder, operation, LOST_CAPACITY)
         if job.status.verdict is not None or builder.now >= job.created_at + START_TIMEOUT_SECONDS:
             return _fail(builder, operation, f"its job did not start: {state}")
         return changed(builder, waiting=state)

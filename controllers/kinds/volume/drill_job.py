@@ -36,7 +36,7 @@ from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
 START_TIMEOUT_SECONDS = 600.0
-"""How long the job may take to get its capacity and its image."""
+"""How long the job may take to get its image and start."""
 LOWEST_PRIORITY = -1000
 LOOPBACK = "127.0.0.1"
 INHERITED_FIELDS = {

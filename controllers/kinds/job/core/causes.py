@@ -38,8 +38,9 @@ def _volume(builder: DecisionBuilder) -> Cause | None:
     if builder.status.verdict is not None:
         return None
     is_awaited = wait is not None and wait.reason == "Volume"
+    may_be_held = is_awaited and not (builder.status.node and view.node(builder.status.node).silent)
     for volume in (*filter(None, view.volumes.values()), *(view.neighbor_volumes if is_awaited else ())):
-        if volume.status.state == "Lost" or (is_awaited and (volume.status.hold or volume.status.operation)):
+        if volume.status.state == "Lost" or (may_be_held and (volume.status.hold or volume.status.operation)):
             return Cause.of(volume.ref)
     for name, stored in job.spec.volumes.items() if is_awaited else ():
         if name in job.spec.used_volumes and view.volumes.get(stored) is None:
@@ -153,6 +154,6 @@ RULES: tuple[Callable[[DecisionBuilder], Cause | None], ...] = (
     _broken_bundle,
     _empty_pool,
 )
-"""The first rule that names a cause wins. A volume comes before its node, which it names itself."""
+"""The first rule that names a cause wins. A lost volume comes before its node, which it names itself."""
 DELETION_RULES = (_silent_node, _start)
 """What has kept a job from running does not keep it from being deleted."""

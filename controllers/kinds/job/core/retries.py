@@ -97,7 +97,8 @@ def _find_proven_version(builder: DecisionBuilder) -> str | None:
     if since is None or builder.now - since < PROOF_SECONDS or job.spec.runs_to_completion:
         return None
     row = builder.view.instance(before.instance_id or "")
-    if row is not None and not row.alive and row.at - (before.ready_at or 0) < PROOF_SECONDS:
+    ready_at = min(before.ready_at or 0, since)  # a time from a fast clock is clamped anew with every report
+    if row is not None and not row.alive and row.at - ready_at < PROOF_SECONDS:
         return None  # it exited while the server was down
     if before.observed_generation != job.generation:
         may_have_new_files = job.spec.reload_signal is not None and bool(job.spec.files)

@@ -15,10 +15,17 @@ from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.kinds.job.core.view import Sibling
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.start import shared_node
-from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.controllers.workloads.disruption.policy import Request, co_located
 from rmctl.resources.kinds.job import Move, MovePhase
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.event import Event
+
+
+def notify_partners(builder: DecisionBuilder) -> DecisionBuilder:
+    """Enqueue the co-located jobs if this one no longer needs a node, because they may fit without it."""
+    if builder.job.status.phase != "pending" or builder.status.phase not in ("completed", "dropped", "dormant"):
+        return builder
+    return builder.adding(enqueue=(job.ref for job in co_located(builder.job, builder.view.sibling_jobs)))
 
 
 def follow(builder: DecisionBuilder) -> DecisionBuilder:

@@ -6,10 +6,9 @@ from typing import Final
 
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.life import REPLACEABLE
-from rmctl.resources.commands import Name, quoted
+from rmctl.controllers.messages import node_lost_command
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Move
-from rmctl.resources.names import Ref
 
 REASON: Final = "OutputPaused"
 
@@ -55,8 +54,7 @@ def _describe_release(builder: DecisionBuilder, move: Move) -> str:
     if builder.view.node(target).connected:
         return f"the new instance on {target} has stopped"
     times_out = "" if builder.job.spec.on_disconnect == "hold" else " or is declared lost"
-    declare_lost = quoted("node lost", Name(Ref("node", target)))
-    return (
-        f"{target} returns{times_out}, because the new instance there may have taken over. "
-        f"If that machine is down for good, run {declare_lost}"
-    )
+    release = f"{target} returns{times_out}, because the new instance there may have taken over"
+    if not builder.view.node(target).silent:
+        return release
+    return f"{release}. If that machine is down for good, run {node_lost_command(target)}"
