@@ -15,7 +15,9 @@ DRAINING = "draining"
 BEING_REPLACED = "being replaced"
 """The NoSchedule reason that a pool sets on an instance until a drain takes over, or its failing jobs have left."""
 UNREACHABLE = "unreachable"
-UNUSABLE = (UNREACHABLE, "no inventory", "terminating", "not ready")
+STOPPING = "stopping old instances"
+"""The NoSchedule reason that takes over from `UNREACHABLE` until the instances that were given up have exited."""
+UNUSABLE = (UNREACHABLE, STOPPING, "no inventory", "terminating", "not ready")
 """NoSchedule reasons that rule out all work. Node services run on any other node, even a drained one."""
 
 

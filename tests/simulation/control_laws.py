@@ -128,7 +128,7 @@ class RequeueLaws(Laws):
         self._disrupted: dict[Work, set[int]] = defaultdict(set)
         self._failed: dict[Work, int] = {}
         """The generation of its bundle under which the work failed, if that was after its latest start."""
-        self._runs: dict[str, tuple[int, object]] = {}
+        self._runs: dict[str, tuple[int, object, float | None]] = {}
         self._abandoned: set[str] = set()
         """The instances that were on a node when it was lost."""
 
@@ -165,12 +165,13 @@ class RequeueLaws(Laws):
                 self._abandoned.update(claim.instance for claim in claims if claim.node == node.name)
 
     def _follow_run(self, job: Job) -> None:
-        """A new command or a restart numbers the attempts from 1 again, and is the attempt that a requeue was owed."""
-        run = (job.status.run_generation, (job.spec.command, job.spec.restarted_at))
+        """A new command, a restart or a rerun numbers the attempts from 1 again, and settles any requeue."""
+        run = (job.status.run_generation, (job.spec.command, job.spec.restarted_at), job.spec.rerun_at)
         before = self._runs.setdefault(job.uid, run)
         if run[0] != before[0]:
             self._runs[job.uid] = run
-            if run[1] != before[1] and job.spec.tasks is None and not _is_submitted_command(job.spec):
+            is_edited = run[1] != before[1] and job.spec.tasks is None and not _is_submitted_command(job.spec)
+            if is_edited or run[2] != before[2]:
                 _forget(job, self._started, self._requeued, self._disrupted)
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:

@@ -228,9 +228,9 @@ class DataLaws(LossAware):
 
     def has_stopped(self, allocation: Allocation) -> bool:
         """Whether an operation has stopped the allocation's job, for a volume that is on the allocation's node."""
-        job = job_display_name(allocation.owner.name)
-        statuses = (volume.status for volume in self.volumes.values() if volume.uid in self._stopped_users)
-        used = (status for status in statuses if job in status.users)
+        job = self.world.watcher.jobs.get(allocation.uid)
+        volumes = [] if job is None else self._volumes_of(job)
+        used = (volume.status for volume in volumes if volume.uid in self._stopped_users)
         return any(status.current and status.current.node == allocation.node for status in used)
 
     def explains(self, job: Job) -> bool:

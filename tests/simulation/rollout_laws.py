@@ -23,6 +23,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations, undo_guards
 from tests.simulation.dependency_laws import is_waiting_for_job
 from tests.simulation.disruption_laws import same_group
+from tests.simulation.failover_laws import active_role
 from tests.simulation.surplus_laws import can_expand
 from tests.simulation.versions import has_version
 
@@ -179,6 +180,8 @@ class RolloutLaws:
         if isinstance(owner, Bundle) and owner.spec.update.strategy == "allAtOnce":
             return
         awaited = (other for other, _ in earlier if not self._is_overtaken_by_restart(other, job))
+        if job.spec.role != active_role(owner):  # the active replica keeps serving while it waits for its `after`
+            awaited = (other for other in awaited if other.spec.role == job.spec.role or not self._is_gated(other))
         unready = [other.name for other in awaited if other.uid not in self._ready]
         if len(unready) >= update.max_unavailable:
             self._world.fail(f"{job.ref} receives a version with which {unready} are not ready")
@@ -186,6 +189,10 @@ class RolloutLaws:
         is_later_batch = any(release.at < now for release in current)
         if is_later_batch and waited < (update.min_ready_seconds or 0) - ROUNDING_SECONDS:
             self._world.fail(f"{job.ref} changes {waited:.1f} s after the first batch, before minReadySeconds")
+
+    def _is_gated(self, job: Job) -> bool:
+        deferred = job.status.deferred
+        return deferred is not None and deferred.reason == "WaitingForJob" and self._world.readiness.is_serving(job)
 
     def _is_overtaken_by_restart(self, other: Job, job: Job) -> bool:
         """A restart begins a new rollout, in which a job whose old instance still serves has not had its turn."""

@@ -7,10 +7,8 @@ from collections.abc import Sequence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.records.allocation import UNREACHABLE, Allocation
+from rmctl.resources.records.allocation import STOPPING, UNREACHABLE, Allocation
 
-STOPPING = "stopping old instances"
-"""The NoSchedule reason that takes over from `UNREACHABLE` until they have exited."""
 STOP_MARGIN_SECONDS = 15.0
 
 

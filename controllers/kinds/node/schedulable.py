@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from rmctl.controllers.fleet.changes import Block, Unblock
-from rmctl.controllers.kinds.node.leftovers import STOPPING
 from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.controllers.kinds.node.phases import Liveness
 from rmctl.resources import conditions
@@ -15,7 +14,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import Amount, Node, NoSchedule
 from rmctl.resources.records.agent_report import NodeFacts
-from rmctl.resources.records.allocation import DRAINING
+from rmctl.resources.records.allocation import DRAINING, STOPPING
 
 Reason = tuple[str, str]
 """A reason, as the placer reports it, and its source. The source is empty if this controller set the reason."""
