@@ -229,9 +229,18 @@ def _keep_retired(builder: VolumeDecisionBuilder, copy: Copy) -> VolumeDecisionB
     elif copy.expires_at is not None and copy.expires_at <= builder.now:
         expired = builder.with_copy(copy.entering("removing", builder.now))
         return expired.noting(f"retired copy {copy.id} on {copy.node} has expired")
-    if report is not None and report.state != "retired" and not report.missing:
+    if report is not None and report.state != "retired" and not (report.missing or _may_be_resumed(builder, copy)):
         builder, _ = builder.send("retire", copy, SetCopy(copy_ref(builder.volume, copy), "retired"))
     return builder.requeue_at(None if is_kept else copy.expires_at)
+
+
+def _may_be_resumed(builder: VolumeDecisionBuilder, copy: Copy) -> bool:
+    """Return True for an image's `VOLUME` on a node where its job has run without settling, and may start again."""
+    current = builder.status.current
+    if not builder.volume.image_job or copy.claim or copy.deleted or current is None or current.node == copy.node:
+        return False
+    users = (job for job in builder.view.users if job.uid == current.claim and not job.deleting)
+    return any(job.status.node in (None, copy.node) for job in users)
 
 
 def _remove(builder: VolumeDecisionBuilder, copy: Copy) -> VolumeDecisionBuilder:

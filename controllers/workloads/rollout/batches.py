@@ -264,7 +264,7 @@ class _Rollout:
 
     def choose(self) -> Iterable[RolloutMember]:
         watched, lagging = self.watched(), self.lagging_backups()
-        outdated = sorted(self.outdated(), key=lambda m: (not m.backup, m.must_wait, m.name not in self.suspects))
+        outdated = sorted(self.outdated(), key=self.position)
         outdated = [member for member in outdated if not self.awaits_retrial(member)]
         yield from (member for member in outdated if member.exempt and not self.awaits_promotion(member))
         for group in self.groups:
@@ -283,6 +283,12 @@ class _Rollout:
             yield from serving[
                 : self.free_slots(group, group_members, sum(not self.is_skipped(member) for member in down))
             ]
+
+    def position(self, member: RolloutMember) -> tuple[bool, bool, bool]:
+        """A restart does not take the turn from a job that is trying the new version, even if it has to wait."""
+        is_suspect = member.name in self.suspects
+        is_trying = is_suspect and member.only_restarts and not member.untried
+        return not member.backup, member.must_wait and not is_trying, not is_suspect
 
     def awaits_retrial(self, member: RolloutMember) -> bool:
         """A job that is down is exempt if it has the failed version anyway, or the retried job needs a ready peer."""

@@ -145,7 +145,8 @@ def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> Dec
         # The failure of any peer can make this job the last ready one.
         on.update(other.ref for other in builder.view.sibling_jobs if disruption.is_same_group(job, other))
     if verdict.address_of is not None and (protection := verdict.job.status.protection) is not None:
-        builder = builder.waiting(verdict.stored_as, until=protection.until)
+        # The protection may have ended since it was observed, and `waiting` ignores a time that has passed.
+        builder = builder.waiting(verdict.stored_as, until=protection.until).requeue_at(protection.until)
     named = sorted(ref for ref in on if ref.name and ref != job.ref)
     is_halted = (builder.outdated or cause == "reload") and rollout_hold(builder) is not None
     return builder.deferring(cause, verdict.stored_as, message, *named, until=escalates_at, halted=is_halted)

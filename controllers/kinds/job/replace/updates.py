@@ -97,10 +97,10 @@ def _update(builder: DecisionBuilder, request: Request) -> DecisionBuilder:
         if (problem := builder.view.missing_secret) is not None:
             secrets = (Ref("secret", key.secret, job.project) for _, key in spec.secret_keys())
             return builder.deferring(request.stored_as, "NoSecret", problem, *secrets)
-        if (replacing := _replace_by_move(builder, request)) is not None:
-            return replacing
         if (blocked := stopping.defer_for_older_instance(builder, request.stored_as)) is not None:
             return blocked
+        if (replacing := _replace_by_move(builder, request)) is not None:
+            return replacing
         builder, node = _prepare_node(builder, request.stored_as, verdict)
         if builder.status.deferred is not None:
             return builder

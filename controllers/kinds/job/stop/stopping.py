@@ -197,10 +197,14 @@ def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
     if volume_node is not None:  # its volumes may have kept an idle cloud instance from being terminated
         builder = builder.adding(enqueue=(Ref("node", volume_node),))
     builder = builder.without_instance().transition(to_stopping).with_status(next_start_at=None)
+    ready = condition("Ready", False, "Deleting", deletion.DELETING_PREFIX)
+    may_return = any(row.alive for row in builder.view.instances)
+    if may_return and not all(record.final for record in builder.view.effects.values()):
+        return builder.report(ready)  # while the job exists, only it can stop an instance whose node returns
     if INSTANCE_FINALIZER in finalizers:
         builder = builder.adding(events=(Event("JobDeleted", "all instances have ended; capacity released"),))
     remaining = tuple(name for name in finalizers if name != INSTANCE_FINALIZER)
-    return builder.report(condition("Ready", False, "Deleting", deletion.DELETING_PREFIX), finalizers=remaining)
+    return builder.report(ready, finalizers=remaining)
 
 
 def silent_condition(builder: DecisionBuilder, instance: str, node: str, verb: str) -> Condition | None:
