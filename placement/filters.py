@@ -79,7 +79,7 @@ def _rejections(request: Request, node: NodeView, context: PlanContext) -> Itera
 def pin(request: Request, node: NodeView, context: PlanContext) -> str | None:
     if request.pin is None or request.pin == node.name:
         return None
-    return wording.excluded(wording.pinned(request.pin, by_choice=request.may_run_elsewhere))
+    return wording.excluded(request.pin_reason or wording.pinned(request.pin, by_choice=request.may_run_elsewhere))
 
 
 def pool(request: Request, node: NodeView, context: PlanContext) -> str | None:

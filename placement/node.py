@@ -73,6 +73,8 @@ class Spare(NamedTuple):
     reserved_for: tuple[str, ...] = ()
     exclusive: bool = False
     consumed: bool = False
+    machine_image: str = ""
+    """For an unused cloud instance, a digest of its image and launch settings."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

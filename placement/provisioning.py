@@ -47,7 +47,7 @@ def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, node
     if not tier.elastic:
         return NoMachine("fixed")
     if request.pin is not None:
-        return NoMachine(pinned(request.pin, by_choice=request.may_run_elsewhere))
+        return NoMachine(request.pin_reason or pinned(request.pin, by_choice=request.may_run_elsewhere))
     if request.launch_tier not in (None, tier.name):
         return NoMachine(f"the job's launchTier is {request.launch_tier}")
     if tier.closed:

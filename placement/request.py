@@ -74,6 +74,8 @@ class Request:
     """The only node that may be used."""
     may_run_elsewhere: bool = field(default=False, compare=False)
     """Whether a `pin` would be rmctl's own choice, as for an update in place: nothing ties the job to a node."""
+    pin_reason: str = field(default="", compare=False)
+    """Why rmctl chose `pin` over a node that ranks higher."""
     excluded: Mapping[str, str] = field(default_factory=dict)
     """Nodes that must not be used, each with a reason."""
     second_chance: frozenset[str] = frozenset()

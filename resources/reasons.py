@@ -269,7 +269,7 @@ DetailType = Literal[
     "ResilienceDegraded", "NoStandby", "BackupOverdue", "WritesLost", "Contested", "CertificateFailed", "NoHolder",
     "Schedulable", "Unhealthy", "DevicesUnhealthy", "Interrupted", "ImagesPrefetched", "Retained",
     "CapacityShort", "CatalogDegraded", "ProviderDegraded", "RemediationHeld", "Survives", "Churn",
-    "Underflow", "Flapping", "Abortable", "Booked", "Preempted",
+    "Underflow", "Flapping", "Unusable", "Abortable", "Booked", "IdleCost", "Preempted",
 ]
 DetailReason = Literal[
     # jobs and bundles

@@ -144,6 +144,8 @@ def _print_outcome(session: Session, target: Target) -> int:
         for allocation in status.get("allocations") or ():
             devices = ", ".join(str(device.get("id")) for device in allocation.get("devices") or ())
             out(f"{target} booked on {allocation.get('node')}" + (f": {devices}" if devices else ""))
+        if cost := condition(reservation, "IdleCost").get("message"):
+            print_info(f"{target} {cost}")
     elif (reservation.get("status") or {}).get("phase") == "expired":
         out(f"{target} has expired: {condition(reservation, 'Booked').get('message', '')}")
     else:

@@ -41,7 +41,9 @@ def loss_lines(loss: Document) -> Iterator[str]:
     if advised := next((job for job in jobs if job.get("wouldFit")), None):
         yield safe(f"{_qualified(advised['job'], advised)} would fit if")
         yield from (safe(f"  {number}. {text}") for number, text in enumerate(advised["wouldFit"], 1))
-    doubts = (describe_launch_doubt(each["tier"], each["problem"]) for each in loss["launches"] if "problem" in each)
+    doubtful = (each for each in loss["launches"] if "problem" in each and not each["spare"])
+    doubts = [describe_launch_doubt(each["tier"], each["problem"]) for each in doubtful]
+    doubts += [job["doubt"] for job in jobs if "doubt" in job]
     yield from map(safe, dict.fromkeys(doubts))
     if kept := describe_kept_instances(loss):
         yield safe(f"{kept}.")
@@ -54,7 +56,8 @@ def _cells(job: Document) -> tuple[str, str, str]:
     if job["outcome"] != "back":
         return name, OUTCOMES.get(job["outcome"], "unknown"), job.get("reason", "")
     notes = (["spare"] if job["spare"] else []) + (["without its latest data"] if job["volumes"] else [])
-    return name, format_duration(job["backAfterSeconds"]), job["target"] + (f" ({', '.join(notes)})" if notes else "")
+    back = "unknown" if "doubt" in job else format_duration(job["backAfterSeconds"])
+    return name, back, job["target"] + (f" ({', '.join(notes)})" if notes else "")
 
 
 def _traffic_cells(row: Document) -> tuple[str, str, str]:

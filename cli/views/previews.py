@@ -64,6 +64,8 @@ def preview_lines(preview: Document) -> Iterator[str]:
         yield safe(f"would wait: {preview.get('reason', '')}")
     rows = [(f"→ {node.get('node')}", _devices(node), _score(node)) for node in candidates]
     yield from map(safe, table_lines(rows))
+    if cost := preview.get("idleCost"):
+        yield safe(f"the reservation {cost}")
     if preview.get("preemptible"):
         preemptible = preview["preemptible"]
         names = ", ".join(f"reservation/{name}" for name in preemptible.get("reservations", ()))

@@ -39,7 +39,7 @@ class Reserve:
         self._check_reservation(tx, owner)
         ledger.reserve(tx, self.allocation, self.labels, resumes=self.resumes)
         if not self.allocation.service:
-            spares.consume(tx, self.allocation.node)
+            spares.take(tx, self.allocation)
 
     def _check_reservation(self, tx: Tx, owner: ManagedResource[Any, Any]) -> None:
         """Raise InsufficientCapacity if the allocation is for another reservation that has changed since planning."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL
 from rmctl.resources.kinds.node import Node
@@ -22,6 +22,17 @@ class Silence:
     nodes: int
     names: tuple[str, ...]
     problem: str = "not responding"
+    spares: frozenset[str] = frozenset()
+    """The unused spares that are left out of both counts."""
+
+    @classmethod
+    def count(cls, nodes: int, silent: Iterable[str], spares: Iterable[str], *, is_total: bool) -> Silence:
+        """A spare's silence is evidence of a common cause only if it `is_total`, with no node responding."""
+        ignored = frozenset(() if is_total else spares)
+        return cls(nodes - len(ignored), tuple(name for name in silent if name not in ignored), spares=ignored)
+
+    def including(self, node: str) -> Silence:
+        return self if node in self.spares else replace(self, names=(*self.names, node))
 
     def exceeds(self, brake: Brake) -> bool:
         """Return True if too many nodes are affected to replace them, since the cause probably lies elsewhere."""
@@ -38,7 +49,9 @@ def mass_failure(nodes: Iterable[Node], now: float) -> Silence:
     """
     listed = list(nodes)
     names = (node.name for node in listed if (until := counts_as_silent_until(node)) is not None and now < until)
-    return Silence(len(listed), tuple(sorted(names)))
+    spares = {node.name for node in listed if node.is_unused_spare}
+    is_total = all(node.status.phase != "running" for node in listed)
+    return Silence.count(len(listed), sorted(names), spares, is_total=is_total)
 
 
 def is_reclaimed(node: Node) -> bool:
@@ -63,7 +76,7 @@ def counts_as_silent_until(node: Node) -> float | None:
 
 def unhealthy(nodes: Iterable[Node]) -> Silence:
     """Return the nodes that are excluded from placement because jobs keep failing on them."""
-    listed = list(nodes)
+    listed = [node for node in nodes if not node.is_unused_spare]
     names = [node.name for node in listed if node.status.unhealthy is not None and not node.deleting]
     return Silence(len(listed), tuple(sorted(names)), "unhealthy")
 

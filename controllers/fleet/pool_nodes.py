@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from dataclasses import replace
 
 from rmctl.controllers.fleet.node_loss import Silence, counts_as_silent_until
 from rmctl.resources.kinds.node import Node
@@ -20,6 +21,8 @@ class PoolNodes:
         self._pools: defaultdict[str, dict[str, Node]] = defaultdict(dict)
         self._silent: defaultdict[str, dict[str, float]] = defaultdict(dict)
         """The Unix time until which each node counts as unresponsive, keyed by pool and node."""
+        self._running: defaultdict[str, set[str]] = defaultdict(set)
+        self._spares: defaultdict[str, set[str]] = defaultdict(set)
         for node in nodes:
             self.put(node)
 
@@ -28,6 +31,8 @@ class PoolNodes:
         other.by_name = dict(self.by_name)
         other._pools.update((pool, dict(nodes)) for pool, nodes in self._pools.items())
         other._silent.update((pool, dict(nodes)) for pool, nodes in self._silent.items())
+        other._running.update((pool, set(names)) for pool, names in self._running.items())
+        other._spares.update((pool, set(names)) for pool, names in self._spares.items())
         return other
 
     def put(self, node: Node) -> None:
@@ -36,12 +41,18 @@ class PoolNodes:
         until = counts_as_silent_until(node)
         if until is not None:
             self._silent[node.spec.pool][node.name] = until
+        if node.status.phase == "running":
+            self._running[node.spec.pool].add(node.name)
+        if node.is_unused_spare:
+            self._spares[node.spec.pool].add(node.name)
 
     def drop(self, name: str) -> None:
         node = self.by_name.pop(name, None)
         if node is not None:
             del self._pools[node.spec.pool][name]
             self._silent[node.spec.pool].pop(name, None)
+            self._running[node.spec.pool].discard(name)
+            self._spares[node.spec.pool].discard(name)
 
     def list_all(self, pool: str | None) -> tuple[Node, ...]:
         """Return the pool's nodes, or all nodes if `pool` is None, sorted by name."""
@@ -50,8 +61,11 @@ class PoolNodes:
 
     def silence_around(self, node: Node, now: float) -> Silence:
         """Return the number of nodes in this node's pool, and the names of the other nodes that are unresponsive."""
-        return self.silence_of(node.spec.pool, now, node.name)
+        silence = self.silence_of(node.spec.pool, now, (node.name,))
+        return replace(silence, names=tuple(name for name in silence.names if name != node.name))
 
-    def silence_of(self, pool: str, now: float, excluded: str = "") -> Silence:
-        names = [name for name, until in self._silent[pool].items() if now < until and name != excluded]
-        return Silence(len(self._pools[pool]), tuple(names))
+    def silence_of(self, pool: str, now: float, assumed: Collection[str] = ()) -> Silence:
+        """`assumed` names further nodes to count as unresponsive."""
+        names = [name for name, until in self._silent[pool].items() if now < until and name not in assumed]
+        is_total = self._running[pool].issubset(assumed)
+        return Silence.count(len(self._pools[pool]), (*names, *assumed), self._spares[pool], is_total=is_total)

@@ -1,27 +1,67 @@
-"""Spare nodes, which are kept warm and idle until their first allocation permanently makes them regular nodes."""
+"""Spare nodes, which an allocation takes, and which the first start permanently turns into regular nodes."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NodeStatus, SpareStatus
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.allocation import Allocation
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import InsufficientCapacity
 
 
-def consume(tx: Tx, node: str) -> None:
-    """Mark a spare node as consumed when it receives its first allocation. Does nothing for other nodes."""
-    spare_node = _find(tx, node)
-    if spare_node is None or not spare_node.is_spare:
+def take(tx: Tx, allocation: Allocation) -> None:
+    """Attribute a spare to the owner of its first allocation. Does nothing for other nodes."""
+    node = _find(tx, allocation.node)
+    if node is not None and node.is_spare:
+        returnable, now = not _is_active_booking(allocation, tx.now), whole_milliseconds(tx.now)
+        _update(tx, node, consumed=True, taken_by=allocation.uid, taken_at=now, returnable=returnable)
+
+
+def note_start(tx: Tx, instance: Instance) -> None:
+    """Make a spare a regular node for good, even if the report arrives after its allocation was released."""
+    node = _find(tx, instance.node)
+    if node is None or not node.is_unused_spare:
         return
-    spare = (spare_node.status.spare or SpareStatus()).model_copy(update={"consumed": True})
-    resources.replace_status(tx, spare_node, spare_node.status.model_copy(update={"spare": spare}))
+    job = resources.by_uid(tx, instance.uid)
+    if isinstance(job, Job) and not job.spec.node_service:
+        _update(tx, node, consumed=True, returnable=False)
+
+
+def current_status(node: Node, allocations: Sequence[Allocation], now: float) -> SpareStatus:
+    """Return the spare's status, given its allocations other than those of node services."""
+    if is_given_back(node, allocations):
+        return SpareStatus()
+    spare = node.status.spare or SpareStatus()
+    returnable = spare.returnable and not any(_is_active_booking(each, now) for each in allocations)
+    return updated(spare, consumed=bool(allocations) or spare.consumed, returnable=returnable)
+
+
+def is_given_back(node: Node, allocations: Sequence[Allocation]) -> bool:
+    """A node that is out of reach may have started something without reporting it."""
+    return node.is_returnable_spare and not allocations and node.status.phase not in ("silent", "lost")
+
+
+def _is_active_booking(allocation: Allocation, now: float) -> bool:
+    """A reservation's holder may use the node without a job."""
+    return allocation.owner.kind == "reservation" and (allocation.starts_at or 0.0) <= whole_milliseconds(now)
+
+
+def _update(tx: Tx, node: Node, **fields: object) -> None:
+    spare = updated(node.status.spare or SpareStatus(), **fields)
+    resources.replace_status(tx, node, updated(node.status, spare=spare))
 
 
 def check_unconsumed(tx: Tx, node: str) -> None:
-    """Raise InsufficientCapacity if the node has ever had an allocation, and so must not be terminated as a spare."""
+    """Raise InsufficientCapacity if the node is taken or has been used, and so must not be terminated as a spare."""
     ledger.check_vacant(tx, node)
     spare_node = _find(tx, node)
     if spare_node is not None and not spare_node.is_spare:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from rmctl.controllers.cloud.catalog_report import catalog_conditions, catalog_status
+from rmctl.controllers.cloud.failed_launches import last_failure
 from rmctl.controllers.cloud.provider_requests import CREDENTIALS_BACKOFF_SECONDS, UNREACHABLE_BACKOFF_SECONDS
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet import improvement
@@ -237,20 +238,6 @@ def _last_refusal(pool: Pool, tier: Tier, view: PoolView, now: float) -> BackOff
     return None if _last_launch(view, tier.name) > _refused_at(last) else last
 
 
-def _last_failed_boot(pool: Pool, tier: Tier, view: PoolView, now: float) -> FailedBoot | None:
-    """Return the tier's last boot timeout, which outlasts its backoff, unless an instance no older has joined."""
-    before = next((status for status in pool.status.tiers if status.name == tier.name), TierStatus(name=tier.name))
-    last = before.failed_boot if pool.generation == pool.status.observed_generation else None
-    known = {entry.until for entry in before.backoff}
-    for entry in view.launch_backoffs:
-        if (entry.tier, entry.code) == (tier.name, BOOT_TIMEOUT) and whole_milliseconds(entry.until) not in known:
-            last = FailedBoot(at=whole_milliseconds(now), reason=entry.reason)
-    if last is None:
-        return None
-    joined = (node for node in view.nodes if node.spec.tier == tier.name and node.status.phase == "running")
-    return None if any(node.created_at >= last.at - tier.provision_timeout_seconds for node in joined) else last
-
-
 def _last_launch(view: PoolView, tier: str | None) -> float:
     """Return when the provider last accepted a launch in the tier, or 0."""
     machines = (node.status.machine for node in view.nodes if node.spec.tier == tier)
@@ -338,6 +325,10 @@ def _tier(pool: Pool, tier: Tier, view: PoolView, now: float) -> TierStatus:
     nodes = [node for node in view.nodes if (node.spec.tier or default_tier) == tier.name]
     launched = [node for node in nodes if node.spec.provider != "agent" and not _is_abandoned(node)]
     backoffs = (entry for entry in view.launch_backoffs if entry.tier == tier.name)
+    failure = last_failure(pool, tier, view.launch_backoffs, launched, now) if tier.scale_out == "elastic" else None
+    failed_boot = None
+    if failure is not None and failure.code == BOOT_TIMEOUT:
+        failed_boot = FailedBoot(at=failure.at, reason=failure.reason)
     return TierStatus(
         name=tier.name,
         nodes=len(nodes),
@@ -352,7 +343,8 @@ def _tier(pool: Pool, tier: Tier, view: PoolView, now: float) -> TierStatus:
             for entry in backoffs
         ),
         refused=_last_refusal(pool, tier, view, now),
-        failed_boot=_last_failed_boot(pool, tier, view, now),
+        failed_boot=failed_boot,
+        failed_launch=failure,
     )
 
 

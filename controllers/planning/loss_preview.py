@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+from rmctl.controllers.cloud.failed_launches import launch_problems
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job.core.restart_policy import restart_limit
 from rmctl.controllers.planning.explanation import advice_of, explain
@@ -23,7 +24,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref, job_display_name, job_ref, to_display_name
-from rmctl.resources.records.machine import LaunchRequest
+from rmctl.resources.records.loss_terms import describe_launch_doubt
 from rmctl.resources.records.messages import abridged
 
 PREFIXES = {"node/": "name", "zone=": "zone", "tier=": "tier"}
@@ -57,14 +58,36 @@ class NothingToLose(Exception):
         )
 
 
+class LaunchEvidence(NamedTuple):
+    """What is known before the sandbox runs, since its launches always succeed and so prove nothing."""
+
+    problems: dict[tuple[str, str], str]
+    """The last failed launch, by pool and tier."""
+    booted: frozenset[str]
+
+    @classmethod
+    def read(cls, names: Iterable[str], reader: FleetReader) -> LaunchEvidence:
+        pools = filter(None, (reader.by_name(Pool, name) for name in names))
+        problems = {(pool.name, tier): text for pool in pools for tier, text in launch_problems(pool).items()}
+        nodes = (node for pool, _ in problems for node in reader.fleet().pool(pool))
+        return cls(problems, frozenset(node.name for node in nodes if node.booted))
+
+    def find_doubt(self, node: NodeView | None) -> str | None:
+        if node is None or node.name in self.booted or (node.pool, node.tier) not in self.problems:
+            return None
+        return describe_launch_doubt(node.tier, self.problems[node.pool, node.tier])
+
+
 def preview_loss(sandbox: Sandbox, losses: Sequence[Loss]) -> Document:
     """Let the sandbox's changes take effect, then silence the nodes and report on their jobs. Raises NothingToLose."""
+    pools = sorted({node.spec.pool for node in sandbox.fleet.nodes.by_name.values()})
+    evidence = sandbox.read(partial(LaunchEvidence.read, pools))
     sandbox.settle()
     views = [view for name in sorted(sandbox.fleet.nodes.by_name) if (view := sandbox.fleet.view.node(name))]
     nodes = sorted({name for loss in losses for name in _match(loss, views)})
     sandbox.assumptions.lost_zones = {loss.value for loss in losses if loss.field == "zone"}
     sandbox.assumptions.lost_tiers = {loss.value for loss in losses if loss.field == "tier"}
-    report = sandbox.read(partial(_Report, sandbox, nodes))
+    report = sandbox.read(partial(_Report, sandbox, nodes, evidence))
     sandbox.write(partial(sandbox.assumptions.silence, names=nodes))
     sandbox.settle()
     return sandbox.read(report.to_document)
@@ -79,7 +102,8 @@ def _match(loss: Loss, nodes: Sequence[NodeView]) -> list[str]:
 class _Report:
     """Notes the state before the loss, to compare it with the state afterwards."""
 
-    def __init__(self, sandbox: Sandbox, nodes: Sequence[str], reader: FleetReader) -> None:
+    def __init__(self, sandbox: Sandbox, nodes: Sequence[str], evidence: LaunchEvidence, reader: FleetReader) -> None:
+        self._evidence = evidence
         self._sandbox, self._nodes, self._lost_at = sandbox, nodes, reader.now
         self._earlier_launches = set(sandbox.launches)
         self._spares = {name for name in sandbox.fleet.nodes.by_name if _is_spare(reader.fleet().node(name))}
@@ -107,10 +131,6 @@ class _Report:
         tier = pool.spec.tier(node.spec.tier or "")
         return pool.spec.limits.spend_per_hour is not None or (tier is not None and tier.max_nodes is not None)
 
-    def _launch_problem(self, machine: LaunchRequest) -> str | None:
-        tiers = self._pools[machine.pool].status.tiers if machine.pool in self._pools else ()
-        return next((tier.launch_problem for tier in tiers if tier.name == machine.tier), None)
-
     def to_document(self, reader: FleetReader) -> Document:
         sandbox = self._sandbox
         restarted = (ref for ref, history in sandbox.jobs.items() if history.down_at is not None)
@@ -131,7 +151,7 @@ class _Report:
                 "launches": [
                     {"instanceType": each.spec["instanceType"], "tier": each.tier, "pricePerHour": each.price}
                     | {"spare": bool(each.spec.get("spare"))}
-                    | ({"problem": problem} if (problem := self._launch_problem(each)) else {})
+                    | ({"problem": problem} if (problem := self._evidence.problems.get((each.pool, each.tier))) else {})
                     for each in machines
                 ],
                 "assumptions": {
@@ -167,6 +187,8 @@ class _Report:
                 node in sandbox.launches and sandbox.launches[node].spec.get("spare")
             )
             target = {"target": sandbox.launches.describe(node), "spare": is_spare}
+            if doubt := self._evidence.find_doubt(reader.fleet().node(node)):
+                target["doubt"] = doubt
             return row | {"outcome": "back", "backAfterSeconds": round(back_at - self._lost_at), **target}
         if sandbox.problem:
             return row | {"outcome": "unknown", "reason": sandbox.problem}

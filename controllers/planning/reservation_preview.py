@@ -47,7 +47,9 @@ class ReservationPreviews:
             queued = {"queued": True} if status.queue is not None else {}
             return {"fits": False, "reason": _reason(status), **note, "candidates": [], **queued}
         members = [{"node": member.node, "atoms": [booking.device for booking in member.devices]} for member in booked]
-        return {"fits": True, "candidates": note.get("candidates") or members}
+        idle = conditions.find(status.conditions, "IdleCost")
+        cost = {} if idle is None else {"idleCost": idle.message}
+        return {"fits": True, "candidates": note.get("candidates") or members, **cost}
 
     def _note(self, reconcile: Reconcile) -> None:
         """Note what the decision does not record: the runners-up, and what preempting would achieve."""

@@ -230,6 +230,10 @@ class _Watched:
         for listener in sandbox.on_reconcile:
             listener(Reconcile(resource, *observed, decision))
         is_kept = not decision.requeue_after or _is_in_progress(self.kind, decision.status)
+        # An idle instance that has failed still needs its timer, to be found silent.
+        is_kept |= (
+            self.kind == "node" and resource.name in sandbox.assumptions.dead and resource.status.phase == "running"
+        )
         return decision if is_kept else changed(decision, requeue_after=None)
 
 

@@ -11,6 +11,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Literal, NamedTuple
 
+from rmctl.controllers.cloud.failed_launches import launch_problems
+from rmctl.controllers.cloud.launch_limits import describe_refusal, image_refusals
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
@@ -23,6 +25,7 @@ from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, Trial, recovery_order
 from rmctl.controllers.workloads.disruption.policy import co_located
 from rmctl.controllers.workloads.start_needs import find_missing_secret
+from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds import edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import job_name_on
@@ -89,7 +92,7 @@ class SurvivalCheck:
         self._provisioner = replace(reader.provisioner(pool), closed=closed)
         self._bundles: dict[tuple[str, str], Sequence[Job]] = {}
         """The jobs of the bundles in the current case."""
-        self._silence = fleet.nodes.silence_of(pool.name, reader.now)
+        self._now, self._launch_problems = reader.now, launch_problems(pool)
         names = (node.name for node in fleet.nodes.list_all(pool.name) if node.status.phase == "running")
         self.nodes = [node for name in names if (node := self._view.node(name)) is not None]
 
@@ -115,7 +118,7 @@ class SurvivalCheck:
         excluded = {job.ref for job in jobs if not self._may_recover(job, case, lost)}
         covered = {job.ref for job in jobs if _is_service(job) and job.ref not in excluded}
         others = frozenset(job.ref for job in jobs if job.ref not in covered and job.spec.schedule is None)
-        silence = replace(self._silence, names=tuple({*self._silence.names, *case.nodes}))
+        silence = self._fleet.nodes.silence_of(self.pool.name, self._now, case.nodes)
         if covered and silence.exceeds(self.pool.spec.brake):
             braked = dict.fromkeys(covered, describe_brake(self.pool, silence, case.nodes))
             return SurvivalOutcome(case, {}, braked, others, "Braked", has_edge)
@@ -125,9 +128,10 @@ class SurvivalCheck:
         recovering -= excluded | {job.ref for job in exhausted}
         with Trial(self._view) as trial:
             placed = dict(self._recover(jobs, recovering, case, trial))
-            doubt = self._find_doubt(trial)
+            doubt = self._find_doubt(trial, placed.values())
         queues = self.pool.spec.queue is not None and any(job.spec.preemptible for job in jobs if job.ref in covered)
         obstacles = {job.ref: self._find_start_obstacle(job) for job in jobs if job.ref in placed}
+        obstacles |= {job.ref: self._find_refusal(job) for job in jobs if job.ref not in placed}
         started = {ref: node for ref, node in placed.items() if not obstacles.get(ref)}
         stranded = {ref: obstacles.get(ref) or "" for ref in covered - started.keys()}
         reason: Failure = ""
@@ -161,11 +165,16 @@ class SurvivalCheck:
             return "it is waiting for the address of another job"
         return find_missing_secret(job, self._reader.has_secret)
 
-    def _find_doubt(self, trial: Trial) -> str | None:
-        tiers = {machine.tier for machine in trial.launched.values()}
-        for tier in self.pool.status.tiers:
-            if tier.name in tiers and tier.launch_problem:
-                return describe_launch_doubt(tier.name, tier.launch_problem)
+    def _find_refusal(self, job: Job) -> str | None:
+        return next((describe_refusal(job, refusal) for refusal in image_refusals(job.status, self._now)), None)
+
+    def _find_doubt(self, trial: Trial, targets: Iterable[str]) -> str | None:
+        """An instance that is still booting is as doubtful as one that has yet to be launched."""
+        nodes = filter(None, map(self._view.node, (*trial.launched, *targets)))
+        tiers = {node.tier for node in nodes if not node.booted}
+        for tier, problem in self._launch_problems.items():
+            if tier in tiers:
+                return describe_launch_doubt(tier, problem)
         return None
 
     def _jobs_in_recovery_order(self, case: Case, allocations: Sequence[Allocation]) -> Iterator[Job]:
@@ -262,7 +271,7 @@ class SurvivalCheck:
         """A lost zone refuses launches. A lost instance still counts towards the pool's spending limit."""
         supply, pool = self._provisioner.supply, self.pool
         refused = [
-            LaunchBackoff(pool.name, tier.name, "", place, math.inf)
+            LaunchBackoff(pool.name, tier.name, "", place, self._now + HOUR)
             for tier in pool.spec.tiers
             for place in (tier.launch_locations if case.zone else ())
             if supply.zone_of(tier, place) == case.zone
@@ -272,11 +281,15 @@ class SurvivalCheck:
 
     def _limited(self, provisioner: Provisioner, job: Job, case: Case) -> Provisioner:
         """Apply the job's launch limits. An instance that was launched for it counts as used up once it is lost."""
-        if not self.promise.launch or not job.status.launches:
+        if not job.status.launches and not job.status.refusals:
             return provisioner
         now = self._reader.now
-        launches = (updated(each, used_up_at=now) if each.node in case.nodes else each for each in job.status.launches)
-        return provisioner.for_job(job, updated(job.status, launches=tuple(launches)), now)
+        launches = (
+            updated(each, used_up_at=now, lost=True) if each.node in case.nodes else each
+            for each in job.status.launches
+        )
+        limited = provisioner.for_job(job, updated(job.status, launches=tuple(launches)), now)
+        return limited if self.promise.launch else replace(limited, closed=provisioner.closed)
 
 
 def _is_service(job: Job) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from rmctl.controllers.fleet import spares
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers import slot_reports
 from rmctl.resources.names import Ref
@@ -59,6 +60,9 @@ def put_newer(tx: Tx, instance: Instance, known: Instance | None, progress: Slot
         return
     if known != instance:
         put_instance(tx, instance, progress)
+        has_started = instance.started_at is not None or instance.state in ("running", "ready")
+        if has_started and (known is None or known.started_at is None):
+            spares.note_start(tx, instance)
         if not instance.alive and (instance.cpu_seconds or instance.peak_memory_bytes):
             _add_consumption(tx, instance)
         if instance.cut_connections:

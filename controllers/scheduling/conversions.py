@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.placement import Amounts, Claim, DeviceView, NodeDevices, NodeView, Spare, node_devices
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus
@@ -67,4 +68,6 @@ def spare_of(spec: NodeSpec, status: NodeStatus) -> Spare | None:
     tag, spare_status = spec.spare, status.spare
     if tag is None:
         return None
-    return Spare(tag.reserved_for, tag.exclusive, consumed=spare_status is not None and spare_status.consumed)
+    consumed = spare_status is not None and spare_status.consumed
+    image = "" if consumed or spec.instance is None else machine_image(spec.instance)
+    return Spare(tag.reserved_for, tag.exclusive, consumed, image)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from rmctl.controllers.cloud import last_good
 from rmctl.controllers.cloud.instance_description import describe, planned_devices, planned_shape
-from rmctl.controllers.cloud.launch_limits import closed_tiers
+from rmctl.controllers.cloud.launch_limits import SpareLimit, closed_tiers, spare_limits
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.scheduling.conversions import node_of
 from rmctl.controllers.scheduling.placement_requests import policy_of
@@ -46,6 +46,7 @@ class Provisioner:
     supply: Supply
     closed: Mapping[str, str] = field(default_factory=dict)
     """The tiers that cannot launch instances for the current job, with the reason. Their nodes can still be used."""
+    spare_limits: tuple[SpareLimit, ...] = ()
     policy: PoolPolicy = field(init=False)
     _launchable: tuple[Pool, Supply] = field(init=False)
     """The pool and its supply, with the last good settings of any tier whose rollout has halted."""
@@ -61,8 +62,23 @@ class Provisioner:
 
     def for_job(self, job: Job, status: JobStatus, now: float) -> Provisioner:
         """Return a copy that applies the launch limits resulting from this job's earlier instances."""
+        if not self.scheduling.clouds:  # nothing is launched, and no spare is replaced
+            return self
         closed = closed_tiers(job, status, *self._launchable, now)
-        return self if closed == self.closed else replace(self, closed=closed)
+        limits = spare_limits(job, status, self.pool, now) if status.launches or status.refusals else ()
+        if closed == self.closed and limits == self.spare_limits:
+            return self
+        return replace(self, closed=closed, spare_limits=limits)
+
+    def closed_spares(self, fleet: FleetView) -> dict[str, str]:
+        """Return the spares that the current job may not take, each with the first reason."""
+        limits, name = reversed(self.spare_limits), self.pool.name
+        return {node.name: limit.reason for limit in limits for node in fleet.pool(name) if limit.closes(node)}
+
+    def without_closed_spares(self, request: Request, fleet: FleetView) -> Request:
+        closed = self.closed_spares(fleet)
+        chances = request.second_chance.difference(closed)
+        return replace(request, excluded={**closed, **request.excluded}, second_chance=chances)
 
     def without_launches(self, reason: str) -> Provisioner:
         """Return a copy that uses only existing nodes."""
@@ -99,7 +115,8 @@ class Provisioner:
                 )
             case Placed():
                 for name in self._used_spares(request, outcome, fleet):
-                    pinned = replace(request, pin=name)
+                    reason = f"{name} is an idle former spare, and using it saves a launch"
+                    pinned = replace(request, pin=name, pin_reason=reason)
                     reuse = search(pinned, fleet, self.policy)
                     if isinstance(reuse.outcome, Placed) and len(reuse.outcome.violated) <= len(outcome.violated):
                         return Assignment(pinned, reuse, reuse.outcome)

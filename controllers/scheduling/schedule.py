@@ -111,6 +111,8 @@ def schedule(
 
     The plan of a single job ranks the best `ranked` nodes. With None, it covers every node, which is slower.
     """
+    if provisioner.spare_limits:
+        asks = [ask._replace(request=provisioner.without_closed_spares(ask.request, fleet)) for ask in asks]
     if any(ask.prefer and not ask.request.pin for ask in asks):
         pinned = [Ask(replace(request, pin=request.pin or prefer), identity) for request, identity, prefer in asks]
         if isinstance(result := schedule(pinned, fleet, provisioner, seed=seed, ranked=ranked), Granted):

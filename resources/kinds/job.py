@@ -436,7 +436,7 @@ class Refusal(Frozen):
 
 
 class Launch(Frozen):
-    """A cloud instance that was launched for a job."""
+    """A cloud instance that was launched for a job, or a hot spare that the job took."""
 
     node: str
     """The name of the instance's node."""
@@ -445,6 +445,8 @@ class Launch(Frozen):
     The instance counts against `limits.machinesPerJobPerHour` for an hour after this time."""
     lost: bool = False
     """Whether the node was lost while running the job. The instance no longer counts once it is known to be gone."""
+    spare: bool = False
+    """Whether the node was a hot spare, whose replacement is the launch."""
 
 
 class TakenFrom(Frozen):

@@ -76,7 +76,7 @@ class NodeSpec(Spec):
     utilization_cap: Annotated[Number, Field(gt=0, le=1)] | None = None
     """The fraction of the node's CPU capacity that can be allocated. Defaults to 1."""
     spare: SpareSpec | None = None
-    """Makes the node a hot spare until it receives its first job."""
+    """Makes the node a hot spare until a job or a reservation starts on it."""
     taints: tuple[Taint, ...] = ()
     """Restrictions on the work that the node accepts. A dedicated node accepts only its tenant's reservations, their
     jobs, and node services."""
@@ -157,7 +157,13 @@ class SpareStatus(Frozen):
     """The state of a hot spare."""
 
     consumed: bool = False
-    """Whether the spare has received a job, which permanently makes it an ordinary node."""
+    """Whether a job or a reservation has taken the spare, which makes it an ordinary node."""
+    taken_by: str | None = None
+    """The UID of that job or reservation."""
+    taken_at: Instant | None = None
+    """When the spare was taken."""
+    returnable: bool = False
+    """Whether nothing has started on the taken spare yet. If its capacity is released now, it is a spare again."""
     warmth: float = 0
     """The fraction of the `warmFor` images that the node has pulled."""
 
@@ -286,6 +292,15 @@ class Node(ManagedResource[NodeSpec, NodeStatus]):
         return is_available(row.reason for row in self.status.no_schedule)
 
     @property
+    def is_unused_spare(self) -> bool:
+        """Whether the node is a hot spare on which nothing has started, whether or not it is taken."""
+        return self.spec.spare is not None and (self.is_spare or self.is_returnable_spare)
+
+    @property
+    def is_returnable_spare(self) -> bool:
+        return self.spec.spare is not None and self.status.spare is not None and self.status.spare.returnable
+
+    @property
     def is_spare(self) -> bool:
-        """Whether the node is a hot spare that has never received a job."""
+        """Whether the node is a hot spare that is not taken, and on which nothing has ever started."""
         return self.spec.spare is not None and not (self.status.spare is not None and self.status.spare.consumed)

@@ -330,8 +330,8 @@ class Limits(Frozen):
     """The maximum total `pricePerHour` of the pool's instances. Launches that would exceed it are blocked. If unset,
     there is no limit."""
     machines_per_job_per_hour: Annotated[Int, Field(ge=1)] = 6
-    """The maximum number of instances that one job may use up per hour. Failed launches and reclaimed instances do not
-    count."""
+    """The maximum number of instances that one job may use up per hour, including hot spares. Failed launches and
+    reclaimed instances do not count."""
 
 
 class Survive(Frozen):
@@ -499,6 +499,19 @@ class FailedBoot(Frozen):
     """The error message."""
 
 
+class FailedLaunch(Frozen):
+    """A launch that did not result in a usable node."""
+
+    at: Instant
+    """When the launch failed."""
+    reason: str
+    """The error message."""
+    code: str = ""
+    """The kind of failure, such as `QUOTA`."""
+    settings: str = ""
+    """A digest of the tier's launch settings at that time."""
+
+
 class Spend(Frozen):
     """The hourly cost of the instances that rmctl has launched."""
 
@@ -535,13 +548,9 @@ class TierStatus(Frozen):
     catalog: CatalogStatus | None = None
     """Provider data about the tier. Unset if nothing needs to be looked up."""
     failed_boot: FailedBoot | None = None
-    """The last instance that did not join. Cleared when another instance joins, or the pool's spec changes."""
-
-    @property
-    def launch_problem(self) -> str | None:
-        """Why the next launch may fail, although no backoff prevents it. None if there is no such reason."""
-        failure = self.refused or self.failed_boot
-        return None if failure is None else failure.reason
+    """Set if `failedLaunch` is an instance that did not join."""
+    failed_launch: FailedLaunch | None = None
+    """The last launch that failed. Cleared when a later instance joins, or the tier's launch settings change."""
 
 
 class Reclaim(Frozen):

@@ -111,6 +111,8 @@ class SparePoolStatus(Status):
     """The times within the last hour at which a spare received a job."""
     replaced_at: tuple[Instant, ...] = ()
     """The times within the last hour at which a spare was terminated less than an hour after its launch."""
+    failed_at: tuple[Instant, ...] = ()
+    """The times within the last hour at which an unused spare was lost, or became unable to run jobs."""
     suggested_target: int | None = None
     """A `targetCount` that would have avoided the terminations in `replacedAt`."""
     ordered: Count = 0

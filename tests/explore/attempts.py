@@ -6,7 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
+from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.records.task_report import Task, TaskResult
+from tests.simulation.agent import SimAgent
 from tests.simulation.laws import Laws
 from tests.simulation.machine import Process
 from tests.simulation.world import World
@@ -63,7 +65,16 @@ class Attempts(Laws):
         self.stopped: list[Attempt] = []
         self._cut_nodes: set[str] = set()
         self._log = log
+        self._watched: set[str] = set()
         for node in world.nodes:
+            self._watch(node)
+
+    def forking(self, agent: SimAgent, command: StartJob) -> None:
+        self._watch(agent)  # it may be a new cloud instance
+
+    def _watch(self, node: SimAgent) -> None:
+        if node.name not in self._watched:
+            self._watched.add(node.name)
             node.machine._changed = partial(self._process_changed, node.machine._changed)
 
     def running(self, job: str | None = None) -> list[Attempt]:

@@ -24,6 +24,7 @@ from rmctl.store.pauses import PAUSED
 from tests.explore.attempts import Attempt
 from tests.explore.scene import BUNDLE, Scene
 from tests.simulation import stories, undoing
+from tests.simulation.agent import SimAgent
 from tests.simulation.failover_laws import active_role
 
 DAY_SECONDS = 86_400
@@ -81,6 +82,13 @@ def update_crash(scene: Scene) -> None:
 def update_nofit(scene: Scene) -> None:
     with scene.editing() as spec:
         _release(scene, spec, "nofit")
+
+
+@event(lambda scene: len(scene.jobs) == len(scene.names))
+def apply_typo(scene: Scene) -> None:
+    """Add a bundle like `app`, whose program no node has."""
+    entry = scene.fleet.app["jobs"][0] | {"parameters": {"version": "typo-1", "mistyped": True}}
+    scene.apply("typo", {"pool": "local", "jobs": [entry]})
 
 
 def _release(scene: Scene, spec: Document, quality: str) -> None:
@@ -202,6 +210,7 @@ def end_maintenance(scene: Scene) -> None:
 
 @event(_is_running, numbered=True)
 def migrate(scene: Scene, index: int) -> None:
+    scene.displacements += 1
     ref = Ref("migration", f"at-{scene.world.scheduler.monotonic:.0f}", BUNDLE.project)
     spec = {"job": job_display_name(scene.names[index])}
 
@@ -288,15 +297,43 @@ def lose(scene: Scene, index: int) -> None:
 
 
 def _cut(scene: Scene, index: int, seconds: float) -> None:
-    scene.nodes[index].link.cut()
-    scene.attempts.cut_off(scene.nodes[index].name)
+    _cut_nodes(scene, [scene.nodes[index]], seconds)
+
+
+def _cut_nodes(scene: Scene, nodes: list[SimAgent], seconds: float) -> None:
+    scene.displacements += len(nodes)
+    for node in nodes:
+        node.link.cut()
+        scene.attempts.cut_off(node.name)
     scene.world.disturb(seconds)
     scene.sleep(seconds)
 
 
-@event(lambda scene: not all(node.link.open for node in scene.nodes))
+@event(lambda scene: _is_running(scene, 0))
+def lose_zone(scene: Scene) -> None:
+    """Cut off every cloud instance in job 0's zone."""
+    zones = {each.request.node: each.zone for each in scene.world.machines.cloud.live_instances}
+    zone = zones.get(scene.attempts.running(scene.names[0])[-1].node)
+    _cut_nodes(
+        scene, [node for node in scene.world.nodes if zones.get(node.name) == zone], scene.world.lost_seconds + 2
+    )
+
+
+@event()
+def silence_spares(scene: Scene) -> None:
+    spares = [node for node in scene.world.nodes if node.name in scene.world.watcher.spares.unused()]
+    _cut_nodes(scene, spares, scene.world.silent_seconds)
+
+
+@event()
+def idle(scene: Scene) -> None:
+    """Let a failing job go through several attempts."""
+    scene.sleep(90)
+
+
+@event(lambda scene: not all(node.link.open for node in scene.world.nodes))
 def reconnect(scene: Scene) -> None:
-    for node in scene.nodes:
+    for node in scene.world.nodes:
         node.link.restore()
     _await_agents(scene)
 
@@ -318,7 +355,7 @@ def kill_server(scene: Scene) -> None:
 def _await_agents(scene: Scene) -> None:
     scene.world.disturb()
     scene.sleep(1)
-    stories.until(scene.world, 30, lambda: all(node.connected_at for node in scene.nodes if node.link.open))
+    stories.until(scene.world, 30, lambda: all(node.connected_at for node in scene.world.nodes if node.link.open))
 
 
 @event(lambda scene: scene.bundle.status.rollout.phase != "idle")

@@ -1,4 +1,4 @@
-"""The two-node fleets that are searched, each with the events and promises that are meaningful for it."""
+"""The tiny fleets that are searched, each with the events and promises that are meaningful for it."""
 
 from __future__ import annotations
 
@@ -83,6 +83,13 @@ FLEETS = {
         # Whichever job pulls its image first is updated first, so most events are needed for both.
         f"{RELEASES} protect1 backup0 backup1 move-volume0 move-volume1 crash0 crash1 lose0 lose1 reconnect",
         setup=set_up_backups,
+    ),
+    "spares": service_fleet(
+        a_service(needs=ONE_PER_NODE | {"onRuntimeFailure": "preferSpare"}),
+        "update update-crash apply-typo undo protect0 migrate0 "
+        "crash0 lose-zone silence-spares reconnect kill-server idle",
+        always=(*SERVICE_ALWAYS, promises.launches_are_bounded),
+        spares=2,
     ),
     "batch": finite_fleet(
         finite_work("once", NO_RETRY, runToCompletion=True),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tests.explore.attempts import Attempt
-from tests.explore.scene import Scene
+from tests.explore.scene import ELASTIC_POOL, Scene
 from tests.simulation.failover_laws import active_role
 
 # After every event
@@ -80,6 +80,16 @@ def work_is_not_repeated(scene: Scene) -> Iterator[str]:
 
 def _may_retry(attempt: Attempt) -> bool:
     return attempt.process.command.spec.requirements.on_runtime_failure != "drop"
+
+
+def launches_are_bounded(scene: Scene) -> Iterator[str]:
+    """Beyond its spares, a pool launches `machinesPerJobPerHour` instances per version, and one per outage or move."""
+    world = scene.world
+    per_version = ELASTIC_POOL["limits"]["machinesPerJobPerHour"]
+    versions = scene.bundle.generation + len(scene.jobs) - len(scene.names)
+    allowed = scene.fleet.spares + per_version * versions + scene.displacements
+    if (launched := len(world.machines.cloud.instances)) > allowed:
+        yield f"{launched} instances were launched, but only {allowed} are accounted for"
 
 
 # Once the fleet has healed

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from rmctl.api.http.queries import WriteOptions
@@ -20,14 +20,18 @@ from rmctl.resources.registry import BY_NAME
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
 from tests.explore.attempts import Attempts
+from tests.simulation import stories
+from tests.simulation.cloud import Odds
 from tests.simulation.lab_api import apply_document
+from tests.simulation.launch_laws import LaunchLaws
 from tests.simulation.laws import Laws
-from tests.simulation.profiles import Profile
+from tests.simulation.profiles import TIER, Profile
 from tests.simulation.undoing import CALLER
 from tests.simulation.world import STEP_LIMIT, World
 
 SEED = 1
 BUNDLE = Ref("bundle", "app", "default")
+ELASTIC_POOL = {"tiers": [TIER | {"maxNodes": None}], "limits": {"machinesPerJobPerHour": 2}}
 Promise = Callable[["Scene"], Iterator[str]]
 """Yields the evidence that it is broken. Its docstring states it."""
 
@@ -45,6 +49,8 @@ class Fleet:
     setup: Callable[[Scene], None] | None = None
     disconnect_seconds: tuple[float, float] = (8, 24)
     """The pool's `silentSeconds` and `lostSeconds`."""
+    spares: int = 0
+    """If set, the pool has no fixed nodes, but an elastic tier with this many spares."""
 
 
 @dataclass
@@ -68,8 +74,13 @@ class Scene:
 
     def __init__(self, fleet: Fleet, *, verbose: bool = False) -> None:
         self.fleet, self.intent, self._verbose = fleet, Intent(), verbose
+        self.displacements = 0
+        """How often a node has been cut off, or a job has been asked to move."""
         limits = (fleet.disconnect_seconds,)
-        self.world = World(SEED, Profile("explore", nodes=2, limits=limits, drift=0.0, varied=False, stops=(0.2,)))
+        profile = Profile("explore", nodes=2, limits=limits, drift=0.0, varied=False, stops=(0.2,))
+        if fleet.spares:
+            profile = replace(profile, nodes=0, pool=ELASTIC_POOL, cloud=lambda _random: Odds(boot_seconds=4.0))
+        self.world = World(SEED, profile)
         self.sleep = self.world.scheduler.sleep
         self.world._prepare()
         self.attempts = Attempts(self.world, self.log)
@@ -77,6 +88,8 @@ class Scene:
         if verbose:
             self.world.feature_laws.append(StatusLog(self.world, self.log))
         self.world.boot()
+        if fleet.spares:
+            self.run(self._launch_spares)
         self.run(self._deploy)
         self.names = sorted(self.jobs, key=lambda name: (not name.startswith("app."), ".backup." in name, name))
         first = self.attempts.running(self.names[0])[0].node
@@ -87,10 +100,18 @@ class Scene:
             self.run(partial(self.sleep, 30))
         self.attempts.end_event()
 
+    def _launch_spares(self) -> None:
+        self.world.feature_laws.append(LaunchLaws(self.world))
+        self.world.outside.spawn("machines", self.world.machines.boot_agents)
+        shape = {"instanceType": "m", "region": TIER["region"]}
+        spec = {"pool": "local", "targetCount": self.fleet.spares, "shape": shape}
+        stories.write(self.world, partial(stories.put, Ref("spare-pool", "local"), spec))
+        self.sleep(10)
+
     def _deploy(self) -> None:
         self.sleep(3)
         for name, spec in {**self.fleet.others, BUNDLE.name: self.fleet.app}.items():
-            self._apply(name, {"pool": "local", **spec})
+            self.apply(name, {"pool": "local", **spec})
         self.sleep(self.world.lost_seconds)
 
     def run(self, story: Callable[[], None]) -> None:
@@ -150,7 +171,7 @@ class Scene:
         if job in self.jobs and not self.jobs[job].deleting:
             self.patch(self.jobs[job].ref, {"metadata": {"annotations": {key: value}}})
 
-    def _apply(self, name: str, spec: Document) -> None:
+    def apply(self, name: str, spec: Document) -> None:
         metadata = {"name": name, "namespace": BUNDLE.project}
         document = {"apiVersion": "rmctl/v1", "kind": "Bundle", "metadata": metadata, "spec": spec}
         self.write(lambda tx: apply_document(tx, CALLER, document))

@@ -25,7 +25,8 @@ def fingerprint(scene: Scene) -> bytes:
         *(_of_job(scene, job) for job in scene.jobs.values()),
         *(_of_attempt(scene, attempt) for attempt in attempts),
         *(_of_volume(volume) for volume in world.data_laws.volumes.values()),
-        *(_of_absent_node(scene, node.name) for node in scene.nodes if not node.link.open),
+        *(_of_absent_node(scene, node.name) for node in world.nodes if not node.link.open),
+        sorted(world.watcher.spares.unused()),
     ]
     return blake2b("".join(sorted(map(repr, parts))).encode(), digest_size=12).digest()
 

@@ -35,6 +35,7 @@ from rmctl.resources.records.effect import (
     NO_CAPACITY,
     NO_IMAGE,
     NO_PATH,
+    NO_PROGRAM,
     STOPPED_FIRST,
     UNSUPPORTED,
     Applied,
@@ -111,6 +112,8 @@ class SimAgent:
         self.slow_until = 0.0
         self.is_shutting_down = False
         self._ended = False
+        self.lacked_program: set[str] = set()
+        """The instances that it has rejected for a missing program."""
         self._journal: dict[str, tuple[str, ApplyResult | None]] = {}
         self._stopped: set[str] = set()
         self._reports: dict[int, Instance] = {}
@@ -590,6 +593,9 @@ class SimAgent:
             return Applied(command.instance)
         if "invalid" in command.spec.parameters:
             return Rejected("the program does not exist", INVALID_SPEC)
+        if "mistyped" in command.spec.parameters:
+            self.lacked_program.add(command.instance)
+            return Rejected("the program does not exist", NO_PROGRAM)
         if command.spec.image == MISSING_IMAGE:
             return Rejected("its registry has no such image", NO_IMAGE)
         if lacking := [path for path in command.spec.required_paths if self.name not in self.world.mounts[path]]:

@@ -30,6 +30,7 @@ from tests.simulation import (
     protection_features,
     pruning_features,
     rollout_features,
+    spare_features,
     traffic_mix,
     volume_mix,
 )
@@ -41,6 +42,7 @@ from tests.simulation.failover_laws import FailoverLaws
 from tests.simulation.features import Feature, Step
 from tests.simulation.improvement_laws import ImprovementLaws
 from tests.simulation.later_laws import RetryLaws, SelectorLaws
+from tests.simulation.launch_laws import LaunchLaws
 from tests.simulation.laws import Laws
 from tests.simulation.mix import Mix
 from tests.simulation.path_laws import PathLaws
@@ -93,6 +95,8 @@ class Group:
     """The fields of the profile to change. A later group overrides an earlier one."""
     excluded: tuple[str, ...] = ()
     """Traits and actions that would keep the group from taking effect, or that its invariants do not model."""
+    first_seed: int = 0
+    """Set for a group that is newer than the pinned seeds, which must keep their meaning."""
 
 
 def _own(registered: Sequence[Feature], *modules: ModuleType) -> list[Feature]:
@@ -173,6 +177,18 @@ GROUPS = (
         settings=_CLOUD,
     ),
     Group(
+        "spares",
+        ("spares taken",),
+        [*_own(cloud_features.TRAITS, cloud_features), *spare_features.TRAITS],
+        spare_features.ACTIONS,
+        core=("two_spares",),
+        mix=CloudMix,
+        laws=(LaunchLaws,),
+        settings=_CLOUD,
+        excluded=("spares",),
+        first_seed=9_000_000,
+    ),
+    Group(
         "failover",
         ("switches as",),
         actions=[action for action in _TRAFFIC_ACTIONS if "edge" not in action.requires],
@@ -249,8 +265,9 @@ CONFLICTS = (
 def draw(seed: int) -> tuple[Group, ...]:
     """The groups come from a stream of their own, because they decide the profile by which the run is set up."""
     random = Random(f"groups {seed}")
-    drawn = random.sample(range(len(GROUPS)), random.choice(SIZES))
-    return tuple(GROUPS[index] for index in sorted(drawn))
+    known = [group for group in GROUPS if seed >= group.first_seed]
+    drawn = random.sample(range(len(known)), random.choice(SIZES))
+    return tuple(known[index] for index in sorted(drawn))
 
 
 def adjust(profile: Profile, groups: Sequence[Group]) -> Profile:

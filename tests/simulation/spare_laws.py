@@ -10,6 +10,7 @@ from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import resources
@@ -31,12 +32,14 @@ class SpareLaws:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._target = 0
+        self._target = self._launch_limit = self._failures = 0
         self._nodes: dict[str, Node] = {}
         self._uncordoned_at: dict[str, float] = {}
 
     def written(self, resource: ManagedResource[Any, Any]) -> None:
         match resource:
+            case Pool():
+                self._launch_limit = resource.spec.limits.machines_per_job_per_hour
             case SparePool():
                 self._target = resource.spec.target_count
             case Node():
@@ -44,6 +47,7 @@ class SpareLaws:
                 is_new = before is None or before.uid != resource.uid
                 if before is not None and not is_new and not self._counts(before) and self._counts(resource):
                     self._uncordoned_at[resource.name] = self._world.scheduler.monotonic
+                self._failures += _is_broken(resource) and not (before is not None and _is_broken(before))
                 self._nodes[resource.name] = resource
                 if is_new and resource.spec.spare is not None and is_managed(resource):
                     self._check_launch(resource)
@@ -57,6 +61,9 @@ class SpareLaws:
     def deleted(self, node: Node) -> None:
         self._nodes.pop(node.name, None)
         self._uncordoned_at.pop(node.name, None)
+
+    def unused(self) -> set[str]:
+        return {node.name for node in self._nodes.values() if node.is_unused_spare}
 
     def _check_launch(self, node: Node) -> None:
         self._world.counts["spares"] += 1
@@ -74,9 +81,11 @@ class SpareLaws:
         return node.is_spare and schedulable and node.status.phase not in ("lost", "terminated")
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
-        """Every spare pool is at its target or needs an operator. It backs off only during a capacity shortage."""
+        """Every spare pool is at its target or needs an operator. Only a shortage or failing spares delay it."""
         cloud = self._world.machines.cloud
         unsettled = UNSETTLED - {"BackingOff"} if cloud and (cloud.full or cloud.refused_types) else UNSETTLED
+        if self._failures > self._launch_limit * self._target:
+            unsettled -= {"BackingOff"}
         for spares in resources.list_all(tx, "spare-pool"):
             ready = conditions.find(spares.status.conditions, "Ready")
             if ready is None or ready.reason in unsettled:
@@ -88,3 +97,7 @@ class SpareLaws:
                 free = [node.name for node in nodes if not ledger.block_rows(tx, node.name)]
                 if len(free) != spares.spec.target_count:
                     yield f"{spares.ref} wants {spares.spec.target_count} spares, but has {free}"
+
+
+def _is_broken(node: Node) -> bool:
+    return node.is_spare and (node.status.phase == "lost" or node.status.unhealthy is not None)

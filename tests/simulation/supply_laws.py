@@ -89,7 +89,8 @@ class SupplyLaws:
             self._refund(node.name)
 
     def reserved(self, allocation: Allocation) -> None:
-        if allocation.node in self._launching:
+        node = self._nodes.get(allocation.node)
+        if allocation.node in self._launching or (node is not None and node.is_spare):
             self._charged[allocation.uid].add(allocation.node)
 
     def reclaimed(self, instance: SimInstance) -> None:
@@ -178,6 +179,8 @@ class SupplyLaws:
         limits, spec = self._pool.limits, job.spec
         is_pinned = spec.node_service or spec.co_locate_with or job.status.data_node
         needs_fixed_node = spec.node or spec.owner or spec.address
+        if "mistyped" in spec.parameters:  # a tier that has rejected it launches no more
+            return None
         if needs_fixed_node or spec.gang_size:  # no instance runs personal jobs or has the address's network
             return None
         if is_pinned or len(self._charged[job.uid] - {awaited}) >= limits.machines_per_job_per_hour:

@@ -300,6 +300,8 @@ class Watcher:
             and name not in self._announced
             and world.scheduler.monotonic - self._phase_changed_at[name] > RECONNECT_GRACE_SECONDS
         ]
+        if "running" in self._phases.values():
+            silent = [name for name in silent if name not in self.spares.unused()]
         if len(silent) >= MASS_FAILURE and not world.client.abandoned and not world.counts["jumps"]:
             world.fail(f"{node.name} is lost though {len(silent)} of {len(world.nodes)} nodes are silent")
 

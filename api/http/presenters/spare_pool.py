@@ -18,11 +18,11 @@ class SparePoolPresenter(Presenter[SparePool]):
     kind = "spare-pool"
 
     def detail(self) -> str:
-        stalled = self.true_condition("Stalled")
+        problem = self.true_condition("Stalled") or self.true_condition("Unusable")
         if self.ready.reason not in ("AtTarget", "Provisioning", "Underflow"):
             return self.ready.message
         return joined(
-            describe_counts(self.resource, self.resource.status), stalled.message if stalled else "", separator="; "
+            describe_counts(self.resource, self.resource.status), problem.message if problem else "", separator="; "
         )
 
     def facts(self) -> Iterable[Fact]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY, ZONE_ANNOTATION
 from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION
 from rmctl.controllers.cloud.reclaims import skip_after_reclaim
+from rmctl.controllers.fleet import spares
 from rmctl.controllers.fleet.changes import Avoid, RequireVacant
 from rmctl.controllers.fleet.drains import SMALL_DRAIN_JOBS
 from rmctl.controllers.fleet.reader import FleetReader
@@ -40,10 +41,11 @@ from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.devices import Device
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain
-from rmctl.resources.kinds.node import NicStatus, Node, NodeStatus, SpareStatus
+from rmctl.resources.kinds.node import NicStatus, Node, NodeStatus
 from rmctl.resources.kinds.node_service import SERVICES_FINALIZER
 from rmctl.resources.kinds.pool import Health
 from rmctl.resources.kinds.spare_pool import warmth
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
@@ -209,6 +211,8 @@ def request_termination(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     """Set `status.terminate` for the first applicable reason, once the jobs have left or a drain evicts them."""
     node, view, now, allocations = builder.node, builder.view, builder.now, builder.view.job_allocations
     single_use = termination.single_use_job(node, view.single_use)
+    if single_use and spares.is_given_back(node, allocations):
+        single_use = None
     reclaimed = view.interruption is not None or builder.shutdown.has_begun
     after_loss = termination.after_loss(
         node, builder.liveness.lost_at, allocations, view.keep_lost_seconds, now, reclaimed=reclaimed
@@ -307,11 +311,10 @@ def warm_spare(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     node, view, held = builder.node, builder.view, builder.status.images
     wanted: Collection[str] = ()
     if node.spec.spare is not None:
-        previous = node.status.spare
-        consumed = bool(view.job_allocations) or (previous is not None and previous.consumed)
-        spare = SpareStatus(consumed=consumed, warmth=0 if view.facts is None else warmth(held, view.images))
+        spare = spares.current_status(node, view.job_allocations, builder.now)
+        spare = updated(spare, warmth=0.0 if view.facts is None else warmth(held, view.images))
         builder = builder.with_status(spare=spare)
-        wanted = () if consumed or builder.status.terminate is not None or node.deleting else view.images
+        wanted = () if spare.consumed or builder.status.terminate is not None or node.deleting else view.images
     pulls = images.assess(
         node.name, wanted, held, view.effects, builder.now, running=builder.liveness.phase == "running"
     )

@@ -110,7 +110,7 @@ def assess_liveness(
     silent = Liveness("silent", since, lost_after=lost_after, brake_lifted_at=lifted_at)
     if now < due and not abandoned:
         return changed(silent, next_check=due)
-    affected = Silence(silence.nodes, (*silence.names, node.name))
+    affected = silence.including(node.name)
     expected = abandoned or is_machine_ending(node)
     if affected.exceeds(Brake() if pool is None else pool.brake) and not expected:
         return changed(silent, braked=True, next_check=now + BRAKED_POLL_SECONDS)
@@ -162,7 +162,7 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
         case "running":
             return condition("Ready", True, "Connected", "is connected")
         case "silent" if liveness.braked:
-            outage = Silence(silence.nodes, (*silence.names, node.name)).describe(node.spec.pool)
+            outage = silence.including(node.name).describe(node.spec.pool)
             message = f"is not responding, but will not be declared lost while {outage}. Look for a common cause"
             return condition("Ready", None, "Silent", message)
         case "silent" if liveness.brake_lifted_at is not None and liveness.next_check is not None:

@@ -84,7 +84,7 @@ def idle_since(node: Node, now: float, *, unused: bool) -> float | None:
 def idle_until(node: Node, pool: PoolSpec | None, since: float | None) -> float | None:
     """Return when the idle timeout expires, or None. Spares are exempt until they are released or have run a job."""
     seconds = tier_of(node, pool).idle_seconds
-    return None if since is None or node.is_spare or not seconds else since + seconds
+    return None if since is None or node.is_unused_spare or not seconds else since + seconds
 
 
 def drains(

@@ -8,7 +8,7 @@ from typing import Any
 
 from rmctl.controllers.fleet.changes import Absorb, AwaitOffer, LedgerChange, Preempt, Release
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.reservation import bookings, preemption, queueing
+from rmctl.controllers.kinds.reservation import bookings, idle_cost, preemption, queueing
 from rmctl.controllers.kinds.reservation.placers import (
     PLACERS,
     Inline,
@@ -37,6 +37,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.kinds.reservation import (
@@ -63,6 +64,7 @@ class ReservationView:
     """The state that a reservation reconcile reads."""
 
     pool: Pool | None = None
+    instances: Sequence[Node] = ()
     allocations: Sequence[Allocation] = ()
     fleet: FleetView = field(default_factory=FleetView)
     lost: Collection[str] = ()
@@ -109,6 +111,7 @@ class ReservationController:
             turn=turn,
             outranked=turn is not None and reader.is_outranked(resource),
             pool=reader.by_name(Pool, resource.spec.pool),
+            instances=idle_cost.observe(resource, reader),
             allocations=allocations,
             lost=bookings.lost_nodes(reader, allocations),
             fleet=reader.fleet(),
@@ -121,7 +124,8 @@ class ReservationController:
         )
 
     def decide(self, resource: Reservation, view: ReservationView, facts: Facts) -> Decision:
-        return _notify_related(resource, view, self._decide(resource, view, facts))
+        decision = idle_cost.report(resource, view.instances, self._decide(resource, view, facts))
+        return _notify_related(resource, view, decision)
 
     def _decide(self, resource: Reservation, view: ReservationView, facts: Facts) -> Decision:
         """Keep the current booking if it is intact and matches the spec. Otherwise, rebook or wait for capacity.

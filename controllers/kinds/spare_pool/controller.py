@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from rmctl.controllers.fleet.changes import AddNode, RequestDrain, RequireUnconsumed, TagSpare
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.spares import spare_changed, spare_pool_of
-from rmctl.controllers.kinds.spare_pool import report
-from rmctl.controllers.kinds.spare_pool.refill import MAX_CONCURRENT_LAUNCHES, launch_spares
+from rmctl.controllers.kinds.spare_pool import coverage, report
+from rmctl.controllers.kinds.spare_pool.refill import MAX_CONCURRENT_LAUNCHES, ZoneUse, launch_spares
 from rmctl.controllers.kinds.spare_pool.spares import ObservedSpare, surplus
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.placement import FleetView
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
@@ -51,6 +52,10 @@ class SparePoolView:
     tier_nodes: int = 0
     """The size of the pool's first elastic tier."""
     check_seconds: float = 60.0
+    busy_zones: Sequence[str] = ()
+    """The zone of each node that has jobs."""
+    dependents: Sequence[coverage.Dependent] = ()
+    fleet: FleetView = field(default_factory=FleetView)
 
 
 class SparePoolController:
@@ -64,7 +69,8 @@ class SparePoolController:
         pool = reader.by_name(Pool, name)
         nodes = reader.nodes(name)
         tier = None if pool is None else pool.spec.elastic_tier
-        allocated = {allocation.node for allocation in reader.allocations(pool=name) if not allocation.service}
+        allocations = [allocation for allocation in reader.allocations(pool=name) if not allocation.service]
+        allocated = {allocation.node for allocation in allocations}
         return SparePoolView(
             spares=tuple(
                 ObservedSpare(node, node.name in allocated, frozenset(row.reason for row in reader.blocks(node.name)))
@@ -75,6 +81,9 @@ class SparePoolController:
             provisioner=None if pool is None else reader.provisioner(pool),
             tier_nodes=0 if tier is None else sum(node.spec.tier == tier.name for node in nodes),
             check_seconds=reader.scheduling().spare_seconds,
+            busy_zones=[_zone_of(node) for node in nodes if node.name in allocated],
+            dependents=coverage.observe(allocations, reader) if resource.spec.target_count else (),
+            fleet=reader.fleet(),
         )
 
     def decide(self, resource: SparePool, view: SparePoolView, facts: Facts) -> Decision:
@@ -93,8 +102,10 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
     excess = surplus(effective, spec.target_count, view.images)
     retained = [spare for spare in effective if spare not in excess]
     provisioning = sum(not spare.ready for spare in retained)
-    count = min(spec.target_count - len(retained), MAX_CONCURRENT_LAUNCHES - provisioning)
-    machines, obstacle = launch_spares(resource, status, view.provisioner, view.tier_nodes, count, now)
+    awaited = [seconds for spare in view.spares if (seconds := spare.seconds_to_await(now))]
+    zones = ZoneUse([_zone_of(spare.node) for spare in retained], view.busy_zones)
+    count = min(spec.target_count - len(retained) - len(awaited), MAX_CONCURRENT_LAUNCHES - provisioning)
+    machines, obstacle = launch_spares(resource, status, view.provisioner, view.tier_nodes, count, now, zones=zones)
     if any(now < spare.node.created_at + HOUR for spare in excess):
         suggested = max(len(effective), status.suggested_target or 0)
         status = updated(status, replaced_at=(*status.replaced_at, now), suggested_target=suggested)
@@ -108,7 +119,11 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
         ordered=status.ordered + len(machines),
         applied=fields_of(spec),
     )
-    status = updated(status, conditions=tuple(report.conditions(resource, status, obstacle)))
+    uncovered = None
+    if view.provisioner is not None:
+        names = (spare.node.name for spare in retained)
+        uncovered = coverage.describe_uncovered(view.dependents, names, view.fleet, view.provisioner, now)
+    status = updated(status, conditions=tuple(report.conditions(resource, status, obstacle, uncovered)))
     counts = (status.target, status.effective, status.prospective)
     changed = counts != (resource.status.target, resource.status.effective, resource.status.prospective)
     checks = (view.check_seconds, *((obstacle.until - now,) if obstacle is not None and obstacle.until else ()))
@@ -124,8 +139,12 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
         ),
         events=report.events(resource, len(retained), len(_failed_launches(resource, view)), excess),
         enqueue=(Ref("pool", spec.pool),) if changed else (),
-        requeue_after=max(min(checks), 0.0),
+        requeue_after=max(min((*checks, *awaited)), 0.0),
     )
+
+
+def _zone_of(node: Node) -> str:
+    return node.status.zone or node.spec.zone or ""
 
 
 def _terminate_all(resource: SparePool, view: SparePoolView) -> Decision:
@@ -133,11 +152,13 @@ def _terminate_all(resource: SparePool, view: SparePoolView) -> Decision:
     unused = [spare for spare in view.spares if not spare.consumed]
     to_terminate = [spare for spare in unused if not spare.ending]
     awaited = [spare for spare in unused if spare.is_managed]
+    # Nothing would terminate a spare that is given back after its spare pool is gone.
+    taken = (TagSpare(spare.node.name, None) for spare in view.spares if spare.node.is_returnable_spare)
     return Decision(
         updated(resource.status, conditions=report.deleting(awaited)) if awaited else resource.status,
         finalizers=(SPARES_FINALIZER,) if awaited else (),
         guards=tuple(RequireUnconsumed(spare.node.name) for spare in to_terminate if spare.is_managed),
-        changes=(*_untagged(unused), *_drains(to_terminate, f"{resource.ref} is being deleted")),
+        changes=(*_untagged(unused), *taken, *_drains(to_terminate, f"{resource.ref} is being deleted")),
         enqueue=() if awaited else (Ref("pool", resource.spec.pool),),
         requeue_after=view.check_seconds if awaited else None,
     )
@@ -155,7 +176,8 @@ def _untagged(spares: Sequence[ObservedSpare]) -> tuple[TagSpare, ...]:
 def _retagged(resource: SparePool, spares: Sequence[ObservedSpare]) -> tuple[TagSpare, ...]:
     """Propagate changed spec fields to the unused spares, leaving their other fields as they are."""
     fields = {change.field: change.after for change in _changes(resource) if change.field in TAG}
-    return tuple(TagSpare(spare.node.name, fields) for spare in spares if fields and not spare.consumed)
+    unused = (spare for spare in spares if not spare.consumed or spare.node.is_returnable_spare)
+    return tuple(TagSpare(spare.node.name, fields) for spare in unused if fields)
 
 
 def _changes(resource: SparePool) -> tuple[SpareChange, ...]:
@@ -165,13 +187,15 @@ def _changes(resource: SparePool) -> tuple[SpareChange, ...]:
 
 
 def _track_spares(resource: SparePool, view: SparePoolView, now: float) -> SparePoolStatus:
-    """Record which of the previous reconcile's spares took a job, and which failed to launch."""
+    """Record which of the previous reconcile's spares took a job, and which failed."""
     status, current = resource.status, {spare.node.name: spare for spare in view.spares}
     taken = sum(spare.name in current and current[spare.name].consumed for spare in status.nodes)
+    broken = sum(spare.name in current and current[spare.name].is_broken for spare in status.nodes)
     failed = _failed_launches(resource, view)
     status = updated(
         status,
         consumed_at=(*(at for at in status.consumed_at if now < at + HOUR), *[now] * taken),
+        failed_at=(*(at for at in status.failed_at if now < at + HOUR), *[now] * broken),
         replaced_at=tuple(at for at in status.replaced_at if now < at + HOUR),
     )
     status = updated(status, consumed_last_hour=len(status.consumed_at))

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.placement import Provision
+from rmctl.resources.commands import quoted
+from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import Tier
 from rmctl.resources.kinds.spare_pool import SparePool, SparePoolStatus
@@ -29,8 +32,27 @@ class LaunchObstacle:
         return self.until is None
 
 
+@dataclass(frozen=True)
+class ZoneUse:
+    """The zone of each of a pool's spares, and of each of its other nodes."""
+
+    spares: Sequence[str] = ()
+    nodes: Sequence[str] = ()
+
+    def choose(self, zones: Sequence[str]) -> tuple[str, ...]:
+        """Return the zone with the fewest spares, and then with the fewest nodes that would fail along with one."""
+        return tuple(sorted(zones, key=lambda zone: (self.spares.count(zone), self.nodes.count(zone)))[:1])
+
+
 def launch_spares(
-    resource: SparePool, status: SparePoolStatus, provisioner: Provisioner | None, nodes: int, count: int, now: float
+    resource: SparePool,
+    status: SparePoolStatus,
+    provisioner: Provisioner | None,
+    nodes: int,
+    count: int,
+    now: float,
+    *,
+    zones: ZoneUse,
 ) -> tuple[tuple[LaunchRequest, ...], LaunchObstacle | None]:
     """Launch up to `count` instances in the pool's first elastic tier. `nodes` is that tier's current size."""
     if count <= 0:
@@ -38,11 +60,13 @@ def launch_spares(
     if provisioner is None or (tier := provisioner.pool.spec.elastic_tier) is None:
         message = f"pool {resource.spec.pool} cannot launch instances: add an elastic tier, or lower targetCount"
         return (), LaunchObstacle("NoElasticTier", message)
+    if obstacle := _check_failures(resource, status, provisioner):
+        return (), obstacle
     tag = resource.spec.model_dump(mode="json", by_alias=True, include={"warm_for", "reserved_for", "exclusive"})
     fields = {"region": resource.spec.shape.region, "spare": tag}
     machines: list[LaunchRequest] = []
     for number in range(count):
-        result = next_spare(provisioner, tier, resource.spec.shape.instance_type, nodes + number)
+        result = next_spare(provisioner, tier, resource.spec.shape.instance_type, nodes + number, zones)
         if isinstance(result, LaunchObstacle):
             return tuple(machines), result
         if status.next_attempt_at is not None and now < status.next_attempt_at:
@@ -50,10 +74,27 @@ def launch_spares(
             return (), LaunchObstacle("BackingOff", message, status.next_attempt_at)
         machines.append(provisioner.launch(result, f"{resource.uid} {status.ordered + number}", fields))
         provisioner = provisioner.after(machines[-1])
+        zones = replace(zones, spares=(*zones.spares, *result.zones))
     return tuple(machines), None
 
 
-def next_spare(provisioner: Provisioner, tier: Tier, instance_type: str, nodes: int) -> Provision | LaunchObstacle:
+def _check_failures(resource: SparePool, status: SparePoolStatus, provisioner: Provisioner) -> LaunchObstacle | None:
+    """No job is charged for a spare that fails unused, so each spare of the target has the allowance of one job."""
+    limit = provisioner.pool.spec.limits.machines_per_job_per_hour
+    allowed = limit * resource.spec.target_count
+    if len(status.failed_at) <= allowed:
+        return None
+    until = status.failed_at[-allowed - 1] + HOUR
+    message = (
+        f"{len(status.failed_at)} unused spares failed in the last hour, and machinesPerJobPerHour allows {limit} "
+        f"per spare; the next launch is at {rfc3339(int(until))}. See {quoted('get nodes')}"
+    )
+    return LaunchObstacle("BackingOff", message, until)
+
+
+def next_spare(
+    provisioner: Provisioner, tier: Tier, instance_type: str, nodes: int, zones: ZoneUse
+) -> Provision | LaunchObstacle:
     """Apply the same policy that schedules jobs, and translate any rejection into spare pool terms."""
     pool, supply = provisioner.pool, provisioner.supply
     policy = next(policy for policy in provisioner.policy.tiers if policy.name == tier.name)
@@ -75,4 +116,4 @@ def next_spare(provisioner: Provisioner, tier: Tier, instance_type: str, nodes: 
     if shape.closed:
         until = min((entry.until for entry in supply.backoffs(tier, instance_type)), default=None)
         return LaunchObstacle("InvalidShape" if until is None else "BackingOff", shape.closed, until)
-    return Provision(tier.name, shape)
+    return Provision(tier.name, shape, zones.choose(policy.zones if shape.zones is None else shape.zones))

@@ -40,9 +40,13 @@ def describe_counts(resource: SparePool, status: SparePoolStatus) -> str:
     return ", ".join(parts)
 
 
-def conditions(resource: SparePool, status: SparePoolStatus, obstacle: LaunchObstacle | None) -> Iterator[Condition]:
+def conditions(
+    resource: SparePool, status: SparePoolStatus, obstacle: LaunchObstacle | None, uncovered: str | None
+) -> Iterator[Condition]:
     ready, counts = status.ready, describe_counts(resource, status)
     message = f"has {counts}" + (f"; {obstacle.message}" if obstacle is not None else "")
+    if uncovered:
+        message += f"; {uncovered}"
     previous = resource.status.conditions
     if ready >= status.target:
         yield condition("Ready", True, "AtTarget", message)
@@ -55,6 +59,10 @@ def conditions(resource: SparePool, status: SparePoolStatus, obstacle: LaunchObs
         yield condition("Underflow", True, reason if obstacle is None else obstacle.reason, counts)
     if obstacle is not None and obstacle.stalled:
         yield condition("Stalled", True, obstacle.reason, obstacle.message)
+    if uncovered:
+        yield condition("Unusable", True, "NoFit", uncovered)
+    elif find(previous, "Unusable") is not None:
+        yield condition("Unusable", False, "HasCapacity", "no job is known to be kept off the spares")
     if len(status.replaced_at) >= FLAP_THRESHOLD:
         times = f"spares were terminated soon after launch {len(status.replaced_at)} times in the last hour"
         yield condition(

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
+from rmctl.controllers.fleet.node_loss import is_reclaimed
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.spare_pool import warmth
 from rmctl.resources.records.allocation import DRAINING
 
 READY_PHASES = ("running", "silent")
 PROVISIONING_PHASES = ("prospective", "booting")
+START_SECONDS = 10.0
+"""How long the replacement of a taken spare waits for the start, since a rejected start gives the spare back."""
 
 
 @dataclass(frozen=True)
@@ -23,8 +26,24 @@ class ObservedSpare:
 
     @property
     def consumed(self) -> bool:
-        """True if it has run a job, which permanently makes it an ordinary node."""
+        """True if it is taken, or has run a job."""
         return self.claimed or not self.node.is_spare
+
+    def seconds_to_await(self, now: float) -> float | None:
+        """Return how long to put off its replacement, because it is taken but may be given back."""
+        spare = self.node.status.spare
+        if spare is None or spare.taken_at is None or not spare.returnable:
+            return None
+        if not self.claimed and self.node.status.phase == "running":  # the node's next reconcile gives it back
+            return START_SECONDS
+        return spare.taken_at + START_SECONDS - now if spare.taken_at <= now < spare.taken_at + START_SECONDS else None
+
+    @property
+    def is_broken(self) -> bool:
+        """True if it has failed without a job, which its replacement may well do too."""
+        if self.consumed or is_reclaimed(self.node):
+            return False
+        return self.node.status.phase == "lost" or not self.block_reasons.isdisjoint(("unhealthy", "not ready"))
 
     @property
     def is_managed(self) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.improvement import plan_launch
-from rmctl.controllers.kinds.spare_pool.refill import LaunchObstacle, next_spare
+from rmctl.controllers.kinds.spare_pool.refill import LaunchObstacle, ZoneUse, next_spare
 from rmctl.controllers.planning.improvement.survey import NoAction, Survey, price_of
 from rmctl.controllers.scheduling.provisioner import node_name
 from rmctl.resources.kinds.node import Node
@@ -22,10 +22,15 @@ def replace_spare(survey: Survey, node: Node) -> Action | NoAction:
     spares = survey.reader.by_name(SparePool, pool.name)
     instance_type = (node.spec.instance_type or "") if spares is None else spares.spec.shape.instance_type
     size = sum(each.tier == tier.name for each in survey.view.pool(pool.name))
-    if isinstance(obstacle := next_spare(survey.provisioner, tier, instance_type, size), LaunchObstacle):
-        return NoAction(f"the spare's replacement cannot be launched: {obstacle.message}")
+    others = [each for each in survey.view.pool(pool.name) if each.name != node.name]
+    zones = ZoneUse(
+        [each.zone for each in others if each.unconsumed_spare], [each.zone for each in others if each.in_use]
+    )
+    if isinstance(spare := next_spare(survey.provisioner, tier, instance_type, size, zones), LaunchObstacle):
+        return NoAction(f"the spare's replacement cannot be launched: {spare.message}")
     name = node_name(tier.name, f"{pool.uid} {survey.state.started}")
-    launch = PlannedLaunch(node=name, tier=tier.name, instance_type=instance_type, is_spare=True)
+    zone = next(iter(spare.zones), "")
+    launch = PlannedLaunch(node=name, tier=tier.name, instance_type=instance_type, zone=zone, is_spare=True)
     machine = plan_launch(launch, survey.provisioner)
     assert machine is not None
     saving = round(price_of(node) - (machine.price or 0.0), 6)

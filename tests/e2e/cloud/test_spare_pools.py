@@ -185,3 +185,30 @@ def test_lowering_the_target_terminates_the_coldest_spares_without_affecting_a_m
         (move,) = get(fleet, "migrations", "--all")["items"]
         name = f"migration/{move['metadata']['name']}"
         assert until(lambda: get(fleet, name)["status"].get("outcome")) == "done"
+
+
+@pytest.mark.night
+def test_a_mistyped_command_stays_within_its_launch_limit_and_names_the_remedy(cloud):
+    fleet, site = cloud
+    pool = POOL.replace("  tiers:\n", "  limits: {machinesPerJobPerHour: 2}\n  tiers:\n")
+    apply(fleet, f"{pool}---\n{SPARES.replace('COUNT', '1').replace('[encode]', '[]')}")
+    spare = boot(fleet, until(lambda: launches(site))[0])
+    until(lambda: a_condition(spares(fleet), "Ready")[0] == "True")
+
+    apply(fleet, re.sub(r"command: .*", "command: [ffmpge, -i, x]", JOB))
+    job = "job/app/primary/main"
+    remedy = until(lambda: a_condition(get(fleet, job).get("status", {"conditions": ()}), "Stalled")[1])
+    assert "ffmpge" in remedy
+    assert remedy.endswith("the tier's `machine`, then run `rmctl restart app/primary/main` to retry immediately")
+    assert "NoProgram" in fleet.rmctl("get", job).out
+    until(lambda: [node["name"] for node in spares(fleet)["nodes"]] == [spare])
+    assert len(launches(site)) <= 1 + 2
+
+    booked = fleet.rmctl(
+        "reserve", "r", "--pool", "cloud", "--cpu", "0.5", "--for", "1h", "--start", "2099-01-01T00:00:00Z"
+    )
+    assert f"reservation/r keeps {spare} running until it starts, even if idle: 0.1 per hour" in booked.err
+
+    apply(fleet, JOB.replace("GATE", "/"))
+    until(lambda: get(fleet, job)["status"]["phase"] == "running")
+    assert not get(fleet, f"node/{spare}")["status"]["spare"].get("returnable")

@@ -1,4 +1,4 @@
-"""The first claim on a spare permanently makes it an ordinary node, in the same transaction."""
+"""The first claim on a spare takes it, in the same transaction."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.controllers.fleet.changes import Release, RequestDrain, RequireUnconsumed, Reserve, TagSpare
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
@@ -56,7 +57,8 @@ def test_placement_treats_a_launched_spare_as_a_spare_immediately(store):
     fleet.hydrate()
     (machine,) = machines_of(stage.run())
     store.write(lambda tx: machines.record_launch(tx, machine))
-    assert fleet.view.node(machine.node).spare == Spare(("encode",), exclusive=True, consumed=False)
+    image = machine_image(fleet.nodes.by_name[machine.node].spec.instance)
+    assert fleet.view.node(machine.node).spare == Spare(("encode",), exclusive=True, machine_image=image)
 
 
 @pytest.mark.req("F192", "F243", "FA36")

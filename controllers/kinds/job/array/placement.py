@@ -145,6 +145,9 @@ def _place_more(array: ArrayState, limit: int) -> None:
                 break
             if machine := result.assignments[0].machine:
                 trial.launch(machine)
+            elif launches.takes_spare(builder, result.placed.node):
+                builder = launches.record(builder, result.assignments[0])
+                provisioner = provisioner.for_job(job, builder.status, builder.now)
             allocation = allocation_for(builder, result.placed, slot_instance(job.uid, job.generation, number))
             ledger_changes.append(Reserve(allocation, request.labels))
             trial.enter_context(view.fleet.with_claims([claim_of(allocation)]))

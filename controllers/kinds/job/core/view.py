@@ -38,7 +38,7 @@ from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import Job, LastExit, Move
 from rmctl.resources.kinds.job_entry import JobEntry
 from rmctl.resources.kinds.migration import Migration
-from rmctl.resources.kinds.node import InstanceDescription, Node
+from rmctl.resources.kinds.node import InstanceDescription, Node, SpareStatus
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.pool import Disconnect, Pool
 from rmctl.resources.kinds.reservation import Reservation
@@ -95,6 +95,7 @@ class NodeState:
     instance: InstanceDescription | None = None
     """Set if the node was launched by an elastic tier."""
     created_at: float = 0.0
+    spare: SpareStatus | None = None
     awaited_until: float | None = None
     """When a lost cloud instance is due to be terminated. None if it is kept for its data or a job with `hold`."""
     lost_at: float | None = None
@@ -245,10 +246,12 @@ class JobView:
     def image_of_new_instance(self, name: str, now: float) -> str:
         """Return the machine image of a recently launched cloud instance, or "" for any other node.
 
-        Older instances are excluded because they may have drifted from their image or filled their disk.
+        Older instances are excluded because they may have drifted from their image or filled their disk. A spare
+        begins to age when it is taken.
         """
         node = self.node(name)
-        return machine_image(node.instance) if node.instance and now - node.created_at < NEW_INSTANCE_SECONDS else ""
+        since = (node.spare and node.spare.taken_at) or node.created_at
+        return machine_image(node.instance) if node.instance and now - since < NEW_INSTANCE_SECONDS else ""
 
     def provisioner(self, pool: Pool) -> Provisioner:
         return Provisioner(pool, self.scheduling, self.supply)
@@ -622,6 +625,7 @@ def node_state(node: Node, facts: NodeFacts | None, *, just_started: bool = Fals
         may_reconnect=just_started and not silent,
         instance=node.spec.instance,
         created_at=node.created_at,
+        spare=status.spare,
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from rmctl.controllers.cloud.launch_limits import SpareLimit
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job.core import instances
 from rmctl.controllers.kinds.job.core.conversions import allocation_for, placement_event
@@ -134,9 +135,12 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
     view = builder.view
     provisioner = view.provisioner(pool)
     closed: dict[str, str] = {}
+    spare_limits: list[SpareLimit] = []
     for member in members:
-        closed |= provisioner.for_job(member.builder.job, member.builder.status, builder.now).closed
-    provisioner = Provisioner(pool, view.scheduling, view.supply, closed)
+        limited = provisioner.for_job(member.builder.job, member.builder.status, builder.now)
+        closed |= limited.closed
+        spare_limits += limited.spare_limits
+    provisioner = Provisioner(pool, view.scheduling, view.supply, closed, tuple(spare_limits))
     released = builder.adding(
         ledger_changes=(Release(name) for member in members[1:] for name in member.held),
         enqueue=(member.builder.job.ref for member in members[1:] if member.held),

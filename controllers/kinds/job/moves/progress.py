@@ -28,6 +28,7 @@ from rmctl.controllers.kinds.job.gate import gate, permits
 from rmctl.controllers.kinds.job.moves import colocation, dependency_wait
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.moves import start as move_start
+from rmctl.controllers.kinds.job.place import launches
 from rmctl.controllers.kinds.job.start import checks, replica_restart, shared_node
 from rmctl.controllers.kinds.job.start.command import build_start, target_key
 from rmctl.controllers.kinds.job.stop import delisting
@@ -264,6 +265,8 @@ def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: Mov
     if image and rejected is not None and not move.is_replacement:
         builder = changed(builder, status=with_refusal(builder.status, rejected, builder.now, image))
     crashed = isinstance(target, Exited) and RULES[LastExit.of(target.row).cause] is FAILURE
+    if (refused or crashed) and not move.is_replacement:
+        builder = launches.after_failed_move(builder, move.target_node)
     is_unpausable = bool(_handover_refusal(builder, move)) and not observed.source_over
     if move.is_replacement and phase == "aborted" and (refused or crashed or observed.late or is_unpausable):
         builder = builder.with_status(failed_replacement=FailedReplacement(fingerprint=move.fingerprint, reason=reason))

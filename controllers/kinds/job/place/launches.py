@@ -9,7 +9,7 @@ from __future__ import annotations
 from rmctl.controllers.fleet.changes import AddNode
 from rmctl.controllers.kinds.job.core.conversions import placement_request
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.restart_policy import FAILURE, LOSS, RULES
+from rmctl.controllers.kinds.job.core.restart_policy import FAILURE, LOSS, RULES, completes
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.scheduling.provisioner import Assignment
 from rmctl.controllers.workloads.disruption.policy import Request
@@ -29,6 +29,8 @@ def identity(builder: DecisionBuilder, attempt: int) -> str:
 
 def charge(builder: DecisionBuilder) -> DecisionBuilder:
     """Update which launches count towards `machinesPerJobPerHour`, based on the last exit and rejected starts."""
+    if not builder.status.launches:
+        return builder
     charged = (_charged(builder, launch) for launch in builder.status.launches)
     return _with_launches(builder, [launch for launch in charged if launch is not None])
 
@@ -44,18 +46,53 @@ def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
 
 
 def record_node(builder: DecisionBuilder, node: str, *, is_new: bool) -> DecisionBuilder:
-    """Record that the job was assigned to this node, if it is a cloud instance that was launched for the job."""
+    """Record that the job was assigned to this node, if it is a spare or an instance that was launched for the job."""
     previous = builder.status.launches
-    if not is_new and all(launch.node != node for launch in previous):
+    if takes_spare(builder, node):
+        used = [launch for launch in previous if launch.used_up_at is not None]
+        is_unbounded = builder.job.spec.tasks is not None and builder.job.spec.count is None  # a spare per task
+        taken = Launch(node=node, spare=True, used_up_at=builder.now if is_unbounded else None)
+        return _with_launches(builder, [*used, taken])
+    if not is_new and (not previous or all(launch.node != node for launch in previous)):
         return builder
-    used = [launch for launch in previous if launch.used_up_at is not None and launch.node != node]
-    return _with_launches(builder, [*used, Launch(node=node)])
+    latest, others = _split_latest(builder, node)
+    if latest.spare and builder.job.spec.tasks is not None:  # another slot there does not undo the charge
+        return builder
+    used = [launch for launch in others if launch.used_up_at is not None]
+    return _with_launches(builder, [*used, Launch(node=node, spare=latest.spare)])
+
+
+def takes_spare(builder: DecisionBuilder, name: str) -> bool:
+    """Return True if the pool may launch a replacement for this node because the job is assigned to it."""
+    view = builder.view
+    node = view.fleet.node(name) if view.scheduling.clouds else None
+    if node is None or node.spare is None or builder.job.spec.node_service:
+        return False
+    if view.pool is None or view.pool.spec.elastic_tier is None:
+        return False
+    spare = view.node(name).spare  # a gang's leader has already allocated the other members' capacity
+    is_taken_for_job = spare is not None and spare.returnable and spare.taken_by == builder.job.uid
+    return node.unconsumed_spare or (is_taken_for_job and builder.job.spec.gang_size is not None)
 
 
 def use_up(builder: DecisionBuilder, node: str, *, lost: bool) -> DecisionBuilder:
     """Count a cloud instance towards the hourly limit, because it was of no use to the job."""
-    others = [launch for launch in builder.status.launches if launch.node != node]
-    return _with_launches(builder, [*others, Launch(node=node, used_up_at=builder.now, lost=lost)])
+    latest, others = _split_latest(builder, node)
+    return _with_launches(builder, [*others, Launch(node=node, used_up_at=builder.now, lost=lost, spare=latest.spare)])
+
+
+def after_failed_move(builder: DecisionBuilder, target: str | None) -> DecisionBuilder:
+    """Count the spare on which a move's new instance has failed. The job's last exit does not show that."""
+    if target is None or not _split_latest(builder, target)[0].spare:
+        return builder
+    return use_up(builder, target, lost=False)
+
+
+def _split_latest(builder: DecisionBuilder, node: str) -> tuple[Launch, list[Launch]]:
+    """Return the node's latest entry, and all other entries. A spare has one for each time that it was taken."""
+    launches = builder.status.launches
+    latest = next((launch for launch in reversed(launches) if launch.node == node), Launch(node=node))
+    return latest, [launch for launch in launches if launch is not latest]
 
 
 def _charged(builder: DecisionBuilder, launch: Launch) -> Launch | None:
@@ -71,12 +108,14 @@ def _with_outcome(builder: DecisionBuilder, launch: Launch) -> Launch:
     status, last = builder.status, builder.status.last_exit
     refused = status.excluded_cause == "refused" and status.excluded_node == launch.node
     if refused or any(refusal.node == launch.node for refusal in status.refusals):
-        return Launch(node=launch.node, used_up_at=builder.now)
+        return Launch(node=launch.node, used_up_at=builder.now, spare=launch.spare)
     if last is None or last.node != launch.node:
         return launch
     rule, succeeded = RULES[last.cause], (last.cause, last.code) == ("exited", 0)
     if rule is LOSS or (rule is FAILURE and (builder.job.spec.single_use or not succeeded)):
-        return Launch(node=launch.node, used_up_at=builder.now, lost=rule is LOSS)
+        return Launch(node=launch.node, used_up_at=builder.now, lost=rule is LOSS, spare=launch.spare)
+    if launch.spare and rule.backoff and not completes(builder.job.spec, last):  # its restart may take the next one
+        return Launch(node=launch.node, used_up_at=builder.now, spare=True)
     return launch
 
 

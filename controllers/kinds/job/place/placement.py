@@ -18,8 +18,10 @@ from rmctl.controllers.kinds.job.core.decision import LARGE_BACKLOG, DecisionBui
 from rmctl.controllers.kinds.job.core.effects import CHECK
 from rmctl.controllers.kinds.job.core.exits import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.core.restart_policy import (
+    FAILURE,
     NO_EXCLUSION,
     RESTART_BACKOFF_SECONDS,
+    RULES,
     fail_for_paths,
     known_refusals,
 )
@@ -35,7 +37,7 @@ from rmctl.controllers.messages import missing_pool, starting_over
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Granted, NoFit
 from rmctl.controllers.scheduling.turn import TooLarge
-from rmctl.placement import FleetView, PoolPolicy, Provision, Request, Unschedulable, place, plan
+from rmctl.placement import FleetView, Placed, PoolPolicy, Provision, Request, Unschedulable, place, plan
 from rmctl.placement.result import NO_CAPACITY, NOT_ADMITTED, after_lost_races
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
@@ -197,6 +199,8 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     builder = launches.charge(_without_lost_data(builder))
     view, status = builder.view, builder.status
     provisioner = view.provisioner(pool).for_job(builder.job, status, builder.now)
+    if status.consecutive_failures > 1:
+        builder = _prefer_spare_to_failed_node(builder, provisioner)
     departure = plan_departure(builder, provisioner.policy)
     left_behind = dict.fromkeys((*departure.allocation_ids, *shared_node.stale_allocations(builder)))
     without = [*(allocation.id for allocation in builder.ended_allocations), *left_behind]
@@ -221,13 +225,30 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     return _placed(builder, result, payload)
 
 
+def _prefer_spare_to_failed_node(builder: DecisionBuilder, provisioner: Provisioner) -> DecisionBuilder:
+    """Any job avoids the node of its first failure. With `preferSpare`, it does so whenever a spare is ready."""
+    status, last, fleet = builder.status, builder.status.last_exit, builder.view.fleet
+    if builder.job.spec.requirements.on_runtime_failure != "preferSpare" or status.excluded_node is not None:
+        return builder
+    if not status.owes_restart or last is None or RULES[last.cause] is not FAILURE:
+        return builder
+    spares = (node for node in fleet.pool(provisioner.pool.name) if node.unconsumed_spare)
+    ready = {node.name for node in spares if node.booted and not node.no_schedule}
+    if ready <= provisioner.closed_spares(fleet).keys():
+        return builder
+    return builder.with_status(excluded_node=last.node, excluded_cause="failed", excluded_reason=messages.RECOVERING)
+
+
 def _diagnose(builder: DecisionBuilder, no_fit: NoFit, fleet: FleetView, provisioner: Provisioner) -> Failure:
     request, outcome, policy, pool = no_fit.request, no_fit.plan.outcome, provisioner.policy, provisioner.pool
     assert isinstance(outcome, Unschedulable)
     unlimited = builder.view.provisioner(pool).policy
     limit = hourly_limit(builder.job, builder.status, pool, builder.now)
-    if limit and isinstance(place(request, fleet, unlimited).outcome, Provision):
-        return Failure(outcome.code, "ProvisionedTooOften", limit)
+    closed = provisioner.closed_spares(fleet)
+    with_spares = changed(request, excluded={node: why for node, why in request.excluded.items() if node not in closed})
+    is_stuck = _needs_program(builder, with_spares, fleet, unlimited)
+    if limit and _needs_launch(place(with_spares, fleet, unlimited).outcome, closed):
+        return Failure(outcome.code, "ProvisionedTooOften", limit, is_stuck and bool(closed))
     has_nodes, is_pinned = bool(no_fit.plan.nodes), fleet.node(request.pin or "") is not None
     rejection = (no_fit.pin_rejection or "cannot fit it") if is_pinned else ""
     reason = messages.with_never_fits(no_fit.reason) if has_nodes and _never_fits(builder, pool) else no_fit.reason
@@ -235,10 +256,14 @@ def _diagnose(builder: DecisionBuilder, no_fit: NoFit, fleet: FleetView, provisi
         outcome.code,
         "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
         _describe_pin(builder, request, rejection) or no_fit.describe(fleet, policy, reason),
-        _needs_program(builder, request, fleet, unlimited),
+        is_stuck,
         rejection,
         outcome.code == NO_CAPACITY and not (has_nodes or any(tier.elastic for tier in policy.tiers)),
     )
+
+
+def _needs_launch(outcome: Placed | Provision | Unschedulable, spares: Mapping[str, str]) -> bool:
+    return isinstance(outcome, Provision) or (isinstance(outcome, Placed) and outcome.node in spares)
 
 
 def _never_fits(builder: DecisionBuilder, pool: Pool) -> bool:

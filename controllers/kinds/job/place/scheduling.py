@@ -54,6 +54,8 @@ def attempt(
 ) -> Attempt:
     """Schedule the candidates on `fleet`, which lacks the allocations in `without`. A move bypasses the queue."""
     builder, policy, unconfined = candidates[0].builder, provisioner.policy, provisioner
+    if provisioner.spare_limits:  # the queue and a replay must know them too
+        excluded = {**provisioner.closed_spares(fleet), **excluded}
     asks = [_ask(candidate, fleet, excluded, is_move=is_move) for candidate in candidates]
     provisioner, avoided, beyond_limit = queueing.confine(builder, [ask.request for ask in asks], fleet, provisioner)
     if avoided:
