@@ -8,7 +8,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drain import DRAIN_TIMEOUT_MS, Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.names import Ref
-from rmctl.resources.records.allocation import BEING_REPLACED, DRAINING
+from rmctl.resources.records.allocation import DRAINING, POOL_CORDONS
 from rmctl.store import queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -85,9 +85,9 @@ def reopen(tx: Tx, node: str, reason: str) -> None:
         resources.replace_status(tx, notice, notice.status.model_copy(update={"outcome": "withdrawn"}))
         queue.enqueue(tx, notice.ref)
     for row in ledger.block_rows(tx, node):
-        if row.reason in (DRAINING, BEING_REPLACED):
+        if row.reason in (DRAINING, *POOL_CORDONS):
             ledger.unblock(tx, node, row.reason, row.cause)
-        if row.reason == BEING_REPLACED:
+        if row.reason in POOL_CORDONS:
             queue.enqueue(tx, Ref("pool", row.cause.removeprefix("pool/")))
     if resources.contains(tx, Ref("drain", node)):
         queue.enqueue(tx, Ref("drain", node))

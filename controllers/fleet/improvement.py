@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -38,7 +38,7 @@ from rmctl.resources.kinds.pool_improvement import (
 from rmctl.resources.kinds.tier_rollout import TierRollout
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_ref
-from rmctl.resources.records.allocation import BEING_REPLACED
+from rmctl.resources.records.allocation import BEING_REPLACED, POOL_CORDONS, ROLLOUT_HALTED
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, LaunchBackoff, LaunchRequest
 from rmctl.store import resources
@@ -132,26 +132,35 @@ def decide(pool: Pool, view: ImprovementView, facts: Facts) -> ImprovementOutcom
     rollouts = progress.advance(pool, view.rollouts, now)
     step = _advance(pool, view, rollouts, facts)
     state, events = _record(pool, view, step.action, now)
-    previous = {rollout.tier: rollout for rollout in before.rollouts}
     rescues = [
-        rescue(previous.get(rollout.tier), _follow_planner(rollout, before, step, view, now), view.rollouts, now)
-        for rollout in rollouts
+        rescue(pool, _follow_planner(rollout, before, step, view, now), view.rollouts, now) for rollout in rollouts
     ]
     rollouts = tuple(each.rollout for each in rescues)
     cordoned = {name for each in rescues for name in each.cordoned}
     if (action := step.action) and action.phase == "launching" and action.terminates and action.moves:
         cordoned.add(action.node)
-    blocks = [Block(name, BEING_REPLACED, str(pool.ref)) for name in sorted(cordoned.difference(before.cordoned))]
-    unblocks = [Unblock(name, BEING_REPLACED, str(pool.ref)) for name in before.cordoned if name not in cordoned]
-    changed_nodes = [Ref("node", name) for name in sorted(cordoned.symmetric_difference(before.cordoned))]
+    closed = {name for each in rescues for name in each.closed}
+    blocks = [
+        *_change_blocks(pool, BEING_REPLACED, before.cordoned, cordoned),
+        *_change_blocks(pool, ROLLOUT_HALTED, before.closed, closed),
+    ]
+    changed_nodes = [Ref("node", name) for name in sorted({block.node for block in blocks})]
+    unused = (name for each in rescues for name in each.terminated)
+    drains = [RequestDrain(name, {"reason": "its tier's rollout has halted", "targets": []}) for name in unused]
     return ImprovementOutcome(
-        state and updated(state, rollouts=rollouts, cordoned=tuple(sorted(cordoned))),
-        changes=(*blocks, *unblocks, *step.changes),
+        state and updated(state, rollouts=rollouts, cordoned=tuple(sorted(cordoned)), closed=tuple(sorted(closed))),
+        changes=(*blocks, *drains, *step.changes),
         children=step.children,
         events=(*events, *report.events(before.rollouts, rollouts)),
         enqueue=(*changed_nodes, *(job for each in rescues for job in each.enqueue)),
         checks=(*step.checks, *report.next_checks(rollouts, view.rollouts, now)),
     )
+
+
+def _change_blocks(pool: Pool, reason: str, before: Sequence[str], after: set[str]) -> Iterator[Block | Unblock]:
+    """Only differences are written, so an operator's uncordon lasts."""
+    yield from (Block(name, reason, str(pool.ref)) for name in sorted(after.difference(before)))
+    yield from (Unblock(name, reason, str(pool.ref)) for name in before if name not in after)
 
 
 def _follow_planner(
@@ -209,7 +218,7 @@ def _find_intervention(pool: Pool, action: Action, view: ImprovementView) -> str
         return "the pool has changed"
     for name, node in view.nodes.items():
         is_new = action.launch is not None and name == action.launch.node
-        is_unusable = not is_new if node is None else bool(set(node.no_schedule) - {BEING_REPLACED})
+        is_unusable = not is_new if node is None else bool(set(node.no_schedule) - set(POOL_CORDONS))
         if is_unusable:
             return f"{name} is no longer schedulable"
     source = view.nodes[action.node]

@@ -116,3 +116,5 @@ class ImprovementStatus(Frozen):
     """With `outdated`, the latest rollout of each tier."""
     cordoned: tuple[str, ...] = ()
     """The instances that accept no new jobs, because they are being replaced."""
+    closed: tuple[str, ...] = ()
+    """The instances that accept no new jobs, because the rollout of their settings has halted."""

@@ -25,7 +25,7 @@ class LastGoodSettings(Frozen):
 
 
 class Canary(Frozen):
-    """The first jobs that have moved to an instance with the new settings."""
+    """The jobs that are the first of their entries on an instance with the new settings."""
 
     nodes: tuple[str, ...]
     """The instances that they moved to."""
@@ -39,12 +39,16 @@ class TierHalt(Frozen):
     """Why a tier has stopped replacing its instances. It lasts until the tier changes, or until `rmctl promote`."""
 
     reason: Literal["Failed", "Stuck", "TimedOut"]
-    """`Failed`: a job has crashed on a new instance. `Stuck`: a job could not move there. `TimedOut`: the instance did
-    not join or was lost, or a job did not stay ready."""
+    """`Failed`: a job has crashed on a new instance, or could not start. `Stuck`: a job could not move there.
+    `TimedOut`: the instance did not join or was lost, or a job did not stay ready."""
     node: str
     """The new instance."""
     message: str
     """What happened, with the job's or the provider's error."""
+    at: Instant | None = None
+    """When the rollout halted. The new instances that existed then accept no new jobs."""
+    settings: LastGoodSettings | None = None
+    """The settings of `node`, if it had joined."""
 
 
 class TierObstacle(Frozen):
@@ -57,7 +61,7 @@ class TierObstacle(Frozen):
 
 
 class RetriedAttempt(Frozen):
-    """An attempt of a job that is down because of an abandoned instance. The job replaces it with the next one."""
+    """An attempt of a job that is down because of an abandoned or closed instance, and that the job gives up."""
 
     job: str
     """The job's UID."""
@@ -89,6 +93,13 @@ class TierRollout(Frozen):
     """The instances with the new settings, on which a crash halts the rollout."""
     canary: Canary | None = None
     """The jobs that are proving the new settings."""
+    unproven: tuple[str, ...] = ()
+    """The entries, as PROJECT/BUNDLE/ENTRY, that had a service in the pool when the rollout began, and have yet to keep
+    a job ready on the new settings for five minutes."""
+    has_passed: bool = False
+    """Whether any job has done so."""
+    completed_at: Instant | None = None
+    """When the last instance got the new settings. From then on, only the `unproven` entries can halt the rollout."""
     halt: TierHalt | None = None
     """Why the rollout has halted."""
     obstacle: TierObstacle | None = None
@@ -100,11 +111,16 @@ class TierRollout(Frozen):
     abandoned: tuple[str, ...] = ()
     """The instances of an earlier rollout that was undone or had halted. They are replaced first."""
     retried: tuple[RetriedAttempt, ...] = ()
-    """The jobs that had failed on those instances, and were given another attempt."""
+    """The jobs that had failed on those instances or before a halt, and were given another attempt."""
 
     @property
     def is_active(self) -> bool:
         return self.phase != "idle"
+
+    @property
+    def is_watching(self) -> bool:
+        """Whether a job's failure may matter."""
+        return self.is_active or bool(self.unproven)
 
     @property
     def fallback(self) -> LastGoodSettings | None:

@@ -89,7 +89,8 @@ def _promote_jobs(tx: Tx, owner: Bundle | NodeService) -> bool:
 def _promote_tiers(tx: Tx, pool: Pool) -> bool:
     """If a tier has halted, the others keep their canaries, since the operator has not judged those."""
     state, rollouts = pool.status.improvement, rollouts_of(pool)
-    chosen = [each for each in rollouts if each.halt] or [each for each in rollouts if each.phase == "canary"]
+    proving = [each for each in rollouts if each.phase == "canary" or each.canary or (each.is_active and each.unproven)]
+    chosen = [each for each in rollouts if each.halt] or proving
     if state is None or not chosen:
         return False
     rollouts = tuple(

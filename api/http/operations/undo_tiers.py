@@ -22,7 +22,7 @@ def find_last_good_tiers(pool: Pool, history: Sequence[Generation]) -> Generatio
 
     None means that the pool should simply go back to an earlier spec, as after the removal of a tier.
     """
-    active = [rollout for rollout in rollouts_of(pool) if rollout.is_active]
+    active = [rollout for rollout in rollouts_of(pool) if rollout.is_active and rollout.completed_at is None]
     tiers: dict[str, Document] = {tier["name"]: tier for tier in pool.document["tiers"]}
     restored: list[Generation] = []
     for rollout in [rollout for rollout in active if rollout.halt is not None] or active:

@@ -122,10 +122,11 @@ def backoffs_for(tx: Tx, job: Job) -> Section:
 def halted_rollout(tx: Tx, job: Job) -> Section:
     """Point out that the job is on, or last exited on, an instance whose new settings are suspect."""
     pool, last = resources.by_name(tx, Pool, job.spec.pool), job.status.last_exit
-    node = job.status.node or (None if last is None else last.node)
+    nodes = dict.fromkeys((job.status.node, None if last is None else last.node))
     rows = tuple(
         f"{node} has the new settings of tier {rollout.tier}, whose rollout has halted"
         for rollout in (() if pool is None else rollouts_of(pool))
+        for node in nodes
         if rollout.halt is not None and node in rollout.instances
     )
     return Section("halted-rollout", "Possible cause", rows)

@@ -20,7 +20,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref, job_display_name, job_ref
-from rmctl.resources.records.allocation import BEING_REPLACED, DRAINING
+from rmctl.resources.records.allocation import DRAINING, POOL_CORDONS
 from rmctl.resources.registry import BY_NAME
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
@@ -50,7 +50,7 @@ def uncordon(tx: Tx, name: str, options: WriteOptions, by: str, *, abort_moves: 
         requested = f"instance termination was requested at {at}"
         raise conflict(node.ref, f"{requested} and cannot be cancelled; run {quoted('why', node.ref)} for progress")
     drain = resources.by_name(tx, Drain, name)
-    is_cordoned = any(row.reason in (DRAINING, BEING_REPLACED, "cordoned") for row in ledger.block_rows(tx, name))
+    is_cordoned = any(row.reason in (DRAINING, *POOL_CORDONS, "cordoned") for row in ledger.block_rows(tx, name))
     if not is_cordoned and (drain is None or not drain.is_active):
         return {"node": name, "outcome": "unchanged", "jobs": []}
     outcomes = () if drain is None else tuple(_outcomes(tx, drain, abort_moves=abort_moves))

@@ -1,4 +1,4 @@
-"""Advances each tier's rollout: begins it, proves its canary, halts it and completes it."""
+"""Advances each tier's rollout: begins it, proves a canary for each entry, halts it and completes it."""
 
 from __future__ import annotations
 
@@ -6,14 +6,22 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from rmctl.controllers.cloud import last_good
 from rmctl.controllers.cloud.outdated import find_difference, settings_of
-from rmctl.controllers.fleet.tier_rollouts.view import REMOVED, RolloutView, rollouts_of
-from rmctl.controllers.workloads.disruption.policy import is_serving
+from rmctl.controllers.fleet.tier_rollouts.view import (
+    REMOVED,
+    RolloutView,
+    entry_of,
+    is_pinned,
+    is_service,
+    is_unproven,
+    rollouts_of,
+)
+from rmctl.controllers.workloads.disruption.policy import is_movable, is_serving
 from rmctl.resources import conditions
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import InstanceDescription, Node
-from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.kinds.pool_improvement import Action
 from rmctl.resources.kinds.tier_rollout import PROVING_SECONDS, Canary, TierHalt, TierObstacle, TierRollout
 from rmctl.resources.model import updated
@@ -49,17 +57,24 @@ def _begin(
     pool: Pool, tier: str, previous: TierRollout | None, outdated: Sequence[Node], view: RolloutView, now: float
 ) -> TierRollout | None:
     """Return the previous rollout, unless the tier has changed or its instances have aged since that one."""
-    version = view.versions[tier]
-    if previous is not None and previous.halt is not None and _is_still_current(previous.halt, view):
+    version, spec = view.versions[tier], pool.spec.tier(tier)
+    good = previous and previous.last_good
+    is_return = bool(good and spec and last_good.is_specified_by(good, spec, view.supply.catalog(spec).image))
+    if (
+        previous is not None
+        and previous.halt is not None
+        and not is_return
+        and _is_still_current(previous.halt, spec, view)
+    ):
         return updated(previous, version=version)
     if previous is not None and previous.version == version:
         if previous.is_active or not outdated:
             return previous
+        if previous.unproven:
+            return updated(previous, since=now, phase="rolling", replaced=0)
         return TierRollout(tier=tier, version=version, since=now, phase="rolling")
     if previous is None and not outdated:
         return None
-    spec, good = pool.spec.tier(tier), previous and previous.last_good
-    is_return = bool(good and spec and last_good.is_specified_by(good, spec, view.supply.catalog(spec).image))
     abandoned = set(previous.abandoned if previous else ())
     if is_return:
         abandoned |= view.outdated
@@ -68,7 +83,9 @@ def _begin(
     changed = [node for node in outdated if find_difference(node, pool.spec, view.supply, node.created_at)]
     if is_return:
         good = None
-    elif previous is None or good is None or _is_proven(previous):
+    elif previous is not None and previous.completed_at and previous.unproven and previous.instances and not changed:
+        return updated(previous, version=version)  # only a type or a zone was added
+    elif previous is None or good is None or _is_proven(previous, view):
         good = last_good.capture([node for node in changed if node.name not in abandoned] or changed)
     return TierRollout(
         tier=tier,
@@ -76,37 +93,89 @@ def _begin(
         since=now,
         phase="canary" if good is not None and changed else "rolling",
         last_good=good,
+        unproven=() if good is None else _running_entries(view),
         abandoned=tuple(node.name for node in outdated if node.name in abandoned),
     )
 
 
-def _is_proven(rollout: TierRollout) -> bool:
-    """An instance that cannot be replaced may keep a rollout from completing for months after its canary has passed."""
+def _running_entries(view: RolloutView) -> tuple[str, ...]:
+    """The jobs of other tiers count too, since a drain or a failure may bring them here."""
+    services = (job for job in view.jobs.values() if is_service(job) and job.status.phase != "completed")
+    return tuple(sorted({entry_of(job) for job in services if job.status.ever_ran}))
+
+
+def _is_proven(rollout: TierRollout, view: RolloutView) -> bool:
+    """Only the tier's movable jobs are awaited, since the others may not reach the new settings for months."""
+    if rollout.canary is not None or (rollout.unproven and not rollout.has_passed):
+        return False
+    nodes = {name for name, node in view.instances.items() if node.spec.tier == rollout.tier}
+    awaited = (job for job in view.jobs.values() if job.status.node in nodes and is_movable(job) and not is_pinned(job))
+    if any(is_unproven(job, rollout) for job in awaited):
+        return False
     has_passed = rollout.phase == "rolling" and rollout.halt is None and rollout.promoted_at is None
     return has_passed or not rollout.is_active
 
 
-def _is_still_current(halt: TierHalt, view: RolloutView) -> bool:
+def _is_still_current(halt: TierHalt, tier: Tier | None, view: RolloutView) -> bool:
     """Adding a type or a zone is no fix, since the tier would launch the same instance again."""
-    return halt.node in view.instances and halt.node not in view.outdated
+    if halt.node in view.instances:
+        return halt.node not in view.outdated
+    if halt.settings is None or tier is None:
+        return False
+    return last_good.is_specified_by(halt.settings, tier, view.supply.catalog(tier).image)
 
 
 def _follow(
     pool: Pool, rollout: TierRollout | None, outdated: int, view: RolloutView, now: float
 ) -> TierRollout | None:
-    if rollout is None or not rollout.is_active:
+    if rollout is None or not rollout.is_watching:
         return rollout
     abandoned = tuple(name for name in rollout.abandoned if name in view.instances)
     rollout = updated(rollout, outdated=outdated, abandoned=abandoned, instances=_new_instances(rollout, view))
     if rollout.halt is not None:
         return _follow_fallback(pool, rollout, view)
-    for step in (_follow_crashes, _follow_boots, _follow_losses, _follow_canary):
-        if (rollout := step(rollout, view, now)).halt is not None:
-            return updated(rollout, obstacle=None)
+    machine_steps = (_follow_boots, _follow_losses) if rollout.completed_at is None else ()
+    for step in (_follow_crashes, _follow_rejections, *machine_steps, _follow_canary):
+        if (halt := (rollout := step(rollout, view, now)).halt) is not None:
+            return _halted(rollout, halt, view, now)
     action = pool.status.improvement and pool.status.improvement.current  # its jobs may yet become the canary
+    if action is None:
+        started = (job for job in view.arrivals if job.status.started_at and job.belongs_to not in view.updating)
+        rollout = _with_canary(rollout, [job for job in started if is_unproven(job, rollout)], now)
     if outdated or rollout.canary is not None or (action and action.tier == rollout.tier):
         return rollout
-    return updated(rollout, phase="idle", instances=(), ignored=(), retried=(), obstacle=None)
+    return _completed(rollout, now)
+
+
+def _halted(rollout: TierRollout, halt: TierHalt, view: RolloutView, now: float) -> TierRollout:
+    settings = last_good.capture([view.instances[halt.node]]) if halt.node in view.instances else None
+    return updated(_active(rollout), halt=updated(halt, at=now, settings=settings), completed_at=None, obstacle=None)
+
+
+def _with_canary(rollout: TierRollout, jobs: Sequence[Job], now: float) -> TierRollout:
+    arrived = {job.uid: node for job in jobs if (node := job.status.node or "") in rollout.instances}
+    if rollout.canary is not None or not arrived:
+        return rollout
+    canary = Canary(nodes=tuple(sorted(set(arrived.values()))), jobs=tuple(sorted(arrived)), since=now)
+    return updated(_active(rollout), canary=canary)
+
+
+def _active(rollout: TierRollout) -> TierRollout:
+    return rollout if rollout.is_active else updated(rollout, phase="rolling")
+
+
+def _completed(rollout: TierRollout, now: float) -> TierRollout:
+    unproven = tuple(entry for entry in rollout.unproven if entry not in rollout.ignored)
+    return updated(
+        rollout,
+        phase="idle",
+        completed_at=rollout.completed_at or now,
+        unproven=unproven,
+        instances=rollout.instances if unproven else (),
+        ignored=(),
+        retried=(),
+        obstacle=None,
+    )
 
 
 def _new_instances(rollout: TierRollout, view: RolloutView) -> tuple[str, ...]:
@@ -140,11 +209,13 @@ def _follow_crashes(rollout: TierRollout, view: RolloutView, _now: float) -> Tie
     for job, last in view.crashes:
         if last.at < rollout.since - EARLIER_CRASH_SECONDS or last.node in rollout.abandoned:
             continue
+        if rollout.completed_at is not None and not _is_first_try(job, rollout, view):
+            continue
         if last.node not in rollout.instances:
-            ignored |= {_entry_of(job)} if last.node in view.outdated else set()
+            ignored |= {entry_of(job)} if last.node in view.outdated else set()
         elif last.at <= (rollout.promoted_at or 0.0):
-            ignored.add(_entry_of(job))
-        elif last.at >= rollout.since and _entry_of(job) not in ignored:
+            ignored.add(entry_of(job))
+        elif last.at >= rollout.since and entry_of(job) not in ignored:
             error = last.reason or f"{exit_status(last.code, last.signal)} after {format_duration(last.ran_seconds)}"
             message = f"{job.ref} crashed on {last.node}: {error}"
             if job.belongs_to in view.updating:
@@ -153,8 +224,17 @@ def _follow_crashes(rollout: TierRollout, view: RolloutView, _now: float) -> Tie
     return updated(rollout, ignored=tuple(sorted(ignored)))
 
 
-def _entry_of(job: Job) -> str:
-    return f"{job.project}/{job.spec.bundle}/{job.spec.entry}"
+def _follow_rejections(rollout: TierRollout, view: RolloutView, _now: float) -> TierRollout:
+    for job, start in view.rejections:
+        if start.target in rollout.instances and _is_first_try(job, rollout, view):
+            message = f"{job.ref} could not start on {start.target}: {start.error or start.code}"
+            return updated(rollout, halt=TierHalt(reason="Failed", node=start.target, message=message))
+    return rollout
+
+
+def _is_first_try(job: Job, rollout: TierRollout, view: RolloutView) -> bool:
+    """Return True if the settings are new to the job, and its own version is not."""
+    return is_unproven(job, rollout) and job.belongs_to not in view.updating
 
 
 def _follow_boots(rollout: TierRollout, view: RolloutView, _now: float) -> TierRollout:
@@ -185,18 +265,22 @@ def _follow_canary(rollout: TierRollout, view: RolloutView, now: float) -> TierR
         return updated(rollout, canary=None)
     for job in (job for job in jobs if not is_serving(job)):
         ready = conditions.find(job.status.conditions, "Ready")
-        if ready is not None and now >= ready.last_transition_time + READY_TIMEOUT_SECONDS:
+        if ready is not None and now >= max(ready.last_transition_time, rollout.canary.since) + READY_TIMEOUT_SECONDS:
             message = f"{job.ref} did not stay ready on {job.status.node}: it {ready.message}"
             return updated(rollout, halt=TierHalt(reason="TimedOut", node=job.status.node or "", message=message))
     passes_at = proven_at(rollout, view.jobs)
-    return updated(rollout, phase="rolling", canary=None) if passes_at is not None and now >= passes_at else rollout
+    if passes_at is None or now < passes_at:
+        return rollout
+    passed = set(map(entry_of, jobs))
+    unproven = tuple(entry for entry in rollout.unproven if entry not in passed)
+    return updated(rollout, phase="rolling", canary=None, unproven=unproven, has_passed=True)
 
 
 def _proving_jobs(rollout: TierRollout, jobs: Mapping[str, Job]) -> list[Job]:
     canary = rollout.canary
     if canary is None:
         return []
-    watched = (jobs[uid] for uid in canary.jobs if uid in jobs and _entry_of(jobs[uid]) not in rollout.ignored)
+    watched = (jobs[uid] for uid in canary.jobs if uid in jobs and entry_of(jobs[uid]) not in rollout.ignored)
     return [job for job in watched if job.status.node in canary.nodes and job.spec.active and not job.deleting]
 
 
@@ -232,13 +316,18 @@ def after_action(
         rollout = updated(rollout, obstacle=None, replaced=rollout.replaced + (action.phase == "done"))
     if action.phase == "moving" or rollout.halt is not None:
         return rollout
-    if action.phase == "failed" and (target := next(_new_targets(rollout, action, view), None)):
-        return updated(rollout, halt=TierHalt(reason="Stuck", node=target, message=action.message), obstacle=None)
-    arrived = {job.uid: node for job in moved if (node := job.status.node or "") in rollout.instances}
-    if rollout.phase != "canary" or rollout.canary is not None or not arrived:
-        return rollout
-    canary = Canary(nodes=tuple(sorted(set(arrived.values()))), jobs=tuple(sorted(arrived)), since=now)
-    return updated(rollout, canary=canary)
+    firsts = [job for job in moved if _needs_proof(job, rollout)]
+    may_halt = rollout.completed_at is None or bool(firsts)
+    if action.phase == "failed" and may_halt and (target := next(_new_targets(rollout, action, view), None)):
+        return _halted(rollout, TierHalt(reason="Stuck", node=target, message=action.message), view, now)
+    return _with_canary(rollout, firsts, now)
+
+
+def _needs_proof(job: Job, rollout: TierRollout) -> bool:
+    if rollout.phase == "canary" or is_unproven(job, rollout):
+        return True
+    is_unlisted = job.created_at >= rollout.since
+    return is_unlisted and rollout.promoted_at is None and rollout.completed_at is None
 
 
 def _new_targets(rollout: TierRollout, action: Action, view: RolloutView) -> Iterator[str]:
@@ -265,6 +354,8 @@ def find_hold(rollouts: Sequence[TierRollout], action: Action) -> TierRollout | 
 
 
 def promoted(rollout: TierRollout, now: float) -> TierRollout:
-    """Skip the canary, and whatever has failed so far. Another job's crash halts the rollout again."""
+    """Skip the canaries, and whatever has failed so far. Another job's crash halts the rollout again."""
     ignored = tuple(sorted({*rollout.ignored, *rollout.instances}))
-    return updated(rollout, phase="rolling", canary=None, halt=None, obstacle=None, promoted_at=now, ignored=ignored)
+    return updated(
+        rollout, phase="rolling", canary=None, unproven=(), halt=None, obstacle=None, promoted_at=now, ignored=ignored
+    )

@@ -82,7 +82,11 @@ def next_checks(rollouts: Sequence[TierRollout], view: RolloutView, now: float) 
     for rollout in rollouts:
         if rollout.canary is not None and rollout.halt is None:
             yield min((proven_at(rollout, view.jobs) or now + POLL_SECONDS) - now, POLL_SECONDS)
+        elif rollout.halt is not None and rollout.instances:
+            yield POLL_SECONDS
         elif rollout.is_active and rollout.halt is None and not rollout.outdated:
             yield 1.0  # it completes once its last action has ended
+        elif view.arrivals:
+            yield POLL_SECONDS
         if rollout.obstacle is not None and now < rollout.obstacle.since + STALL_SECONDS:
             yield rollout.obstacle.since + STALL_SECONDS - now

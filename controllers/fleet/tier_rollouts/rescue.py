@@ -1,4 +1,4 @@
-"""Gets failing jobs off the instances that an undo or a fix has abandoned.
+"""Gets failing jobs off the instances that a halt has closed, or that an undo or a fix has abandoned.
 
 The instances only refuse new jobs, so a job that crashes restarts elsewhere. A job that would stay down is named in the
 rollout's `retried`, and its own reconcile asks the gate for another attempt.
@@ -6,9 +6,11 @@ rollout's `retried`, and its own reconcile asks the gate for another attempt.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from rmctl.controllers.fleet.tier_rollouts.progress import READY_TIMEOUT_SECONDS
 from rmctl.controllers.fleet.tier_rollouts.view import RolloutView, is_pinned, rollouts_of
 from rmctl.controllers.scheduling.backlog import is_unschedulable
 from rmctl.controllers.workloads.disruption.policy import is_movable
@@ -27,13 +29,17 @@ class Rescue(NamedTuple):
     rollout: TierRollout
     cordoned: tuple[str, ...] = ()
     enqueue: tuple[Ref, ...] = ()
+    closed: tuple[str, ...] = ()
+    terminated: tuple[str, ...] = ()
 
 
-def rescue(previous: TierRollout | None, rollout: TierRollout, view: RolloutView, now: float) -> Rescue:
+def rescue(pool: Pool, rollout: TierRollout, view: RolloutView, now: float) -> Rescue:
     """Each job is retried at most once per rollout, so that its restart limit still ends a crash loop."""
+    previous = next((each for each in rollouts_of(pool) if each.tier == rollout.tier), None)
+    suspects = _suspects(pool, rollout, view)
     free = [job for job in view.jobs.values() if _may_leave(job)]
     nodes = [name for name in rollout.abandoned if name not in view.pinned]
-    down = [job for job in free if _is_down_on(job, nodes)]
+    down = [job for job in free if _is_down_on(job, nodes) or _is_down_on(job, suspects, now - READY_TIMEOUT_SECONDS)]
     if previous is not None and _is_abandoned(previous, rollout):
         down += _dropped_on_terminated_instances(previous, free, view)
     known = {each.job for each in rollout.retried}
@@ -44,7 +50,46 @@ def rescue(previous: TierRollout | None, rollout: TierRollout, view: RolloutView
     # A job without any other node may come back, unless an empty instance is about to make way for a new one.
     if not failing or (any(map(is_unschedulable, failing)) and view.empty.isdisjoint(nodes)):
         nodes = []
-    return Rescue(rollout, tuple(nodes), tuple(job.ref for job in new))
+    return Rescue(rollout, tuple(nodes), tuple(job.ref for job in new), *_close(pool, rollout, suspects, view))
+
+
+def _suspects(pool: Pool, rollout: TierRollout, view: RolloutView) -> list[str]:
+    """Return the new instances of a halted tier, unless their jobs would only launch more of the same.
+
+    An instance that is younger than the halt has the new settings because the last good ones were unavailable.
+    """
+    halted_at = rollout.halt and rollout.halt.at
+    if halted_at is None or rollout.fallback is None or pool.spec.tier(rollout.tier) is None:
+        return []
+    nodes = filter(None, map(view.instances.get, rollout.instances))
+    return [node.name for node in nodes if node.created_at <= halted_at]
+
+
+def _close(
+    pool: Pool, rollout: TierRollout, suspects: list[str], view: RolloutView
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the instances to close, and those of them to terminate.
+
+    An empty instance has the failed job's logs, so it is left to its idle timeout unless a launch needs its headroom.
+    A suspect instance is better than none for a service that has lost its node, and for a job that is tied to it.
+    """
+    needed = {node for job in view.stranded for node in (job.spec.node, job.data_node, job.volume_node)}
+    closed = tuple(name for name in suspects if name not in needed)
+    unused = tuple(name for name in closed if name in view.disposable)
+    if unused and any(_lacks_headroom(job, pool, rollout.tier, view) for job in view.stranded):
+        return closed, unused
+    exits = (job.status.last_exit for job in view.stranded if _may_leave(job))
+    if any(last is not None and last.at >= rollout.since for last in exits):
+        return (), ()
+    return closed, tuple(name for name in unused if view.instances[name].is_spare)
+
+
+def _lacks_headroom(job: Job, pool: Pool, name: str, view: RolloutView) -> bool:
+    tier, size = pool.spec.tier(name), sum(node.spec.tier == name for node in view.instances.values())
+    if tier is not None and tier.max_nodes is not None and size >= tier.max_nodes:
+        return True
+    unschedulable = conditions.find(job.status.conditions, "Unschedulable")
+    return unschedulable is not None and unschedulable.reason == "SpendCeiling"
 
 
 def is_retried(job: Job, pool: Pool) -> bool:
@@ -66,13 +111,13 @@ def _may_leave(job: Job) -> bool:
     return job.spec.active and not (job.deleting or job.spec.runs_to_completion or is_pinned(job))
 
 
-def _is_down_on(job: Job, nodes: list[str]) -> bool:
+def _is_down_on(job: Job, nodes: list[str], unready_since: float = math.inf) -> bool:
     """Return True if the job would stay down by itself: it has used up its restarts, or is running but not ready."""
     status = job.status
     if _has_no_restart_left(job):
         return status.last_exit is not None and status.last_exit.node in nodes
     ready = conditions.find(status.conditions, "Ready")
-    is_unready = ready is not None and ready.reason == "NotReady"
+    is_unready = ready is not None and ready.reason == "NotReady" and ready.last_transition_time <= unready_since
     return is_unready and status.node in nodes and is_movable(job, may_restart=True)
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from rmctl.controllers.cloud.instance_description import describe
@@ -11,6 +11,7 @@ from rmctl.controllers.cloud.outdated import find_difference, settings_of
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.watches import Watches
+from rmctl.controllers.scheduling.backlog import is_unschedulable
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.bundle import Bundle
@@ -19,6 +20,8 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.kinds.tier_rollout import TierRollout
 from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import ROLLOUT_HALTED
+from rmctl.resources.records.effect import NO_PROGRAM, NO_RUNTIME, EffectRecord
 from rmctl.resources.records.exits import FAILURE_CAUSES
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -32,6 +35,11 @@ class Crash(NamedTuple):
     exit: LastExit
 
 
+class Rejection(NamedTuple):
+    job: Job
+    start: EffectRecord
+
+
 @dataclass(frozen=True)
 class RolloutView:
     supply: Supply = NO_SUPPLY
@@ -43,21 +51,32 @@ class RolloutView:
     crashes: Sequence[Crash] = ()
     """The last hour's crashes of services on those instances, oldest first."""
     jobs: Mapping[str, Job] = field(default_factory=dict)
-    """By UID: the jobs that have crashed, and those that a rollout names. After a tier's change, all of the pool's."""
+    """By UID: the jobs that have crashed, and those that a rollout follows. After a tier's change, and during a
+    halt, all of the pool's."""
     pinned: frozenset[str] = frozenset()
     """The abandoned instances with a job that could run nowhere else."""
     empty: frozenset[str] = frozenset()
     """The abandoned instances without jobs."""
     updating: frozenset[Ref] = frozenset()
-    """The bundles of the crashed jobs that have a rollout of their own in progress."""
+    """The bundles of the crashed, rejected and arriving jobs that have a rollout of their own in progress."""
+    arrivals: Sequence[Job] = ()
+    """The jobs of unproven entries on new instances."""
+    rejections: Sequence[Rejection] = ()
+    """The starts that unused new instances have rejected for lack of a program or a container engine."""
+    stranded: Sequence[Job] = ()
+    """During a halt, the pool's unschedulable jobs."""
+    disposable: frozenset[str] = frozenset()
+    """During a halt, the new instances without jobs, data, or any cordon but the halt's."""
 
 
 def _pool_in_rollout(tx: Tx, job: Job) -> list[Ref]:
     pool = resources.by_name(tx, Pool, job.spec.pool)
-    return [pool.ref] if pool is not None and any(rollout.is_active for rollout in rollouts_of(pool)) else []
+    return [pool.ref] if pool is not None and any(rollout.is_watching for rollout in rollouts_of(pool)) else []
 
 
 def _is_failing(before: Job, after: Job) -> bool:
+    if after.status.refusals and after.status.refusals != before.status.refusals:
+        return True
     last = after.status.last_exit
     if last is None or last.cause not in FAILURE_CAUSES or after.spec.runs_to_completion:
         return False
@@ -85,13 +104,17 @@ def observe(pool: Pool, reader: FleetReader) -> RolloutView:
         if not supply.obstacle(tier):
             versions[tier.name] = _version_of(tier, supply)
     has_changed = any(versions.get(rollout.tier, rollout.version) != rollout.version for rollout in rollouts)
-    if not (outdated or has_changed or any(rollout.is_active for rollout in rollouts)):
+    if not (outdated or has_changed or any(rollout.is_watching for rollout in rollouts)):
         return RolloutView(supply, instances, versions=versions)
     exits = [(row.uid, LastExit.of(row)) for row in reader.failed_instances(reader.now - HOUR) if row.node in instances]
     named = [each.job for rollout in rollouts for each in rollout.retried]
     named += [uid for rollout in rollouts if rollout.canary for uid in rollout.canary.jobs]
     jobs = {uid: job for uid in sorted({*named, *dict(exits)}) if (job := reader.job_by_uid(uid)) is not None}
-    if has_changed:
+    arrivals = [job for rollout in rollouts for job in _arrivals(rollout, reader)]
+    rejections = [each for rollout in rollouts for each in _rejections(rollout, reader)]
+    jobs |= {job.uid: job for job in arrivals}
+    without_rollout = versions.keys() - {rollout.tier for rollout in rollouts}
+    if has_changed or any(instances[name].spec.tier in without_rollout for name in outdated):
         jobs |= {job.uid: job for job in reader.list_all(Job) if job.spec.pool == pool.name}
     crashes = [
         Crash(jobs[uid], last)
@@ -101,9 +124,48 @@ def observe(pool: Pool, reader: FleetReader) -> RolloutView:
     suspects = outdated if has_changed else {name for rollout in rollouts for name in rollout.abandoned if jobs}
     pinned = frozenset(name for name in sorted(suspects) if _has_pinned_job(name, reader))
     empty = frozenset(name for name in suspects if all(each.service for each in reader.allocations(node=name)))
-    bundles = (each for each in map(reader.find, {job.belongs_to for job, _ in crashes}) if isinstance(each, Bundle))
+    owners = {job.belongs_to for job, _ in (*crashes, *rejections)} | {job.belongs_to for job in arrivals}
+    bundles = (each for each in map(reader.find, owners) if isinstance(each, Bundle))
     updating = frozenset(bundle.ref for bundle in bundles if bundle.status.rollout.phase != "idle")
-    return RolloutView(supply, instances, frozenset(outdated), versions, crashes, jobs, pinned, empty, updating)
+    view = RolloutView(
+        supply, instances, frozenset(outdated), versions, crashes, jobs, pinned, empty, updating, arrivals, rejections
+    )
+    return _with_halts(view, pool, reader)
+
+
+def _arrivals(rollout: TierRollout, reader: FleetReader) -> Iterator[Job]:
+    """An entry may stay unproven for months, so this reads only the jobs of such entries' bundles."""
+    bundles = {entry.rpartition("/")[0] for entry in rollout.unproven}
+    for node in filter(None, map(reader.fleet().node, rollout.instances if bundles else ())):
+        for owner in sorted(owner for owner in node.owners if owner.partition(".")[0] in bundles):
+            project, _, name = owner.partition("/")
+            job = reader.by_name(Job, name, project)
+            if job is not None and is_service(job) and is_unproven(job, rollout):
+                yield job
+
+
+def _rejections(rollout: TierRollout, reader: FleetReader) -> Iterator[Rejection]:
+    """Unused instances suffice: a job that the others reject goes on to a spare, or launches one."""
+    nodes = filter(None, map(reader.fleet().node, rollout.instances if rollout.unproven else ()))
+    for node in (node for node in nodes if not node.in_use):
+        for start in reader.rejections(node.name, reader.now - HOUR):
+            if start.code in (NO_PROGRAM, NO_RUNTIME) and isinstance(job := reader.find(start.owner), Job):
+                yield Rejection(job, start)
+
+
+def _with_halts(view: RolloutView, pool: Pool, reader: FleetReader) -> RolloutView:
+    names = [name for rollout in rollouts_of(pool) if rollout.halt is not None for name in rollout.instances]
+    if not names:
+        return view
+    jobs = {job.uid: job for job in reader.list_all(Job) if job.spec.pool == pool.name}
+    nodes = filter(None, map(reader.fleet().node, names))
+    unused = (node.name for node in nodes if not node.in_use and set(node.no_schedule) <= {ROLLOUT_HALTED})
+    return replace(
+        view,
+        jobs={**view.jobs, **jobs},
+        stranded=[job for job in jobs.values() if is_unschedulable(job) and not job.spec.node_service],
+        disposable=frozenset(name for name in unused if not reader.data_on(name)),
+    )
 
 
 def _version_of(tier: Tier, supply: Supply) -> str:
@@ -121,3 +183,18 @@ def _has_pinned_job(node: str, reader: FleetReader) -> bool:
 
 def is_pinned(job: Job) -> bool:
     return bool(job.spec.node or job.data_node or job.spec.node_service)
+
+
+def is_service(job: Job) -> bool:
+    return job.spec.active and not (job.deleting or job.spec.runs_to_completion or job.spec.node_service)
+
+
+def is_unproven(job: Job, rollout: TierRollout) -> bool:
+    """A job that is newer than a completed rollout has never run on the old settings, whatever its name."""
+    if rollout.completed_at is not None and job.created_at > rollout.completed_at:
+        return False
+    return entry_of(job) in rollout.unproven and entry_of(job) not in rollout.ignored
+
+
+def entry_of(job: Job) -> str:
+    return f"{job.project}/{job.spec.bundle}/{job.spec.entry}"

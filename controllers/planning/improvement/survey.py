@@ -36,7 +36,7 @@ from rmctl.resources.kinds.pool_improvement import ImprovementStatus, PlannedLau
 from rmctl.resources.kinds.tier_rollout import TierRollout
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
-from rmctl.resources.records.allocation import BEING_REPLACED, DRAINING
+from rmctl.resources.records.allocation import DRAINING, POOL_CORDONS
 
 REST_SECONDS = HOUR
 """How long a job is left alone after a move, and a node after an action that did not complete."""
@@ -177,7 +177,7 @@ class Survey:
             return "it has only just been launched"  # a finding may be shown for five minutes
         if node is None or view is None or node.status.phase != "running":
             return "it is not running"
-        if blocks := [reason for reason in view.no_schedule if reason != BEING_REPLACED]:
+        if blocks := [reason for reason in view.no_schedule if reason not in POOL_CORDONS]:
             self.awaited.update((node.ref,) if name in self.outdated else ())
             problem = f"it is not schedulable ({', '.join(blocks)})"
             if blocks == [DRAINING] and self._has_timed_out_drain(node):

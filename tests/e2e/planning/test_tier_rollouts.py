@@ -21,6 +21,7 @@ from rmctl.controllers.planning.replay import DECISIONS, replay
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
+from rmctl.resources.records.effect import NO_PROGRAM, Rejected
 from rmctl.store import events, resources
 from rmctl.store.pauses import PAUSED
 from rmctl.store.specs import generations
@@ -238,7 +239,13 @@ def test_launches_use_the_current_image_if_the_last_good_one_is_rejected(stage: 
 
 @pytest.mark.parametrize("wait_seconds", [0, 2 * HOUR], ids=["at once", "after its instance is gone"])
 def test_an_undo_brings_back_a_job_that_was_dropped_on_the_bad_instance(stage: Stage, wait_seconds: float) -> None:
-    stage.halt(count=2, requirements={"maxRestartsPerHour": 0})
+    """The crash comes too late for a halt, which would bring the job back by itself."""
+    stage.lifetime = lambda _image, _job: None
+    stage.run("web", count=2, requirements={"maxRestartsPerHour": 0})
+    stage.set_tier(BAD)
+    stage.promote()
+    stage.play(200, until=stage.is_complete)
+    stage.fleet.exit(str(stage.fleet.list("job")[0].ref), 3)
     assert sorted(job.status.phase for job in stage.fleet.list("job")) == ["dropped", "running"]
     stage.play(wait_seconds, step=HOUR / 2)
     stage.undo()
@@ -607,3 +614,156 @@ def test_removing_a_small_type_merges_its_instances_into_a_larger_one(stage: Sta
     stage.set_tier(GOOD, candidateInstanceTypes=[LARGE])
     stage.play(600, step=20, until=stage.is_complete)
     assert [each.request.instance_type for each in stage.fleet.cloud.live_instances] == ["c6i.xlarge"]
+
+
+# Each program proves the image
+
+LIMITED = {"onRuntimeFailure": "avoidSpare"}
+SPARES = {"pool": "local", "targetCount": 2, "shape": {"instanceType": "m5.large", "region": "eu-central-1"}}
+
+
+def run_channels(stage: Stage, count: int, lifetime: float, **requirements: Any) -> None:
+    stage.lifetime = lambda image, job: lifetime if image == BAD and "channel" in job else None
+    for number in range(count):
+        stage.run(f"channel{number}", requirements=LIMITED | requirements)
+
+
+def images_of(stage: Stage, bundle: str) -> set[str]:
+    jobs = (job for job in stage.fleet.list("job") if job.spec.bundle.startswith(bundle))
+    return {stage.fleet.agents[job.status.node].machine.request.image for job in jobs}
+
+
+def assert_contained(stage: Stage, bad_instances: int) -> None:
+    stage.play(1200, step=20, until=lambda: stage.stall)
+    assert stage.stall[0] == "RolloutFailed"
+    stage.run("channel-new")
+    stage.play(160, step=20)
+    assert stage.fleet.is_running()
+    assert images_of(stage, "channel") == {GOOD}
+    stage.play(HOUR, step=HOUR / 4)
+    assert stage.fleet.is_running()
+    assert (stage.images.count(BAD), stage.stall[0]) == (bad_instances, "RolloutFailed")
+
+
+@pytest.mark.parametrize(
+    ("channels", "lifetime", "boot_seconds"),
+    [pytest.param(5, 240, 75, marks=NIGHT), pytest.param(5, 45, 10, marks=NIGHT), (1, 45, 10)],
+)
+def test_an_image_that_breaks_only_a_later_program_reaches_one_of_its_jobs(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, channels: int, lifetime: float, boot_seconds: float
+) -> None:
+    stage.run("web")
+    run_channels(stage, channels, lifetime)
+    monkeypatch.setattr("tests.support.elastic_fleet.BOOT_SECONDS", boot_seconds)
+    stage.set_tier(BAD)
+    assert_contained(stage, bad_instances=1)
+    stage.set_tier(BAD, candidateInstanceTypes=[SMALL, LARGE])
+    assert (stage.launches_of(BAD), images_of(stage, "web"), stage.stall[0]) == (2, {BAD}, "RolloutFailed")
+
+
+def give_spares_the_bad_image(stage: Stage, *, has_web: bool = False, **fields: Any) -> None:
+    stage.fleet.join("own", 4)
+    run_channels(stage, 2, 45)
+    if has_web:
+        stage.run("web")
+    stage.fleet.apply("spare-pool/local", SPARES)
+    stage.play(30)
+    stage.set_tier(BAD, **fields)
+    stage.play(600, until=stage.is_complete)
+    assert set(stage.images) == {BAD}
+
+
+@pytest.mark.parametrize(
+    "meanwhile", ["", *(pytest.param(each, marks=NIGHT) for each in ("web passes", "a day", "another change"))]
+)
+def test_settings_that_only_spares_have_are_proven_when_jobs_arrive(stage: Stage, meanwhile: str) -> None:
+    give_spares_the_bad_image(stage, has_web=meanwhile == "web passes", maxAgeHours=24)
+    if meanwhile == "another change":
+        stage.set_tier(BAD, rootVolume={"sizeGiB": 50})
+    stage.play(25 * HOUR if meanwhile == "a day" else 2 * HOUR, step=25 * HOUR / 2 if meanwhile == "a day" else HOUR)
+    stage.play(200, until=stage.is_complete)
+    stage.fleet.apply("drain/own", {"node": "own"})
+    assert_contained(stage, bad_instances=int(meanwhile == "web passes"))
+    assert stage.fleet.condition("spare-pool/local")[0] == "AtTarget"
+
+
+@NIGHT
+def test_a_program_that_the_spares_lack_halts_the_rollout(stage: Stage) -> None:
+    give_spares_the_bad_image(stage)
+    missing = Rejected(NO_PROGRAM, "ffmpeg: not found")
+    stage.fleet.refusal = lambda agent, _start: missing if agent.machine.request.image == BAD else None
+    stage.fleet.apply("node/own", {"cordoned": True})
+    for number in range(2):
+        stage.fleet.exit(f"job/channel{number}/primary/web", 1)
+    assert_contained(stage, bad_instances=0)
+
+
+@NIGHT
+def test_a_proven_or_new_program_does_not_halt_a_completed_rollout(stage: Stage) -> None:
+    give_spares_the_bad_image(stage)
+    stage.lifetime = lambda _image, _job: None
+    stage.run("typo")
+    stage.fleet.exit("job/typo/primary/web", 1)
+    stage.fleet.apply("drain/own", {"node": "own"})
+    stage.play(700, step=35)
+    stage.fleet.exit("job/channel0/primary/web", 1)
+    assert (stage.stall, stage.state.rollouts[0].unproven) == (None, ())
+
+
+@NIGHT
+def test_a_change_before_every_program_has_passed_keeps_the_last_good_image(stage: Stage) -> None:
+    stage.run("web")
+    run_channels(stage, 1, 45)
+    stage.protect("channel0", HOUR)
+    stage.set_tier(BAD)
+    stage.play(400, step=40)
+    stage.set_tier(FIXED_IMAGE)
+    stage.undo()
+    assert stage.fleet.get(POOL).spec.tier("cloud").machine.image == GOOD
+
+
+@pytest.mark.parametrize("max_nodes", [1, pytest.param(9, marks=NIGHT)])
+def test_a_halt_brings_back_a_dropped_job_even_without_headroom(stage: Stage, max_nodes: int) -> None:
+    run_channels(stage, 1, 45, maxRestartsPerHour=0)
+    stage.set_tier(BAD)
+    stage.play(100, until=lambda: stage.state.rollouts[0].canary)
+    stage.set_tier(BAD, maxNodes=max_nodes)
+    stage.play(150)
+    assert stage.fleet.is_running()
+    assert images_of(stage, "channel") == {GOOD}
+
+
+@NIGHT
+@pytest.mark.parametrize("movable", [True, False])
+def test_a_halt_restarts_an_unready_job_elsewhere_unless_it_is_unmovable(stage: Stage, movable: bool) -> None:
+    stage.run("web")
+    stage.set_tier(FIXED_IMAGE)
+    stage.play(100, until=lambda: stage.state.rollouts[0].canary)
+    stage.run("web", movable=movable)
+    status = stage.fleet.get("job/web/primary/web").status
+    stage.fleet.agents[status.node].report(status.instance_id, ready=False)
+    stage.play(800, step=40)
+    assert images_of(stage, "web") == {GOOD if movable else FIXED_IMAGE}
+
+
+@NIGHT
+@pytest.mark.parametrize("tie", ["data", "co-location"])
+def test_a_closed_instance_does_not_lock_out_a_job_that_is_tied_to_it(stage: Stage, tie: str) -> None:
+    fleet, needs = stage.fleet, {"requirements": {"requiredCapacity": 0.25}}
+    stage.run("web", 1)
+    stage.set_tier(FIXED_IMAGE)
+    stage.play(100, until=lambda: stage.state.rollouts[0].canary)
+    (node,) = stage.state.rollouts[0].instances
+    if tie == "data":
+        stage.run("db", 0.5, image="db:1", container={"volumes": {"/data": "data"}})
+    else:
+        fleet.apply("bundle/db", a_bundle(a_job_entry("main", **needs), a_job_entry(coLocateWith=["main"], **needs)))
+    for job in ("web", "db"):
+        fleet.exit(f"job/{job}/primary/web", 1)
+        stage.play(40, step=4)
+    assert fleet.is_running()
+    assert images_of(stage, "web") == {GOOD}
+    assert fleet.condition(f"node/{node}", "Schedulable")[1].endswith("rollout halted (pool/local)")
+    fleet.write(lambda tx: drains.reopen(tx, node, "uncordoned"))
+    stage.play(30)
+    assert not fleet.manager.fleet.view.node(node).no_schedule
