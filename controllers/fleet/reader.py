@@ -149,6 +149,10 @@ class FleetReader(Reader):
         """
         return effects.rejected_starts(self._tx, node, since)
 
+    def jobs_refused_by(self, node: str, since: float) -> Sequence[Job]:
+        """Return the jobs that the node has rejected since a Unix time, because it lacks something that they need."""
+        return tuple(filter(None, map(self.job_by_uid, effects.owners_of_lacking_starts(self._tx, node, since))))
+
     def early_exits(self, node: str, since: float, within: float) -> Sequence[Instance]:
         """Return the node's instances that exited unexpectedly soon after starting, without ever becoming ready.
 

@@ -396,9 +396,11 @@ class Disruption(Frozen):
     improve: tuple[Reason, ...] = ()
     """The reasons for which the pool moves `movable` jobs by itself. `separate`: to restore a resilience rule.
     `outdated`: to replace an instance that no longer matches its tier. `makeRoom`: to start a waiting GPU job.
-    `return`: to empty an instance onto your own machines. `consolidate`: onto any nodes, or a cheaper instance."""
+    `return`: to empty an instance onto your own machines. `spot`: an on-demand instance onto an earlier, cheaper spot
+    tier. `consolidate`: any instance onto any nodes, or a cheaper instance."""
     quiet_seconds: Count = 1800
-    """How long `return` and `consolidate` wait after an instance has received a job, or the pool has launched one."""
+    """How long `return`, `spot` and `consolidate` wait after an instance has received a job, or the pool has launched
+    one."""
 
 
 class InterruptionRule(Frozen):

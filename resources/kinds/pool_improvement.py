@@ -9,7 +9,7 @@ from pydantic import Field
 from rmctl.resources.kinds.tier_rollout import TierRollout
 from rmctl.resources.model import Frozen, Instant
 
-Reason = Literal["separate", "outdated", "makeRoom", "return", "consolidate"]
+Reason = Literal["separate", "outdated", "makeRoom", "return", "spot", "consolidate"]
 """In order of precedence."""
 IMPROVES_LABEL = "rmctl/improves"
 """The label on the migrations that a pool creates. Its value is the pool's name."""
@@ -66,14 +66,21 @@ class Action(Frozen):
     """When the phase began."""
     message: str = ""
     """Why the action failed or was cancelled."""
+    is_partial: bool = False
+    """Whether some of an outdated instance's jobs stay for a later action, because no type fits all of them."""
     is_refused: bool = False
     """Whether the provider refused the launch. That is retried, and does not count as a failure."""
     is_overtaken: bool = False
     """Whether it was cancelled because a job changed, or took its capacity. `outdated` then soon tries once more."""
 
     @property
-    def terminates(self) -> bool:
+    def retires(self) -> bool:
+        """Whether the aim is to terminate the instance, with this action or a later one."""
         return self.reason not in ("separate", "makeRoom")
+
+    @property
+    def terminates(self) -> bool:
+        return self.retires and not self.is_partial
 
 
 class Finding(Frozen):

@@ -14,6 +14,7 @@ from typing import get_args
 
 from rmctl.resources.kinds.pool_improvement import Reason
 from tests.simulation import groups
+from tests.simulation.improvement_mix import FIRST_SPOT_SEED, REASONS
 from tests.simulation.profiles import PROFILES, ROTATION
 from tests.simulation.runs import Plan, Tally, play
 
@@ -49,7 +50,8 @@ def list_untaken_actions(plan: Plan, tally: Tally) -> list[str]:
     """With enough seeds of `planner`, a reason without actions means that the laws no longer check it."""
     if "planner" not in plan.profiles or tally.seeds < MIN_PLANNER_SEEDS * len(plan.profiles):
         return []
-    return [reason for reason in get_args(Reason) if not tally.counts[f"{reason} actions done"]]
+    reasons = get_args(Reason) if plan.first >= FIRST_SPOT_SEED else REASONS
+    return [reason for reason in reasons if not tally.counts[f"{reason} actions done"]]
 
 
 def read_plan() -> Plan:

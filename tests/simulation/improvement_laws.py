@@ -162,7 +162,8 @@ class ImprovementLaws(Laws):
         if self._unjudged is not None:
             (action, before), self._unjudged = self._unjudged, None
             self.world.counts["scored actions"] += 1
-            if (after := self._score(without=self._state.current)) >= before:
+            after = self._score(without=self._state.current)
+            if after[:2] > before[:2] if action.is_partial else after >= before:  # a later action ends the instance
                 self.world.fail(f"the score went from {before} to {after} with: {action.summary}")
 
     def _score(self, without: Action | None) -> tuple[float, ...]:

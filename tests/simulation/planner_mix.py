@@ -24,7 +24,7 @@ ACTIONS = [action for action in ACTIONS if action.name != "end"]  # it would oft
 
 
 class PlannerMix(ImprovementMix):
-    """Any five consecutive seeds cover all reasons."""
+    """Any five consecutive seeds cover all reasons but `spot`, whose work is a trait in `tier_rollout_laws`."""
 
     features = sys.modules[__name__]
 

@@ -55,7 +55,7 @@ def test_the_planner_suite_fails_if_a_kind_of_action_is_never_taken(monkeypatch)
     (suite,) = (suite for suite in night.suites(day=0, seed=7) if suite.name == "planner")
     monkeypatch.setattr("sys.argv", list(suite.arguments))
     plan = simulation.read_plan()
-    taken = Counter(f"{reason} actions done" for reason in ("separate", "outdated", "makeRoom", "return"))
+    taken = Counter(f"{reason} actions done" for reason in ("separate", "outdated", "makeRoom", "return", "spot"))
     tally = Tally(seeds=plan.seeds, counts=taken + Counter(["consolidate actions cancelled"]))
     assert simulation.list_untaken_actions(plan, tally) == ["consolidate"]
 

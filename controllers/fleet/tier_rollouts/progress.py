@@ -225,10 +225,10 @@ def _follow_crashes(rollout: TierRollout, view: RolloutView, _now: float) -> Tie
 
 
 def _follow_rejections(rollout: TierRollout, view: RolloutView, _now: float) -> TierRollout:
-    for job, start in view.rejections:
-        if start.target in rollout.instances and _is_first_try(job, rollout, view):
-            message = f"{job.ref} could not start on {start.target}: {start.error or start.code}"
-            return updated(rollout, halt=TierHalt(reason="Failed", node=start.target, message=message))
+    for job, refusal in view.rejections:
+        if refusal.node in rollout.instances and _is_first_try(job, rollout, view):
+            message = f"{job.ref} could not start on {refusal.node}: {refusal.reason}"
+            return updated(rollout, halt=TierHalt(reason="Failed", node=refusal.node, message=message))
     return rollout
 
 
@@ -313,7 +313,8 @@ def after_action(
     if is_own and action.is_refused:
         return with_obstacle(rollout, f"{action.message}; the launch will be retried", now)
     if is_own and action.phase in ("moving", "done"):
-        rollout = updated(rollout, obstacle=None, replaced=rollout.replaced + (action.phase == "done"))
+        is_replaced = action.phase == "done" and action.terminates
+        rollout = updated(rollout, obstacle=None, replaced=rollout.replaced + is_replaced)
     if action.phase == "moving" or rollout.halt is not None:
         return rollout
     firsts = [job for job in moved if _needs_proof(job, rollout)]

@@ -15,13 +15,12 @@ from rmctl.controllers.scheduling.backlog import is_unschedulable
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job, LastExit
+from rmctl.resources.kinds.job import Job, LastExit, Refusal
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.kinds.tier_rollout import TierRollout
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import ROLLOUT_HALTED
-from rmctl.resources.records.effect import NO_PROGRAM, NO_RUNTIME, EffectRecord
 from rmctl.resources.records.exits import FAILURE_CAUSES
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -37,7 +36,7 @@ class Crash(NamedTuple):
 
 class Rejection(NamedTuple):
     job: Job
-    start: EffectRecord
+    refusal: Refusal
 
 
 @dataclass(frozen=True)
@@ -62,7 +61,7 @@ class RolloutView:
     arrivals: Sequence[Job] = ()
     """The jobs of unproven entries on new instances."""
     rejections: Sequence[Rejection] = ()
-    """The starts that unused new instances have rejected for lack of a program or a container engine."""
+    """The starts that unused new instances have rejected for lack of a program."""
     stranded: Sequence[Job] = ()
     """During a halt, the pool's unschedulable jobs."""
     disposable: frozenset[str] = frozenset()
@@ -75,8 +74,6 @@ def _pool_in_rollout(tx: Tx, job: Job) -> list[Ref]:
 
 
 def _is_failing(before: Job, after: Job) -> bool:
-    if after.status.refusals and after.status.refusals != before.status.refusals:
-        return True
     last = after.status.last_exit
     if last is None or last.cause not in FAILURE_CAUSES or after.spec.runs_to_completion:
         return False
@@ -148,9 +145,10 @@ def _rejections(rollout: TierRollout, reader: FleetReader) -> Iterator[Rejection
     """Unused instances suffice: a job that the others reject goes on to a spare, or launches one."""
     nodes = filter(None, map(reader.fleet().node, rollout.instances if rollout.unproven else ()))
     for node in (node for node in nodes if not node.in_use):
-        for start in reader.rejections(node.name, reader.now - HOUR):
-            if start.code in (NO_PROGRAM, NO_RUNTIME) and isinstance(job := reader.find(start.owner), Job):
-                yield Rejection(job, start)
+        for job in reader.jobs_refused_by(node.name, reader.now - HOUR):
+            for refusal in (each for each in job.status.refusals if each.node == node.name):
+                if not (refusal.image or refusal.unshared or refusal.path or refusal.account):
+                    yield Rejection(job, refusal)
 
 
 def _with_halts(view: RolloutView, pool: Pool, reader: FleetReader) -> RolloutView:

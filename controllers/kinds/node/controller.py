@@ -377,6 +377,7 @@ def _launch_view(view: ObservedNode) -> launch.LaunchView:
         default_region=view.region,
         supply=view.supply,
         has_allocations=bool(view.allocations),
+        is_planned=view.is_planned,
         server_started_at=view.server_started_at,
         deadline=view.deadline,
     )

@@ -39,6 +39,8 @@ class LaunchView:
     default_region: str = ""
     supply: Supply = NO_SUPPLY
     has_allocations: bool = False
+    is_planned: bool = False
+    """Whether the pool's current action is waiting for the instance. Its jobs get allocations only after the boot."""
     server_started_at: float = 0.0
     deadline: float = math.inf
     """When the first job that is moving to this node will be evicted from its current one."""
@@ -138,7 +140,7 @@ def _reason_to_withdraw(
     """Return why a pending launch should be abandoned through no fault of the provider, or None."""
     if age_seconds >= tier.provision_timeout_seconds:
         return f"the launch was not sent within {format_duration(tier.provision_timeout_seconds)}"
-    launched_for_jobs = node.spec.tier is not None and node.spec.spare is None
+    launched_for_jobs = node.spec.tier is not None and node.spec.spare is None and not view.is_planned
     return "no job needs it anymore" if effect.error and launched_for_jobs and not view.has_allocations else None
 
 

@@ -59,6 +59,8 @@ class ObservedNode:
     """Only read until the agent of a launched instance has connected and reported its devices."""
     deadline: float = math.inf
     """While the instance is launching, the earliest timeout of the forced drains that are moving jobs to it."""
+    is_planned: bool = False
+    """Whether the instance is launching for the pool's current action."""
     keep_lost_seconds: float = 3600.0
     """How long to keep a lost node's instance in case it comes back."""
     drain: Drain | None = None
@@ -119,6 +121,7 @@ def observe(node: Node, reader: FleetReader) -> ObservedNode:
         region=reader.scheduling().regions.get(node.spec.provider, ""),
         supply=Supply.of(reader, node.spec.pool) if needs_supply else NO_SUPPLY,
         deadline=_deadline(allocations, reader) if is_launching else math.inf,
+        is_planned=is_launching and _is_planned(node, pool),
         keep_lost_seconds=reader.scheduling().keep_lost_seconds,
         drain=reader.by_name(Drain, node.name),
         interruption=_find_interruption(node, reader),
@@ -140,6 +143,11 @@ def _cohort(node: Node, pool: Pool | None, silence: Silence, reader: FleetReader
     window = pool.spec.disconnect.heartbeat_interval_seconds + COHORT_SLACK_SECONDS
     peers = filter(None, (reader.by_name(Node, name) for name in sorted(silence.names)))
     return [peer for peer in peers if abs((peer.status.silent_since or 0.0) - since) <= window]
+
+
+def _is_planned(node: Node, pool: Pool | None) -> bool:
+    action = pool and pool.status.improvement and pool.status.improvement.current
+    return bool(action and action.launch and action.launch.node == node.name)
 
 
 def _has_effects(node: Node) -> bool:

@@ -167,6 +167,8 @@ def _clear(survey: Survey, node: str, jobs: Sequence[Job], waiting: Ref) -> Iter
 def _save(reason: Reason, survey: Survey, only: str) -> Iterator[Source]:
     """Try the instances with the most unused cost per job first. An empty one is left to its idle timeout."""
     views = {node.name: view for node in survey.instances if (view := survey.view.node(node.name)) and view.in_use}
+    if reason == "spot":
+        views = {name: view for name, view in views.items() if _has_fallen_back(survey, survey.nodes[name])}
 
     def waste_per_job(name: str) -> float:
         view = views[name]
@@ -180,6 +182,12 @@ def _save(reason: Reason, survey: Survey, only: str) -> Iterator[Source]:
 
 def _empty(reason: Reason, survey: Survey, node: Node, jobs: Sequence[Job]) -> Iterator[Action | NoAction]:
     def refuse(target: NodeView) -> str | None:
+        if reason == "spot":
+            return (
+                refuse_empty(target)
+                if target.tier in survey.spot_tiers_before(node)
+                else "it is not in an earlier spot tier"
+            )
         if survey.nodes[target.name].spec.provider == "agent":
             return None
         return refuse_empty(target) if reason == "consolidate" else "it is a cloud instance"
@@ -188,6 +196,12 @@ def _empty(reason: Reason, survey: Survey, node: Node, jobs: Sequence[Job]) -> I
     yield (deletion := relocation.onto_nodes(refuse))
     if reason == "consolidate" and _is_on_demand(node) and isinstance(deletion, NoAction):
         yield relocation.onto_cheaper_instance(MAX_REPLACEMENT_PRICE * price_of(node))
+    if reason == "spot" and isinstance(deletion, NoAction):
+        yield relocation.onto_spot_instance()
+
+
+def _has_fallen_back(survey: Survey, node: Node) -> bool:
+    return _is_on_demand(node) and bool(survey.spot_tiers_before(node))
 
 
 def _is_on_demand(node: Node) -> bool:
@@ -200,5 +214,6 @@ SOURCES: Mapping[Reason, Callable[[Survey, str], Iterator[Source]]] = {
     "outdated": _outdated,
     "makeRoom": _make_room,
     "return": partial(_save, "return"),
+    "spot": partial(_save, "spot"),
     "consolidate": partial(_save, "consolidate"),
 }

@@ -40,12 +40,13 @@ MAX_FAILURES = 2
 MAX_REHEARSALS = 5
 MAX_AWAITED = 50
 MAX_WAITING_JOBS_CHECKED = 200
-SAVING: tuple[Reason, ...] = ("return", "consolidate")
+SAVING: tuple[Reason, ...] = ("return", "spot", "consolidate")
 NOTHING_TO_DO: dict[Reason, str] = {
     "separate": "no bundle breaks a resilience rule",
     "outdated": "no instance is outdated",
     "makeRoom": "no job has waited five minutes for GPUs that moves could free",
     "return": "no instance is running jobs",
+    "spot": "no on-demand instance after a spot tier is running jobs",
     "consolidate": "no instance is running jobs",
 }
 
@@ -167,7 +168,7 @@ class Planner:
 
     def _find_data(self, action: Action) -> str | None:
         """This scans all jobs, so only the best actions are checked."""
-        data = self._survey.reader.data_on(action.node) if action.terminates else ()
+        data = self._survey.reader.data_on(action.node) if action.retires else ()
         return f"it holds {data[0].describe()}" if data else None
 
     def _find_hold(self, action: Action) -> Hold | None:
@@ -181,7 +182,7 @@ class Planner:
             return Hold(describe_hold(rollout), is_routine=rollout.halt is None)
         if (hold := self._general_hold or self._find_window_hold(action)) is not None:
             return hold
-        if action.terminates and (problem := self._find_provider_problem(action)):
+        if action.retires and (problem := self._find_provider_problem(action)):
             return Hold(problem)
         return self._saving_hold if action.reason in SAVING else None
 
@@ -274,7 +275,11 @@ class Planner:
             if is_restarted and not job.spec.node_service and self._is_caused(job.ref, sandbox.jobs[job.ref]):
                 return f"the move would restart {job.ref}"
         bundles = {job.belongs_to for ref in moved if isinstance(job := before.reader.find(ref), Job)}
-        if after.score(bundles) >= before.score(bundles):
+        if action.is_partial:  # it leaves fewer jobs on an outdated instance, and the planner never adds any
+            is_futile = after.count_broken_rules(bundles) > before.count_broken_rules(bundles)
+        else:
+            is_futile = after.score(bundles) >= before.score(bundles)
+        if is_futile:
             return "the action gained nothing in a rehearsal"
         return self._find_new_failure(action, after) if pool.spec.survive else None
 
@@ -298,7 +303,7 @@ class Planner:
         new = SurvivalCheck(after.reader, after.fleet, after.pool)
         untouched = SurvivalCheck(after.reader, after.fleet, after.pool, jobs_from=self._survey.reader)
         earlier: dict[str, Case] = {case.name: case for case in old.cases()}
-        if action.launch and action.terminates and (source := earlier.get(f"node/{action.node}")):
+        if action.launch and action.retires and (source := earlier.get(f"node/{action.node}")):
             earlier[f"node/{action.launch.node}"] = source
         for case in new.cases():
             if not self._has_time():

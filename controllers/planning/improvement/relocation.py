@@ -9,11 +9,12 @@ from itertools import takewhile
 from rmctl.controllers.fleet.improvement import plan_launch
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.explanation import request_of
-from rmctl.controllers.planning.improvement.survey import NoAction, Survey, needs_gpus, price_of
+from rmctl.controllers.planning.improvement.survey import REST_SECONDS, NoAction, Survey, moment, needs_gpus, price_of
 from rmctl.controllers.planning.improvement.zone_spread import find_forbidden_zone
 from rmctl.controllers.scheduling.placement_requests import amounts_of, asks_of, owner_of
 from rmctl.controllers.scheduling.provisioner import node_name
 from rmctl.controllers.scheduling.schedule import Ask, Granted, Trial
+from rmctl.controllers.workloads.disruption.policy import co_located
 from rmctl.placement import NodeView, Plan, Shape, TierPolicy, wording
 from rmctl.placement.amounts import total_of
 from rmctl.resources.kinds.job import Job
@@ -33,7 +34,17 @@ Filter = Callable[[NodeView], str | None]
 class Relocation:
     """Each method returns an action, or why there is none. `note` completes the action's summary."""
 
-    def __init__(self, survey: Survey, reason: Reason, node: str, jobs: Sequence[Job], note: str = "") -> None:
+    def __init__(
+        self,
+        survey: Survey,
+        reason: Reason,
+        node: str,
+        jobs: Sequence[Job],
+        note: str = "",
+        *,
+        is_partial: bool = False,
+    ) -> None:
+        self._is_partial = is_partial
         self._survey, self._reason, self._source, self._note = survey, reason, survey.nodes[node], note
         self._jobs = sorted(jobs, key=size_of, reverse=True)
         self._bundles = {job.belongs_to for job in jobs}
@@ -68,28 +79,83 @@ class Relocation:
         result = next((self._launch(tier, _cheaper_shapes(tier, max_price)) for tier in own), None)
         return result or NoAction("no much cheaper type suits its jobs")
 
+    def onto_spot_instance(self) -> Action | NoAction:
+        """Like `onto_new_instance`, in an earlier spot tier, with a type that costs less than the source.
+
+        Only a launch shows whether a type is in stock, so a tier that has refused one is left alone for a while.
+        """
+        survey, problem = self._survey, None
+        for tier in (each for each in self._elastic_tiers() if each.name in survey.spot_tiers_before(self._source)):
+            last = next((past for past, launch in self._refusals() if launch.tier == tier.name), None)
+            if last is not None and survey.now < (until := (last.since or 0.0) + REST_SECONDS):
+                problem = problem or NoAction(
+                    f"{last.message}; tier {tier.name} will be tried again at {moment(until)}"
+                )
+                continue
+            if closed := self._find_closure(tier):
+                problem = problem or NoAction(f"tier {tier.name} cannot launch an instance: {closed}")
+                continue
+            cheaper = _cheaper_shapes(tier, price_of(self._source))
+            if isinstance(result := self._launch(tier, [each for each in tier.shapes if each in cheaper]), Action):
+                return result
+            problem = problem or result
+        return problem or NoAction("no cheaper spot type suits all its jobs")
+
+    def _refusals(self) -> list[tuple[Action, PlannedLaunch]]:
+        """Return the pool's refused launches, newest first."""
+        return [(past, past.launch) for past in self._survey.state.history if past.is_refused and past.launch]
+
     def onto_replacement(self, max_price: float = 0.0) -> Action | NoAction:
         """Like `onto_new_instance`, in the earliest tier that can take the jobs.
 
         In the source's tier, the types below `max_price` come first, and then its own type. If that tier only lacks
         headroom or stock, the replacement waits, because a later tier would raise the bill until the next replacement.
+        If no type fits all the jobs, the action moves only some of them.
         """
         spec, problem = self._source.spec, None
         for tier in self._elastic_tiers():
             if tier.name == spec.tier:
                 own_first = sorted(tier.shapes, key=lambda shape: shape.instance_type != spec.instance_type)
-                if in_own_tier := self._launch(tier, [*_cheaper_shapes(tier, max_price), *own_first]):
+                shapes = [*_cheaper_shapes(tier, max_price), *own_first]
+                if in_own_tier := self._launch(tier, shapes) or self._launch_for_some(tier):
                     return in_own_tier
                 continue
             if isinstance(result := self._launch(tier, self._shapes_elsewhere(tier)), Action):
                 return result
             problem = problem or result
+        for tier in (each for each in self._elastic_tiers() if each.name != spec.tier):
+            if problem is None and (for_some := self._launch_for_some(tier)):
+                return for_some
+        return problem or self._explain_lack_of_types()
+
+    def _launch_for_some(self, tier: TierPolicy) -> Action | NoAction | None:
+        """Fill one instance, largest jobs first. Returns None unless the tier has a type for each of the others too."""
+
+        def launch(jobs: Sequence[Job]) -> Action | NoAction | None:
+            part = Relocation(self._survey, self._reason, self._source.name, jobs, self._note, is_partial=True)
+            is_own = tier.name == self._source.spec.tier
+            return part._launch(tier, tier.shapes if is_own else part._shapes_elsewhere(tier))
+
+        chosen, *others = _colocated_groups(self._unplaced)
+        if not others or not all(map(launch, others)):
+            return None
+        best = launch(chosen)
+        for group in others if isinstance(best, Action) else ():
+            if isinstance(fuller := launch([*chosen, *group]), Action):
+                chosen, best = [*chosen, *group], fuller
+        return best
+
+    def _explain_lack_of_types(self) -> NoAction:
+        shapes = [shape for tier in self._survey.provisioner.policy.tiers if tier.elastic for shape in tier.shapes]
+        for group in _colocated_groups(self._unplaced) if shapes else ():
+            if not any(_suits(group, shape) for shape in shapes):
+                self._survey.undrainable.add(self._source.name)
+                names = " with ".join(str(job.ref) for job in group)
+                return NoAction(f"no instance type is large enough for {names} (add a larger type to the tier)")
         for job in self._unplaced:
             if zone := find_forbidden_zone(self._survey, job, {}):
-                return problem or NoAction(
-                    f"{job.ref} is its entry's last member outside zone {zone}, and {NO_TYPE} elsewhere"
-                )
-        return problem or NoAction(NO_TYPE)
+                return NoAction(f"{job.ref} is its entry's last member outside zone {zone}, and {NO_TYPE} elsewhere")
+        return NoAction(NO_TYPE)
 
     def _elastic_tiers(self) -> list[TierPolicy]:
         """Return the tiers to launch in, in the scheduler's order."""
@@ -104,28 +170,29 @@ class Relocation:
             return True
         names = (each.name for each in self._survey.pool.spec.tiers)
         allowed = (*takewhile(lambda name: name != source.spec.tier, names), source.spec.tier)
-        return self._reason == "outdated" and tier in allowed
+        return self._reason in ("outdated", "spot") and tier in allowed
 
     def _shapes_elsewhere(self, tier: TierPolicy) -> Sequence[Shape]:
         """Return the types that another tier offers. While its first choice is unavailable, none may cost more."""
         survey, source = self._survey, self._source
-        if tier.name in self._other_halted_tiers:
-            return ()
-        if any(tier.name in survey.provisioner.for_job(job, job.status, survey.now).closed for job in self._unplaced):
+        if self._find_closure(tier):
             return ()
         if survey.pool.spec.tier(source.spec.tier or "") is None:
             return tier.shapes
         tried = (past.launch for past in survey.state.history if past.node == source.name and past.phase != "done")
         if any(launch and launch.tier == tier.name for launch in tried):
             return ()  # its backoff ends before the next attempt, so a lasting shortage would block the source forever
-        shapes = list(filter(self._suits, tier.shapes))
+        shapes = [shape for shape in tier.shapes if _suits(self._unplaced, shape)]
         if shapes and shapes[0].closed:
             return [shape for shape in shapes if (shape.price or 0.0) <= price_of(source)]
         return shapes
 
-    def _suits(self, shape: Shape) -> bool:
-        needed = total_of([amounts_of(job.spec) for job in self._unplaced])
-        return shape.capacity.covers(needed) and (not shape.gpu_only or any(map(needs_gpus, self._unplaced)))
+    def _find_closure(self, tier: TierPolicy) -> str | None:
+        """Return why another tier may not launch for these jobs, or None."""
+        if tier.name in self._other_halted_tiers:
+            return "its rollout has halted"
+        limits = (self._survey.provisioner.for_job(job, job.status, self._survey.now) for job in self._unplaced)
+        return next((each.closed[tier.name] for each in limits if tier.name in each.closed), None)
 
     def _launch(self, tier: TierPolicy, shapes: Sequence[Shape]) -> Action | NoAction | None:
         """Try the types in order. Returns why the tier cannot launch one now, or None if none suits."""
@@ -133,23 +200,30 @@ class Relocation:
         if tier.closed:
             return NoAction(f"tier {tier.name} cannot launch an instance: {tier.closed}")
         name = node_name(tier.name, f"{survey.pool.uid} {survey.state.started}")
-        for shape in filter(self._suits, shapes):
+        launches: list[PlannedLaunch] = []
+        for shape in (each for each in shapes if _suits(self._unplaced, each)):
             if obstacle := self._find_launch_obstacle(tier, shape):
                 problem = problem or NoAction(f"tier {tier.name} cannot launch an instance: {obstacle}")
                 continue
-            for zone in self._zones(tier, shape):
-                launch = PlannedLaunch(node=name, tier=tier.name, instance_type=shape.instance_type, zone=zone)
-                if isinstance(action := self._try(self._refuse_idle_instance, launch, self._unplaced), Action):
-                    return action
+            launches += [
+                PlannedLaunch(node=name, tier=tier.name, instance_type=shape.instance_type, zone=zone)
+                for zone in self._zones(tier, shape)
+            ]
+        if self._reason == "spot":  # backoffs end between attempts, so the first choice would hide all the others
+            refused_at = {_offer(launch): past.since or 0.0 for past, launch in reversed(self._refusals())}
+            launches.sort(key=lambda launch: refused_at.get(_offer(launch), 0.0))
+        for launch in launches:
+            if isinstance(action := self._try(self._refuse_idle_instance, launch, self._unplaced), Action):
+                return action
+        if problem:
+            survey.undrainable.add(self._source.name)
         return problem
 
     def _find_launch_obstacle(self, tier: TierPolicy, shape: Shape) -> str | None:
         size = sum(node.tier == tier.name for node in self._survey.view.pool(self._survey.pool.name))
         if tier.max_nodes is not None and size >= tier.max_nodes:
-            self._survey.undrainable.add(self._source.name)
             return f"it has reached maxNodes, and needs headroom (raise maxNodes to {size + 1})"
         if shape.budget is not None:
-            self._survey.undrainable.add(self._source.name)
             return f"{shape.closed}, and needs headroom (raise spendPerHour to {shape.budget:g})"
         return shape.closed or None
 
@@ -186,7 +260,7 @@ class Relocation:
                     targets[job.ref] = result.placed.node
                     continue
                 problem = problem or NoAction(f"{job.ref} cannot move: {_describe_refusals(result.plan)}")
-                if launch or self._reason not in ("consolidate", "outdated"):  # which launch for the leftover jobs
+                if launch or self._reason not in ("consolidate", "outdated", "spot"):  # which launch for the leftovers
                     break
             broken_rules = survey.count_broken_rules(self._bundles)
         if problem:
@@ -236,7 +310,9 @@ class Relocation:
             )
             for job in self._jobs
         )
-        action = Action(reason=self._reason, node=source.name, summary="", moves=moves, launch=launch)
+        action = Action(
+            reason=self._reason, node=source.name, summary="", moves=moves, launch=launch, is_partial=self._is_partial
+        )
         saving = round((price_of(source) if action.terminates else 0.0) - ((machine and machine.price) or 0.0), 6)
         names = sorted({machine.describe() if machine and node == machine.node else node for node in targets.values()})
         where = abridged(names, MAX_NAMED_TARGETS)
@@ -247,6 +323,23 @@ class Relocation:
             summary = f"move {what} from {source.name} to {where}"
         gain = f", {'saves' if saving > 0 else 'adds'} {format_price(abs(saving))}" if saving else ""
         return action.model_copy(update={"summary": summary + gain + self._note, "saving_per_hour": saving})
+
+
+def _colocated_groups(jobs: Sequence[Job]) -> list[list[Job]]:
+    groups: dict[Ref, list[Job]] = {}
+    for job in jobs:
+        partners = co_located(job, [other for other in jobs if other.belongs_to == job.belongs_to])
+        groups.setdefault(min(each.ref for each in (job, *partners)), []).append(job)
+    return list(groups.values())
+
+
+def _suits(jobs: Sequence[Job], shape: Shape) -> bool:
+    needed = total_of([amounts_of(job.spec) for job in jobs])
+    return shape.capacity.covers(needed) and (not shape.gpu_only or any(map(needs_gpus, jobs)))
+
+
+def _offer(launch: PlannedLaunch) -> tuple[str, str, str]:
+    return launch.tier, launch.instance_type, launch.zone
 
 
 def _cheaper_shapes(tier: TierPolicy, max_price: float) -> list[Shape]:

@@ -45,7 +45,7 @@ RETRY_SECONDS = 60.0
 
 
 class Score(NamedTuple):
-    """Lower is better. Every action must lower it, which is why the planner cannot oscillate."""
+    """Lower is better. Every action but a partial replacement must lower it, so the planner cannot oscillate."""
 
     broken_rules: int
     outdated_instances: int
@@ -151,6 +151,12 @@ class Survey:
         is_spot = node.spec.instance is not None and node.spec.instance.launch_mode == "spot"
         return not is_spot if tier is None or tier.reliability is None else tier.durable
 
+    def spot_tiers_before(self, node: Node) -> list[str]:
+        """Return the spot tiers that the scheduler tries before the node's own."""
+        tiers, own = self.pool.spec.tiers, self.pool.spec.tier(node.spec.tier or "")
+        earlier = () if own is None else tiers[: tiers.index(own)]
+        return [tier.name for tier in earlier if tier.launch_mode == "spot"]
+
     def drain_terms(self, node: str, pool: Pool | None = None) -> DrainContext:
         return DrainContext(DrainSpec(node=node), False, 0.0, self.nodes.get(node), pool, self.now)
 
@@ -199,6 +205,7 @@ class Survey:
             if self.now < until:
                 self.wake_times.add(until)
                 if past.is_refused:
+                    self.undrainable.add(name)
                     return f"{past.message}; the launch will be retried"
                 rest = f"its last action did not complete, so it is left alone until {moment(until)}"
                 return f"{rest}, unless you run {quoted('drain', name)}"

@@ -16,6 +16,7 @@ from tests.support.improving import (
     NEW_IMAGE,
     OVERLAP,
     POOL,
+    XLARGE,
     boot,
     cost,
     findings,
@@ -25,8 +26,10 @@ from tests.support.improving import (
     play,
     rent,
     roll,
+    run,
     set_tier,
     state,
+    sweep,
 )
 
 A, B, C = ZONES
@@ -209,6 +212,140 @@ def test_a_later_tier_takes_the_jobs_that_no_longer_fit_their_own(fleet: Elastic
     improve(fleet, "outdated")
     roll(fleet)
     assert places(fleet) == ["large"]
+
+
+# Back to spot
+
+
+def fall_back(fleet: ElasticFleet, **spot: Any) -> None:
+    set_spot_and_on_demand(fleet, **spot)
+    fleet.cloud.full.update((A, C))
+    rent(fleet, a=1)
+    boot(fleet, "a")
+    fleet.advance(HOUR, step=HOUR)
+    assert places(fleet) == ["demand"]
+
+
+def test_a_job_returns_to_spot_once_any_zone_is_in_stock_and_a_shortage_is_tried_hourly(fleet: ElasticFleet) -> None:
+    fall_back(fleet, zones=[A, C])
+    improve(fleet, "spot", "consolidate")
+    play(fleet, rounds=3, pause=900)
+    assert (places(fleet), history(fleet)) == (["demand"], [("spot", "failed")])
+    assert "InsufficientInstanceCapacity" in findings(fleet)[0]
+    fleet.cloud.full.remove(C)
+    play(fleet, rounds=3, pause=HOUR)
+    assert (places(fleet), cost(fleet), history(fleet)) == (["spot"], 0.03, [("spot", "done"), ("spot", "failed")])
+
+
+@NIGHT
+def test_a_job_returns_to_free_spot_capacity_without_a_launch(fleet: ElasticFleet) -> None:
+    fall_back(fleet)
+    fleet.cloud.full.clear()
+    rent(fleet, b=1)
+    improve(fleet, "spot")
+    play(fleet)
+    assert (places(fleet), cost(fleet), len(fleet.cloud.instances)) == (["spot", "spot"], 0.03, 2)
+
+
+@NIGHT
+@pytest.mark.parametrize("obstacle", ["after a spot tier", "no cheaper spot type", "is not movable", "quietSeconds"])
+def test_a_job_stays_on_demand(fleet: ElasticFleet, obstacle: str) -> None:
+    fall_back(fleet)
+    fleet.cloud.full.clear()
+    if obstacle == "after a spot tier":
+        set_spot_and_on_demand(fleet, spot_first=False)
+    elif obstacle == "no cheaper spot type":
+        fleet.apply(POOL, {"tiers": [FIXED, a_tier("spot", launchMode="spot"), a_tier("demand", zones=[B])]})
+    elif obstacle == "is not movable":
+        run(fleet, "a", movable=False, **OVERLAP)
+    improve(fleet, "spot", quietSeconds=9000 if obstacle == "quietSeconds" else 0)
+    play(fleet)
+    assert history(fleet) == []
+    assert obstacle in findings(fleet)[0]
+
+
+# Smaller types
+
+
+@pytest.mark.parametrize("sizes", [(2, 2), pytest.param((2, 1.5, 1, 1, 0.5), marks=NIGHT)])
+def test_a_large_instance_is_replaced_with_several_small_ones(fleet: ElasticFleet, sizes: tuple[float, ...]) -> None:
+    set_tier(fleet, DOUBLE)
+    rent(fleet, **dict(zip("abcde", sizes, strict=False)))
+    fleet.apply(POOL, {"tiers": [FIXED, a_tier("cloud"), a_tier("large", candidateInstanceTypes=[DOUBLE])]})
+    improve(fleet, "outdated")
+    roll(fleet)
+    assert instances(fleet) == ["m5.large"] * int(sum(sizes) / 2)
+    assert {job.status.moves_made for job in fleet.list("job")} == {1}
+    assert [(each.phase, each.replaced) for each in state(fleet).rollouts] == [("idle", 1)]
+
+
+@NIGHT
+def test_colocated_jobs_stay_together_when_a_tier_with_a_smaller_type_takes_over(fleet: ElasticFleet) -> None:
+    set_tier(fleet, DOUBLE)
+    needs = {"requirements": {"requiredCapacity": 1}, **OVERLAP}
+    fleet.apply("bundle/tv", a_bundle(a_job_entry(**needs), a_job_entry("side", coLocateWith=["web"], **needs)))
+    rent(fleet, a=1)
+    fleet.apply(POOL, {"tiers": [FIXED, a_tier("small")], "survive": {"nodes": 1}})
+    improve(fleet, "outdated")
+    roll(fleet)
+    assert (instances(fleet), history(fleet)) == (["m5.large"] * 2, [("outdated", "done")] * 2)
+
+
+# Causes and remedies
+
+
+def test_a_job_that_fits_no_type_is_named_and_nothing_is_launched_for_the_others(fleet: ElasticFleet) -> None:
+    set_tier(fleet, DOUBLE)
+    rent(fleet, a=3, b=2)
+    set_tier(fleet, SMALL)
+    improve(fleet, "outdated")
+    roll(fleet)
+    _, message = fleet.condition(POOL, "Stalled")
+    assert "no instance type is large enough for job/a/primary/web (add a larger type to the tier)" in message
+    assert "rmctl drain" not in message
+    assert history(fleet) == []
+    set_tier(fleet, SMALL, XLARGE)
+    roll(fleet)
+    assert instances(fleet) == ["c6i.xlarge", "m5.large"]
+
+
+def test_a_replacement_during_an_outage_names_the_outage(fleet: ElasticFleet) -> None:
+    set_tier(fleet, SMALL)
+    rent(fleet, a=2)
+    fleet.cloud.outages["eu-central-1"] = "LATER"
+    set_tier(fleet, SMALL, machine=NEW_IMAGE)
+    improve(fleet, "outdated")
+    degraded, stalls = set(), set()
+    for _ in range(40):
+        sweep(fleet)
+        fleet.advance(15, step=15)
+        degraded.add(fleet.condition(POOL, "ProviderDegraded"))
+        stalls.add(fleet.condition(POOL, "Stalled"))
+    assert "Unreachable" in {reason for reason, _ in degraded - {None}}
+    assert {"IncorrectInstanceState" in message for _, message in stalls - {None}} == {True}
+    assert "rmctl drain" not in str(stalls)
+    fleet.cloud.outages.clear()
+    fleet.advance(900, step=100)
+    roll(fleet)
+    assert [instance.request.image for instance in fleet.cloud.live_instances] == [NEW_IMAGE["image"]]
+
+
+@pytest.mark.parametrize("jobs", [{"a": 1, "b": 1}, pytest.param({"a": 2}, marks=NIGHT)], ids=["small", "large"])
+def test_a_node_service_on_a_full_instance_suggests_the_drain_that_starts_it(fleet: ElasticFleet, jobs: Any) -> None:
+    set_tier(fleet, SMALL)
+    node = rent(fleet, **jobs)
+    job = {"command": ["agent"], "requirements": {"requiredCapacity": 0.25}}
+    fleet.apply("node-service/logs", {"pool": "local", "job": job})
+    fleet.advance(2)
+    _, message = fleet.condition("node-service/logs")
+    assert message.endswith(f"run `rmctl drain {node}`")
+    assert ("add a larger type" in message) == (len(jobs) == 1)
+    if len(jobs) == 1:
+        set_tier(fleet, SMALL, XLARGE)
+    fleet.apply(f"drain/{node}", {"node": node})
+    fleet.advance(60, step=6)
+    assert fleet.is_running()
+    assert fleet.condition("node-service/logs")[0] == "AllRunning"
 
 
 # Zones

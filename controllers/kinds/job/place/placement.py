@@ -28,6 +28,7 @@ from rmctl.controllers.kinds.job.core.view import RECONNECT_SECONDS, Sibling
 from rmctl.controllers.kinds.job.gate.gate import skip_restored_ids
 from rmctl.controllers.kinds.job.place import launches, member_turns, queueing, reservation_wait, scheduling
 from rmctl.controllers.kinds.job.place.departure import plan_departure
+from rmctl.controllers.kinds.job.place.full_instance import advise_drain
 from rmctl.controllers.kinds.job.place.idle import decide_if_idle
 from rmctl.controllers.kinds.job.start import running, shared_node, volumes
 from rmctl.controllers.kinds.job.stop.stopping import blocking_instances, wait_for_stop
@@ -230,6 +231,8 @@ def _diagnose(builder: DecisionBuilder, no_fit: NoFit, fleet: FleetView, provisi
         return Failure(outcome.code, "ProvisionedTooOften", limit)
     has_nodes, is_pinned = bool(no_fit.plan.nodes), fleet.node(request.pin or "") is not None
     rejection = (no_fit.pin_rejection or "cannot fit it") if is_pinned else ""
+    if request.service and (advice := advise_drain(request, fleet, policy)):
+        rejection = f"{rejection}; {advice}"
     reason = messages.with_never_fits(no_fit.reason) if has_nodes and _never_fits(builder, pool) else no_fit.reason
     return Failure(
         outcome.code,
