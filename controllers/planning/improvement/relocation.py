@@ -32,7 +32,10 @@ Filter = Callable[[NodeView], str | None]
 
 
 class Relocation:
-    """Each method returns an action, or why there is none. `note` completes the action's summary."""
+    """Each method returns an action, or why there is none.
+
+    `note` completes the action's summary. `is_partial` means that the node's other jobs will follow in later actions.
+    """
 
     def __init__(
         self,

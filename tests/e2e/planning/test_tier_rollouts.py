@@ -690,7 +690,7 @@ def test_settings_that_only_spares_have_are_proven_when_jobs_arrive(stage: Stage
 @NIGHT
 def test_a_program_that_the_spares_lack_halts_the_rollout(stage: Stage) -> None:
     give_spares_the_bad_image(stage)
-    missing = Rejected(NO_PROGRAM, "ffmpeg: not found")
+    missing = Rejected("ffmpeg: not found", NO_PROGRAM)
     stage.fleet.refusal = lambda agent, _start: missing if agent.machine.request.image == BAD else None
     stage.fleet.apply("node/own", {"cordoned": True})
     for number in range(2):

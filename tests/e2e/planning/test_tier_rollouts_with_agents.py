@@ -35,7 +35,7 @@ NEEDS = {"requiredCapacity": 2, "onRuntimeFailure": "avoidSpare", "maxRestartsPe
 
 
 @pytest.mark.night
-def test_a_bad_image_gets_one_instance_and_an_undo_brings_its_job_back(cloud, tmp_path):
+def test_a_bad_image_gets_one_instance_and_the_halt_brings_its_job_back(cloud, tmp_path):
     fleet, site = cloud
     images: dict[str, str] = {}
 
@@ -65,8 +65,10 @@ def test_a_bad_image_gets_one_instance_and_an_undo_brings_its_job_back(cloud, tm
     assert (stalled["reason"], f"crashed on {bad}: exit 3" in stalled["message"]) == ("RolloutFailed", True)
     assert "pool/cloud" in fleet.rmctl("get", "resources", "--problems").out
 
+    until(lambda: (read("bundle/web")["Ready"]["reason"], len(images)), lambda state: state == ("AllRunning", 4))
+    assert "rollout halted" in fleet.rmctl("why", f"node/{bad}").out
+
     assert fleet.rmctl("undo", "pool/cloud").code == 0
-    until(lambda: read("bundle/web"), lambda bundle: bundle["Ready"]["reason"] == "AllRunning")
     until(lambda: read("pool/cloud")["status"], lambda _status: fleet.rmctl("get", f"node/{bad}").code != 0)
     assert sorted(images.values()) == [BAD, GOOD, GOOD, GOOD]
     assert fleet.rmctl("promote", "pool/cloud").out.strip() == "pool/cloud unchanged: nothing to promote"
