@@ -100,8 +100,9 @@ def _begin(
 
 def _running_entries(view: RolloutView) -> tuple[str, ...]:
     """The jobs of other tiers count too, since a drain or a failure may bring them here."""
-    services = (job for job in view.jobs.values() if is_service(job) and job.status.phase != "completed")
-    return tuple(sorted({entry_of(job) for job in services if job.status.ever_ran}))
+    services = (job for job in view.jobs.values() if is_service(job))
+    alive = (job for job in services if job.status.phase not in ("completed", "dropped"))
+    return tuple(sorted({entry_of(job) for job in alive if job.status.ever_ran or not job.status.refusals}))
 
 
 def _is_proven(rollout: TierRollout, view: RolloutView) -> bool:

@@ -6,14 +6,13 @@ rollout's `retried`, and its own reconcile asks the gate for another attempt.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.tier_rollouts.progress import READY_TIMEOUT_SECONDS
 from rmctl.controllers.fleet.tier_rollouts.view import RolloutView, is_pinned, rollouts_of
 from rmctl.controllers.scheduling.backlog import is_unschedulable
-from rmctl.controllers.workloads.disruption.policy import is_movable
+from rmctl.controllers.workloads.disruption.policy import is_movable, is_serving
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
@@ -39,7 +38,7 @@ def rescue(pool: Pool, rollout: TierRollout, view: RolloutView, now: float) -> R
     suspects = _suspects(pool, rollout, view)
     free = [job for job in view.jobs.values() if _may_leave(job)]
     nodes = [name for name in rollout.abandoned if name not in view.pinned]
-    down = [job for job in free if _is_down_on(job, nodes) or _is_down_on(job, suspects, now - READY_TIMEOUT_SECONDS)]
+    down = [job for job in free if _is_down_on(job, nodes) or _has_stayed_down_on(job, suspects, now)]
     if previous is not None and _is_abandoned(previous, rollout):
         down += _dropped_on_terminated_instances(previous, free, view)
     known = {each.job for each in rollout.retried}
@@ -58,7 +57,7 @@ def _suspects(pool: Pool, rollout: TierRollout, view: RolloutView) -> list[str]:
 
     An instance that is younger than the halt has the new settings because the last good ones were unavailable.
     """
-    halted_at = rollout.halt and rollout.halt.at
+    halted_at = None if rollout.halt is None else rollout.halt.at
     if halted_at is None or rollout.fallback is None or pool.spec.tier(rollout.tier) is None:
         return []
     nodes = filter(None, map(view.instances.get, rollout.instances))
@@ -111,14 +110,25 @@ def _may_leave(job: Job) -> bool:
     return job.spec.active and not (job.deleting or job.spec.runs_to_completion or is_pinned(job))
 
 
-def _is_down_on(job: Job, nodes: list[str], unready_since: float = math.inf) -> bool:
+def _is_down_on(job: Job, nodes: list[str]) -> bool:
     """Return True if the job would stay down by itself: it has used up its restarts, or is running but not ready."""
     status = job.status
     if _has_no_restart_left(job):
         return status.last_exit is not None and status.last_exit.node in nodes
     ready = conditions.find(status.conditions, "Ready")
-    is_unready = ready is not None and ready.reason == "NotReady" and ready.last_transition_time <= unready_since
+    is_unready = ready is not None and ready.reason == "NotReady"
     return is_unready and status.node in nodes and is_movable(job, may_restart=True)
+
+
+def _has_stayed_down_on(job: Job, nodes: list[str], now: float) -> bool:
+    """A halt may last for days, so a job has to be unready for as long as a canary, even if it was never ready."""
+    status, ready = job.status, conditions.find(job.status.conditions, "Ready")
+    if _has_no_restart_left(job):
+        return _is_down_on(job, nodes)
+    if status.node not in nodes or status.started_at is None or ready is None or is_serving(job):
+        return False
+    is_overdue = now >= max(status.started_at, ready.last_transition_time) + READY_TIMEOUT_SECONDS
+    return is_overdue and ready.status == "False" and is_movable(job, may_restart=True)
 
 
 def _has_no_restart_left(job: Job) -> bool:

@@ -476,8 +476,11 @@ def test_the_old_instance_stays_if_a_restarted_job_fails_on_the_new_one(fleet: E
     fleet.becomes_ready = False
     play(fleet)
     fleet.advance(200, step=50)
-    assert (history(fleet), cordoned(fleet)) == ([("outdated", "failed")], [])
+    assert (history(fleet), cordoned(fleet)) == ([("outdated", "failed")], [state(fleet).history[0].launch.node])
     assert fleet.get(f"node/{old}").status.terminate is None
+    fleet.becomes_ready = True
+    fleet.advance(700, step=50)
+    assert fleet.is_running()
 
 
 def test_only_a_changed_value_or_age_makes_an_instance_outdated(fleet: ElasticFleet) -> None:
