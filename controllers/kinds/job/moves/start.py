@@ -20,6 +20,7 @@ from rmctl.controllers.kinds.job.gate import gate, permits
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.place import launches, queueing, scheduling
+from rmctl.controllers.kinds.job.stop.stopping import LiveInstance, blocking_instances
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.scheduling.schedule import NoFit
 from rmctl.controllers.workloads.disruption.policy import Proceed, Request, Wait, explain, move_request
@@ -63,6 +64,8 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
     assert allocation is not None
     if builder.facts.conflicts:
         return builder.deferring("update", "Replacing", "another job took the capacity").requeue_at(builder.now)
+    if (older := _find_older_instance(builder)) is not None:
+        return builder.deferring("update", "Replacing", f"an older instance is stopping on {older.node}")
     move = Move(
         migration="",
         number=_next_number(status),
@@ -75,6 +78,13 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
     peers = format_peers(builder.job.spec.peers) | status.peers  # so that changes to new references are detected
     preparing = _allocate_target(builder.with_status(move=move, moves_made=move.number, peers=peers))
     return None if isinstance(preparing, NoTarget) else preparing
+
+
+def _find_older_instance(builder: DecisionBuilder) -> LiveInstance | None:
+    """Return an instance that was given up, and beside which `onDisconnect` now forbids any start."""
+    if builder.job.spec.on_disconnect == "replace":
+        return None
+    return next((live for live in blocking_instances(builder) if live.instance not in builder.states), None)
 
 
 def _next_number(status: JobStatus) -> int:
@@ -104,6 +114,8 @@ def find_target(builder: DecisionBuilder) -> DecisionBuilder:
         return move_record.end(builder, "aborted", "the job is not running and will be rescheduled automatically")
     if not isinstance(state, Running) or state.row.state not in ("running", "ready"):
         return move_record.with_fields(builder, reason="is waiting for the job to start")
+    if (older := _find_older_instance(builder)) is not None:
+        return move_record.end(builder, "aborted", f"an older instance may still be running on {older.node}")
     builder = move_record.with_fields(builder, source=builder.wanted, source_node=state.row.node)
     verdict = permits.check(builder, request_of(builder))
     if isinstance(verdict, Wait) and may_wait_indefinitely(verdict):
