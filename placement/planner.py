@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Protocol
 
@@ -28,6 +28,7 @@ from rmctl.placement.result import (
     Unschedulable,
     count_reasons,
 )
+from rmctl.placement.unknown_keys import unknown_key_clause
 from rmctl.placement.wording import no_node_fits, outside_tiers
 
 Seed = int | str | None
@@ -60,7 +61,7 @@ def plan(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed =
         rejections = [final.get(node.name) or final_rejection(node, cascade, survey.context) for node in survey.pool]
     reason_counts = count_reasons(rejections)
     return Plan(
-        outcome or Unschedulable(no_node_fits(reason_counts, len(survey.pool)) if survey.pool else NO_NODES),
+        outcome or unschedulable(request, survey.pool, reason_counts),
         len(survey.pool),
         tuple(feasible),
         tuple(sorted(rejections)),
@@ -68,6 +69,15 @@ def plan(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed =
         tuple(survey.outcomes()),
         policy.ranking.names,
     )
+
+
+def unschedulable(request: Request, nodes: Collection[NodeView], reason_counts: Mapping[str, int]) -> Unschedulable:
+    if not nodes:
+        return Unschedulable(NO_NODES)
+    reason = no_node_fits(reason_counts, len(nodes))
+    if (request.selector or request.want) and not request.service:  # a node service considers only its own node
+        reason += unknown_key_clause(request, nodes)
+    return Unschedulable(reason)
 
 
 class FullScan:

@@ -64,7 +64,9 @@ def reserve(
         str, typer.Option("--until", metavar="TIME", help="end time in RFC 3339 format, instead of --for")
     ] = "",
     tenant: Annotated[str, typer.Option(metavar="NAME", help="tenant whose dedicated nodes may be used")] = "",
-    holder: Annotated[str, typer.Option(metavar="TEXT", help="person or team that the reservation is for")] = "",
+    holder: Annotated[
+        str, typer.Option(metavar="BUNDLE", help="bundle, or job as BUNDLE/ROLE/JOB, that may use the reservation")
+    ] = "",
     binding: Annotated[
         str, typer.Option(metavar="host|node|kubernetes", help="how the devices are used [default: host]")
     ] = "",

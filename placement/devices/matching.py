@@ -28,6 +28,7 @@ from rmctl.resources.quantities import format_milli
 from rmctl.resources.selectors import ANYTHING, Selector, format_selector
 
 TopologyRule = Literal["any", "nvlink-all"]
+ALIASES = {"gpu.product": "gpuProduct", "gpu.model": "gpuModel", "mig.capable": "migCapable"}
 MAX_ASKS = 8
 MAX_CACHED_MATCHES = 65_536
 MAX_SELECTOR_CHARS = 120
@@ -156,15 +157,31 @@ def candidates(layout: Topology, free: tuple[int, ...], ask: Ask, labels: Mappin
         if (
             layout.usable[index]
             and free[index] >= ask.units
-            and _selected(ask.selector, layout.attributes[index], labels)
+            and selects(ask.selector, layout.attributes[index], layout.numa[index], labels)
         ):
             mask |= 1 << index
     return mask
 
 
-def _selected(selector: Selector, attributes: Mapping[str, str], labels: Mapping[str, str | None]) -> bool:
-    """Return True if the device matches. Device attributes shadow node labels with the same key."""
-    return all(e.holds(attributes.get(e.key, labels.get(e.key))) for e in selector.expressions)
+def selects(
+    selector: Selector, attributes: Mapping[str, str], numa: int | None, labels: Mapping[str, str | None]
+) -> bool:
+    """Return True if the device matches. A key is a device attribute, or else a node label, or else an alias."""
+    for expression in selector.expressions:
+        value = attributes.get(expression.key, labels.get(expression.key))
+        if value is None:
+            value = aliases_of(attributes, numa).get(expression.key)
+        if not expression.holds(value):
+            return False
+    return True
+
+
+def aliases_of(attributes: Mapping[str, str], numa: int | None) -> dict[str, str]:
+    """Return the further keys under which a selector finds a device's properties."""
+    aliases = {alias: attributes[name] for alias, name in ALIASES.items() if name in attributes}
+    if numa is not None:
+        aliases["numaNode"] = str(numa)
+    return aliases
 
 
 def _shortage(layout: Topology, free: tuple[int, ...], ask: Ask, mask: int, labels: Mapping[str, str | None]) -> str:

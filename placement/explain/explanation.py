@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from rmctl.placement.context import context_of
-from rmctl.placement.filters import first_rejection
+from rmctl.placement.filters import first_rejection, may_host_with_devices
 from rmctl.placement.fleet import FleetView
+from rmctl.placement.node import Claim
 from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.provisioning import NoMachine, machine_for
-from rmctl.placement.request import Request
+from rmctl.placement.request import Request, project_of, spoken
 from rmctl.placement.reservations import reserved_shares
 from rmctl.placement.services import find_edge_port
 from rmctl.resources.instants import rfc3339
@@ -43,10 +44,38 @@ def port_conflict_clause(request: Request, fleet: FleetView) -> str:
     return ""
 
 
+def reserved_for_others_clause(request: Request, fleet: FleetView) -> str:
+    """Name a reservation that the job may not use, on a node where it would fit without such reservations, or ""."""
+    booked = [node for node in fleet.index(request.pool).members.values() if node.timed]
+    for node in sorted(booked, key=lambda node: node.name):
+        reserved = {
+            name: claim
+            for name, claim in node.claims.items()
+            if claim.reservation is not None and not claim.inside and claim.holder not in request.holders
+            if claim.overlaps(request.start, request.end)
+        }
+        if not reserved or may_host_with_devices(request, node):
+            continue
+        others = {name: claim for name, claim in node.claims.items() if name not in reserved}
+        if may_host_with_devices(request, node.with_claims(others)):
+            claim = min(reserved.values(), key=lambda claim: (bool(claim.devices) != bool(request.want), claim.owner))
+            return f"; {_describe_reserved(request, claim)}"
+    return ""
+
+
+def _describe_reserved(request: Request, claim: Claim) -> str:
+    if project_of(claim.owner) != project_of(request.owner):
+        return f"a reservation in another project holds capacity on {claim.node}"
+    held = f"reservation {claim.owner.rpartition('/')[2]} holds capacity on {claim.node}"
+    if claim.holder is None:
+        return f"{held}, and no job may use it until its holder names a bundle"
+    return f'{held}, and only a bundle or job named "{spoken(claim.holder)}", its holder, may use it'
+
+
 def reservation_clause(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
     """Explain why the job does not fit in its active reservation, or say when its next reservation starts.
 
-    Returns an empty string if neither applies.
+    If neither applies, name a reservation that is in its way, if any.
     """
     tiers = {tier.name: tier for tier in policy.tiers}
     for share in reserved_shares(request, fleet):
@@ -60,6 +89,6 @@ def reservation_clause(request: Request, fleet: FleetView, policy: PoolPolicy) -
     claims = fleet.held_for(request.holders) if request.holders else ()
     upcoming = [(claim.start, claim.owner.rpartition("/")[2]) for claim in claims if claim.start and claim.start > now]
     if not upcoming:
-        return ""
+        return reserved_for_others_clause(request, fleet)
     start, name = min(upcoming)
     return f"; its reservation {name} starts at {rfc3339(start)}"

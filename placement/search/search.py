@@ -8,13 +8,12 @@ from itertools import islice
 from rmctl.placement.filters import first_rejection
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.index.classes import BucketKey, NodeClass
-from rmctl.placement.planner import Cascade, Seed, final_rejection, plan
+from rmctl.placement.planner import Cascade, Seed, final_rejection, plan, unschedulable
 from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.request import Request
-from rmctl.placement.result import MAX_REASONS, NO_NODES, Plan, Unschedulable, reason_of, sort_counts
+from rmctl.placement.result import MAX_REASONS, Plan, reason_of, sort_counts
 from rmctl.placement.search.rejection_counts import BucketReasons, count_each_node, rejection_counts
 from rmctl.placement.search.tier_search import TierSearch
-from rmctl.placement.wording import no_node_fits
 
 
 def place(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed = None, first: int = 0) -> Plan:
@@ -53,8 +52,8 @@ def _plan_from(cascade: Cascade, search: TierSearch, first: int) -> Plan:
     nodes, levels = len(search.index.members), policy.ranking.names
     if outcome is None:
         reason_counts = RejectionCounter(search, cascade).count(final=True)
-        reason = no_node_fits(reason_counts, nodes) if nodes else NO_NODES
-        return Plan(Unschedulable(reason), nodes, refused=reason_counts, levels=levels)
+        failure = unschedulable(cascade.request, search.index.members.values(), reason_counts)
+        return Plan(failure, nodes, refused=reason_counts, levels=levels)
     if not first:
         return Plan(outcome, nodes, levels=levels)
     ranked = search.ranked(first)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from rmctl.api.http.envelope import printable
 from rmctl.controllers.admission.gpu_selection import count_gpus, find_selection_problem
 from rmctl.controllers.cloud.instance_types import empty_patterns
+from rmctl.placement.devices.matching import selects
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted
@@ -194,10 +195,7 @@ def _relies_on_mig(
 
 
 def _matches(ask: DeviceAsk, device: Device, labels: Mapping[str, str]) -> bool:
-    attributes = {**labels, **device.attributes}
-    return device.kind == ask.device_class and all(
-        each.holds(attributes.get(each.key)) for each in ask.selects.expressions
-    )
+    return device.kind == ask.device_class and selects(ask.selects, device.attributes, device.numa, labels)
 
 
 def _has_nvlink(device: Device) -> bool:
