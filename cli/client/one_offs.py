@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 
 GOALS = ("completed", "ended", "ready")
 PLAN_TIMEOUT_SECONDS = 3.0
+PLAN_MANAGER = "rmctl-preview"
+"""Under the manager that has created a bundle, a server before 0.5.0 would plan it without its owner."""
 
 
 def submit(session: Session, run: OneOff, report: Callable[[Sent], None], *, is_attached: bool = False) -> Target:
@@ -75,13 +78,23 @@ def submit(session: Session, run: OneOff, report: Callable[[Sent], None], *, is_
 
 def _warn_if_unschedulable(session: Session, bundle: Target, document: Document) -> None:
     """The command has been submitted, so a busy or older server that returns no plan is not an error."""
-    body = {"documents": [document], "project": session.project}
     session.client.close()  # a connection keeps the timeout that it was opened with
     with suppress(CliError), closing(session.client):
-        plan = session.client.send("POST", paths.PLAN, body, timeout_seconds=PLAN_TIMEOUT_SECONDS)
-        for job in plan.get("admission", {}).get("unplaceable", [])[:1]:
-            reason, why = session.scope_message(job["reason"].rstrip(".")), session.command("why", bundle)
+        if (obstacle := _find_obstacle(session, document)) is not None:
+            reason, why = session.scope_message(obstacle.rstrip(".")), session.command("why", bundle)
             warn(f"{bundle} cannot be scheduled now: {reason}. It will wait; see `{why}`")
+
+
+def _find_obstacle(session: Session, document: Document) -> str | None:
+    """Return why the command can never run, or else why it has no node now."""
+    body = {"documents": [document], "project": session.project, "fieldManager": PLAN_MANAGER}
+    ask = partial(session.client.send, "POST", paths.PLAN, body, timeout_seconds=PLAN_TIMEOUT_SECONDS)
+    plan = ask(query={"feasibility": "true"})
+    if "feasibility" in plan:  # an older server has returned the full plan
+        if never := next((each["never"] for each in plan["feasibility"] if each["never"]), None):
+            return str(never["message"])
+        plan = ask()
+    return next((job["reason"] for job in plan.get("admission", {}).get("unplaceable", ())), None)
 
 
 def _only_pool(session: Session) -> str:

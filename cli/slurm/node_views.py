@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from rmctl.cli.client import paths
-from rmctl.cli.client.session import Session
 from rmctl.cli.slurm.formats import NULL, number, pairs, size
-from rmctl.cli.slurm.partitions import Partition, amount, fetch_partitions
+from rmctl.cli.slurm.partitions import Partition, amount
 from rmctl.cli.views.wire import Document, name, parse_timestamp, spec, status
 
 STATES = {
@@ -72,7 +70,14 @@ class SlurmNodeView(NamedTuple):
     def version(self) -> str:
         return str(status(self.document).get("agentVersion") or "N/A")
 
+    @property
+    def is_exclusive(self) -> bool:
+        return bool(status(self.document).get("exclusive"))
+
     def amount(self, resource: str, field: str = "cap") -> float:
+        """As in Slurm, everything on a node in exclusive use is allocated."""
+        if self.is_exclusive:
+            return 0.0 if field == "free" else amount(self.document, resource)
         return amount(self.document, resource, field)
 
     def gpus(self, *, used: bool = False) -> dict[str, int]:
@@ -80,28 +85,12 @@ class SlurmNodeView(NamedTuple):
         counts: dict[str, int] = {}
         for gpu in status(self.document).get("gpus", ()):
             model = gpu.get("model") or ""
-            counts[model] = counts.get(model, 0) + (not used or bool(gpu.get("reserved")))
+            counts[model] = counts.get(model, 0) + (not used or self.is_exclusive or bool(gpu.get("reserved")))
         return counts
 
     def gres(self, *, used: bool = False) -> str:
         counts = self.gpus(used=used).items()
         return ",".join(f"gpu:{model}:{count}" if model else f"gpu:{count}" for model, count in counts) or NULL
-
-
-def fetch_occupancy(session: Session) -> list[Partition]:
-    """Return the partitions, with everything on an exclusive job's node allocated. A node only reports requests."""
-    partitions = fetch_partitions(session)
-    in_use = [node for partition in partitions for node in partition.nodes if amount(node, "vcpu", "reserved")]
-    rows = session.client.get(paths.WORKLOAD, {"ended": "false"})["items"] if in_use else ()
-    held = {node for row in rows if row.get("exclusive") for node in row["nodes"]}
-    for node in in_use:
-        if name(node) not in held:
-            continue
-        for resource in status(node)["capacity"].values():
-            resource.update(reserved=resource.get("cap", 0), free=0)
-        for gpu in status(node).get("gpus", ()):
-            gpu["reserved"] = 1
-    return partitions
 
 
 def nodes_of(partition: Partition) -> list[SlurmNodeView]:

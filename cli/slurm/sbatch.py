@@ -19,8 +19,9 @@ from rmctl.cli.manifests.one_off import BATCH_KEEP_SECONDS, Array, Document, One
 from rmctl.cli.output.terminal import out, print_info
 from rmctl.cli.slurm import allocation, dependencies, directives
 from rmctl.cli.slurm.exports import pack_environment
+from rmctl.cli.slurm.fitting import fit
 from rmctl.cli.slurm.options import Option, Options
-from rmctl.cli.slurm.partitions import choose_partition, fetch_partitions, fit, longest_time
+from rmctl.cli.slurm.partitions import choose_partition, fetch_partitions, longest_time
 from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, NODE_LISTS, SlurmRequest, merge, read_request
 from rmctl.cli.slurm.table.sbatch import SBATCH
 from rmctl.cli.slurm.values import PREEMPTIBLE_PRIORITY
@@ -134,29 +135,52 @@ def _batch(
     """Return the request that creates the job's bundle and secret."""
     request = read_request(options)
     partition = choose_partition(options, fetch_partitions(session))
-    request = fit(request, options, partition, session.project)
+    run = _one_off(options, longest_time(options, partition, session.project))
+    secret, port = f"sbatch-{os.urandom(8).hex()}", PORTS[int.from_bytes(os.urandom(2)) % len(PORTS)]
+    independent = Resolved("", partition.name, port, "", {}, {})
+    request = fit(session, request, options, partition, lambda each: _bundle(options, run, each, independent))
     plan = _plan(options, request, arguments, {"JOB_NAME": title, "JOB_PARTITION": partition.name})
     plan["holder"] = holder
-    secret, port = f"sbatch-{os.urandom(8).hex()}", PORTS[int.from_bytes(os.urandom(2)) % len(PORTS)]
+    array = options.value("array")
+    complete = run._replace(
+        secret_env={allocation.SECRET_VARIABLE: {"secret": secret, "key": "environment"}},
+        array=array and Array({"first": array.ids[0], "total": len(array.ids)}, array.concurrency),
+    )
     resolved = Resolved("", partition.name, port, "", *dependencies.resolve(session, options, title))
-    limit = longest_time(options, partition, session.project)
-    document = bundle_of(_one_off(options, request, secret, limit), resolved)
+    document = _bundle(options, complete, request, resolved)
     notes = {TITLE_ANNOTATION: title, NOTE_PREFIX + allocation.INDEXES_NOTE: plan["array"]}
     annotations = {key: text for key, text in (notes | {"comment": options.value("comment")}).items() if text}
-    document["metadata"] = {"generateName": allocation.NAME_PREFIX, "annotations": annotations}
+    document["metadata"]["annotations"] = annotations
     entry: Document = document["spec"]["jobs"][0]
     entry["files"] = {allocation.SCRIPT_FILE: script, allocation.PLAN_FILE: json.dumps(plan)}
     entry["requiredPaths"] = required_paths(plan)
-    entry["exclusive"] = "exclusive" in options
-    entry["requirements"]["requiredCapabilities"] = options.value("constraint", [])
-    if request.node_selector:
-        entry["nodeSelector"] = request.node_selector
     if "hold" in options:
         entry["startMode"] = "manual"
     if options.value("begin", 0) > time.time():
         entry["startDateTime"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(options.value("begin")))
     secrets = [{"document": 0, "name": secret, "values": {"environment": pack_environment(session, options)}}]
     return {"documents": [document], "project": session.project, "secrets": secrets}
+
+
+def _bundle(options: Options, run: OneOff, request: SlurmRequest, resolved: Resolved) -> Document:
+    """Return a bundle with everything that decides where the job fits, and what it is charged."""
+    sized = run._replace(
+        node=request.node,
+        cpu=request.cpus,
+        cores=0 if "exclusive" in options else request.cpus,
+        memory_mib=request.memory_mib,
+        gpus=request.gpus,
+        gpu_model=request.gpu_model,
+        nodes=len(request.tasks) if len(request.tasks) > 1 else None,
+    )
+    document = bundle_of(sized, resolved)
+    document["metadata"] = {"generateName": allocation.NAME_PREFIX}
+    entry: Document = document["spec"]["jobs"][0]
+    entry["exclusive"] = "exclusive" in options
+    entry["requirements"]["requiredCapabilities"] = options.value("constraint", [])
+    if request.node_selector:
+        entry["nodeSelector"] = request.node_selector
+    return document
 
 
 def _read(names: Sequence[str]) -> bytes:
@@ -210,8 +234,8 @@ def required_paths(plan: Plan) -> list[str]:
     return [path for path in dict.fromkeys(required) if path.isprintable()]
 
 
-def _one_off(options: Options, request: SlurmRequest, secret: str, limit: int) -> OneOff:
-    array, warning = options.value("array"), options.value("signal")
+def _one_off(options: Options, limit: int) -> OneOff:
+    warning = options.value("signal")
     is_preemptible = options.value("qos") == "preemptible"
     if options.value("qos", "normal") not in ("normal", "preemptible"):
         options.warn(options["qos"].describe("ignored, because the only QOS values are normal and preemptible"))
@@ -226,18 +250,9 @@ def _one_off(options: Options, request: SlurmRequest, secret: str, limit: int) -
         options.warn(options["nice"].describe(f"limited to the priority {priority}"))
     return OneOff(
         command=("rmctl", "slurm-run"),
-        node=request.node,
-        cpu=request.cpus,
-        cores=0 if "exclusive" in options else request.cpus,
-        memory_mib=request.memory_mib,
-        gpus=request.gpus,
-        gpu_model=request.gpu_model,
-        secret_env={allocation.SECRET_VARIABLE: {"secret": secret, "key": "environment"}},
         keep_seconds=BATCH_KEEP_SECONDS,
         time_limit_seconds=limit or None,
         priority=priority if "nice" in options else None,
-        nodes=len(request.tasks) if len(request.tasks) > 1 else None,
-        array=array and Array({"first": array.ids[0], "total": len(array.ids)}, array.concurrency),
         warning=warning,
         requeue="requeue" in options,
         preemptible=is_preemptible,

@@ -14,7 +14,7 @@ from rmctl.cli.slurm.allocation import CLUSTER_NAME, MAX_TASKS, format_hosts
 from rmctl.cli.slurm.formats import NULL, duration, instant, number
 from rmctl.cli.slurm.job_views import JobReader, JobView
 from rmctl.cli.slurm.jobs import get_jobs, list_jobs
-from rmctl.cli.slurm.node_views import SlurmNodeView, fetch_occupancy, max_time_seconds, nodes_of, tres
+from rmctl.cli.slurm.node_views import SlurmNodeView, max_time_seconds, nodes_of, tres
 from rmctl.cli.slurm.partitions import Partition, fetch_partitions, host_order
 from rmctl.cli.slurm.table.scontrol import complete
 
@@ -60,7 +60,7 @@ def show(session: Session, entity: str, words: Sequence[str], *, is_one_line: bo
             records = (_job(JobView(job, reader)) for job in jobs)
             out_lines([] if jobs else ["No jobs in the system"])
         case "nodes":
-            nodes = {node.name: node for partition in fetch_occupancy(session) for node in nodes_of(partition)}
+            nodes = {node.name: node for partition in fetch_partitions(session) for node in nodes_of(partition)}
             records = [_node(nodes[name]) for name in _known("Node", values.hosts(argument), nodes)]
         case _:
             partitions = {partition.name: partition for partition in fetch_partitions(session)}

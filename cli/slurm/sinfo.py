@@ -19,9 +19,9 @@ from rmctl.cli.slurm.formats import (
     number,
     repeat,
 )
-from rmctl.cli.slurm.node_views import STATES, UNAVAILABLE, SlurmNodeView, fetch_occupancy, max_time_seconds, nodes_of
+from rmctl.cli.slurm.node_views import STATES, UNAVAILABLE, SlurmNodeView, max_time_seconds, nodes_of
 from rmctl.cli.slurm.options import Options
-from rmctl.cli.slurm.partitions import Partition, host_order
+from rmctl.cli.slurm.partitions import Partition, fetch_partitions, host_order
 from rmctl.cli.slurm.table.sinfo import SINFO
 
 LAYOUTS = {
@@ -144,7 +144,7 @@ def sinfo(session: Session, words: Sequence[str]) -> int:
     options, _ = SINFO.read(words)
     default = next(layout for names, layout in LAYOUTS.items() if all(name in options for name in names))
     listing = ListingFormat(SINFO, FIELDS, options, default)
-    repeat(options, lambda: listing.print(_group(fetch_occupancy(session), listing.fields, options)))
+    repeat(options, lambda: listing.print(_group(fetch_partitions(session), listing.fields, options)))
     return 0
 
 

@@ -97,7 +97,7 @@ def mebibytes(text: str) -> int:
 def time_limit(text: str) -> int:
     """Return seconds, rounded up to whole minutes as in Slurm, or 0 for no limit."""
     expected = "MINUTES, MINUTES:SECONDS, HOURS:MINUTES:SECONDS or DAYS-HOURS[:MINUTES[:SECONDS]]"
-    match = expect(r"infinite|unlimited|(?:([0-9]{1,9})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})", text, expected)
+    match = expect(r"-1|infinite|unlimited|(?:([0-9]{1,9})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})", text, expected)
     parts = [int(part) for part in (match[2] or "0").split(":")]
     units = (3600, 60, 1) if match[1] or len(parts) == 3 else (60, 1)
     seconds = int(match[1] or 0) * 86400 + sum(part * unit for part, unit in zip(parts, units, strict=False))

@@ -25,13 +25,13 @@ FENCE_MARGIN_TEXT = format_duration(FENCE_MARGIN_SECONDS)
 MIN_LOST_SECONDS_TEXT = f"{FENCE_MARGIN_SECONDS + MIN_FENCE_SECONDS:g}"
 
 
-def expected_jobs(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[ExpectedJob, ...]:
+def expected_jobs(ref: Ref, spec: BundleSpec, lookups: Lookups, account: str | None = None) -> tuple[ExpectedJob, ...]:
     """Expand a bundle using the current templates. Raises Invalid if it cannot be expanded."""
     documents = {name: lookups.template(ref.project, name) for name in template_names(spec)}
     templates = {
         name: TemplateSpec.model_validate(spec_doc) for name, spec_doc in documents.items() if spec_doc is not None
     }
-    return expand(ref.name, spec, templates)
+    return expand(ref.name, spec, templates, account)
 
 
 def job_warnings(path: str, work: Work, requirements: PartialRequirements | None) -> Iterator[str]:

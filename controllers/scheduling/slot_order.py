@@ -28,6 +28,8 @@ class Allowance(NamedTuple):
 
     slots: int
     outranked: bool = False
+    is_limited: bool = False
+    """Whether one more slot would exceed a limit of the project."""
 
 
 class _Rival(NamedTuple):
@@ -65,7 +67,7 @@ def slot_allowance(backlog: Backlog, job: Job, wanted: int, now: float) -> Allow
 
     within_limits = bisect_left(range(1, wanted + 1), True, key=is_over_limit)
     in_order = bisect_left(range(1, within_limits + 1), True, key=is_outranked)
-    return Allowance(in_order, outranked=in_order < within_limits)
+    return Allowance(in_order, outranked=in_order < within_limits, is_limited=in_order == within_limits < wanted)
 
 
 def yielding_slots(backlog: Backlog, job: Job, slots: Sequence[Allocation], now: float) -> frozenset[str]:

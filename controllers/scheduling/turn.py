@@ -91,6 +91,7 @@ class TooLarge(NamedTuple):
     """The request alone exceeds a limit of its project, so waiting will not help."""
 
     message: str
+    resource: str
 
 
 @dataclass(frozen=True)
@@ -236,7 +237,8 @@ class Turn:
         for resource, limit in self.limits.items():
             if demand[resource] > milli(limit):
                 needed, allowed = format_amount(resource, demand[resource] / 1000), format_amount(resource, limit)
-                return TooLarge(f"it needs {needed}, but project {self.project} is limited to {allowed}{explanation}")
+                message = f"it needs {needed}, but project {self.project} is limited to {allowed}{explanation}"
+                return TooLarge(message, resource)
         return None
 
     def nominate(

@@ -237,6 +237,8 @@ class NodeStatus(Status):
     """The capabilities that the agent reports."""
     jobs: tuple[str, ...] = ()
     """The jobs that hold capacity on the node."""
+    exclusive: bool | None = None
+    """True while an `exclusive` job holds the node. `capacity` counts only what that job has requested."""
     no_schedule: tuple[NoSchedule, ...] = ()
     """The reasons why the node is not accepting new jobs."""
     rejections: tuple[Rejection, ...] = ()

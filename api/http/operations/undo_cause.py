@@ -25,6 +25,7 @@ from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.rollout import Restart, RolloutCause, SpecChange
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.owners import account_of
 from rmctl.resources.records.messages import abridged
 from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
@@ -169,7 +170,7 @@ def with_undone_restart(tx: Tx, written: WriteResult, lookups: References) -> Wr
     restarts = {affected.job: affected for affected in written.interrupted.restarts}
     if isinstance(owner, Bundle) and (trail := _read_trail(tx, owner)) is not None:
         undo = replace(trail.own[-1], at=tx.now, is_undo=True)  # a dry run records no history
-        desired = {job.key.wire: job.spec for job in expected_jobs(owner.ref, owner.spec, lookups)}
+        desired = {job.key.wire: job.spec for job in expected_jobs(owner.ref, owner.spec, lookups, account_of(owner))}
         pairs = ((job, desired[name]) for name, job in jobs.items() if name in desired)
         for job in rewound_jobs(replace(trail, own=(*trail.own[:-1], undo)), pairs).values():
             if run_fingerprint(job.spec) != job.status.run_fingerprint:

@@ -23,7 +23,6 @@ from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobStatus, LastExit
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import GPU
 from rmctl.resources.labels import BUNDLE_LABEL, ID_LABEL, PERSONAL_LABEL
 from rmctl.resources.names import Ref
@@ -219,34 +218,10 @@ def _find_obstacle(tx: Tx, job: Job) -> str | None:
     status = job.status
     if (status.queue and status.queue.limit) or any(each.reason == "ProjectLimit" for each in status.conditions):
         return "ProjectLimit"
-    if _is_array_at_limit(tx, job):
+    if status.tasks is not None and status.tasks.at_limit:
         return "ProjectLimit"
     node = resources.find(tx, Ref("node", job.spec.node)) if job.spec.node and job.is_queued else None
     return "NodeUnavailable" if isinstance(node, Node) and node.status.no_schedule else None
-
-
-def _is_array_at_limit(tx: Tx, job: Job) -> bool:
-    """An array that has slots is not queued, so only its project's usage shows that a further slot would not fit."""
-    spec = job.spec
-    if spec.tasks is None or spec.preemptible or job.status.phase != "running":
-        return False
-    counts = tasks.get_counts(tx, job.uid)
-    if not counts.pending(spec.tasks.size) or (spec.count and counts.running >= spec.count):
-        return False
-    pool = resources.find(tx, Ref("pool", spec.pool))
-    if not isinstance(pool, Pool) or pool.status.queue is None:
-        return False
-    needs = {
-        GPU: _gpus(job),
-        "vcpu": spec.requirements.required_capacity,
-        "memoryMiB": spec.requirements.required_memory_mib,
-    }
-    return any(
-        needs.get(resource) and project.used.get(resource, 0) + needs[resource] > limit
-        for project in pool.status.queue.projects
-        if project.name == job.project
-        for resource, limit in project.limits.items()
-    )
 
 
 def _tasks(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> WorkloadTasks | None:

@@ -35,6 +35,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import JobKey, job_display_name
+from rmctl.resources.owners import account_of
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import Invalid
 from rmctl.store import referrers, resources
@@ -89,7 +90,7 @@ UNINTERRUPTED = Interrupted()
 
 def interrupted_by_bundle(tx: Tx, bundle: Bundle, lookups: Lookups, find_crowded: CrowdedFinder) -> Interrupted:
     try:
-        requested = expected_jobs(bundle.ref, bundle.spec, lookups)
+        requested = expected_jobs(bundle.ref, bundle.spec, lookups, account_of(bundle))
     except Invalid:
         return UNINTERRUPTED
     existing = {job.name: job for job in list_jobs(tx, bundle.uid) if not job.deleting}

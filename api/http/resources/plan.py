@@ -14,7 +14,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import messages, queries
 from rmctl.api.http.access import projects, roles
-from rmctl.api.http.envelope import printable
+from rmctl.api.http.envelope import Submission, printable
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources import batch, pruning, writes
@@ -31,13 +31,16 @@ from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.cloud.catalog_report import catalog_status
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.planning.feasibility import check_bundle
 from rmctl.controllers.planning.loss_forecast import find_new_failures
 from rmctl.controllers.planning.loss_preview import Loss
 from rmctl.controllers.scheduling.current_catalogs import Catalogs
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import label_problem
 from rmctl.store.db.transaction import Tx
+from rmctl.store.draft import Draft
 
 CATALOG_TIMEOUT_SECONDS = 20.0
 AFTER_APPLY_SECONDS = 0.2
@@ -97,6 +100,8 @@ class PlanRoutes(RouteGroup):
             else batch.ApplyBatch(write_options(request), [], rehearse=False, prune=None)
         )
         options = replace(options, dry_run=True)
+        if queries.flag(request.query_params, "feasibility"):
+            return await self._feasibility(submissions, options)
 
         def changed_pools(tx: Tx) -> list[Pool]:
             results = batch.apply(tx, submissions, options, self._services.criteria)
@@ -133,6 +138,23 @@ class PlanRoutes(RouteGroup):
             return messages.json_response(plan | pruned, warnings=warnings)
 
         return await self._threads.write(apply_and_preview, dry_run=True)
+
+    async def _feasibility(self, submissions: Sequence[Submission], options: queries.WriteOptions) -> Response:
+        """Judge the bundles as they would be stored, with their owner and defaults. No controller runs."""
+
+        def check(tx: Tx) -> Response:
+            fleet, answers = copy_fleet(tx, self._services), []
+            for result in batch.apply(tx, submissions, options, self._services.criteria):
+                if fleet is None or not isinstance(result.resource, Bundle):
+                    continue
+                for answer in check_bundle(FleetReader(tx, fleet, 0.0), result.resource):
+                    answers.append(answer)
+                    if isinstance(tx, Draft):
+                        tx.checkpoint()
+            plan = {"kind": "Plan", "apiVersion": "rmctl/v1", "items": [], "feasibility": answers}
+            return messages.json_response(plan)
+
+        return await self._threads.write(check, dry_run=True)
 
     async def _improve(self, request: Request, caller: Caller) -> Response:
         pool = request.query_params["improve"]

@@ -240,6 +240,9 @@ def _merge(
     applied = merge.without_paths(desired, [conflict.path for conflict in skipped])
     owned = owners.get(manager, hooks.unowned_fields)
     merged = merge.three_way(current, owned, with_kept(applied), others)
+    # The manager that has created a resource owns its system labels too, but cannot apply them.
+    if system_labels := {key: value for key, value in live.labels.items() if key.startswith(SYSTEM)}:
+        merged = {**merged, "labels": {**(merged.get("labels") or {}), **system_labels}}
     return _MergeResult(
         field_ownership.update_last_applied(live, manager, desired, merged),
         changed_rows(field_ownership.after_apply(owners, manager, applied, [conflict.path for conflict in taken])),

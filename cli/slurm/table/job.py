@@ -11,7 +11,7 @@ RESOURCES = (
     honored(
         "n,ntasks= ntasks-per-node|tasks-per-node= ntasks-per-gpu|ntasks-per-tres=",
         values.positive,
-        "tasks share one node unless `--nodes` or `--ntasks-per-node` spreads them",
+        "without `--nodes` or `--ntasks-per-node`, the tasks take the fewest nodes that can hold them in equal parts",
     ),
     honored("c,cpus-per-task= cpus-per-gpu=", values.positive, "the job is pinned, and its tasks share its CPUs"),
     honored("mem=", values.mebibytes, "0 requests the memory of the smallest suitable node"),

@@ -195,6 +195,7 @@ def count_capacity(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
         devices_well_since=recovering,
         ports=tuple(sorted({port for allocation in allocations for port in allocation.ports})),
         jobs=_job_names(allocations),
+        exclusive=any(each.owner.kind == "job" for each in allocations if each.exclusive) or None,
     ).adding(
         changes=(
             *map(Avoid, _undersized_backoffs(node, view, devices, now)),

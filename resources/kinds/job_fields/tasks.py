@@ -123,6 +123,8 @@ class TaskProgress(Frozen):
     """The nodes that get no task's last retry, because tasks have failed there."""
     needs_slots: bool = False
     """Whether the array is waiting for capacity for more slots."""
+    at_limit: bool | None = None
+    """True while a limit of its project keeps the running array from getting more slots."""
     has_unresponsive_node: bool = False
     """Whether a slot is on a node that is not responding. The `Ready` message names the node."""
     updated_at: Instant | None = None

@@ -53,6 +53,7 @@ def place_slots(array: ArrayState) -> None:
     added = len(slots) - before
     array.needs_slots = array.needs_slots and added < wanted
     if array.needs_slots:
+        array.is_at_limit |= allowance.is_limited and added >= allowance.slots
         if allowance.outranked and added >= allowance.slots:
             _keep_preempting(array)
             array.builder = array.builder.adding(changes=(AwaitOffer(array.job.spec.pool),))
@@ -139,9 +140,11 @@ def _place_more(array: ArrayState, limit: int) -> None:
             ask, seed = Ask(request, launches.identity(builder, number)), seed_of(job.ref, number)
             result = schedule([ask], view.fleet, confined, seed=seed)
             if isinstance(result, NoFit):
+                array.is_at_limit = bool(avoided)
                 builder = queueing.preempt_for_slots(builder, request, limit - placed, view.fleet, provisioner)
                 break
             if queueing.is_slot_over_limit(builder, result, view.fleet):
+                array.is_at_limit = True
                 break
             if machine := result.assignments[0].machine:
                 trial.launch(machine)

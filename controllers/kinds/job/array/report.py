@@ -63,6 +63,7 @@ def report(array: ArrayState) -> None:
         slots=len(array.slots),
         nodes=tuple(sorted({slot.node for slot in array.slots.values()})),
         needs_slots=array.needs_slots and builder.status.verdict is None,
+        at_limit=array.is_at_limit or None,
         has_unresponsive_node=bool(_silence(array)),
     )
     array.builder = builder.with_status(
@@ -78,7 +79,7 @@ def next_write_at(array: ArrayState) -> float | None:
     stored = job.status
     if not array.slots or stored.tasks is None or status.tasks is None or stored.observed_generation != job.generation:
         return None
-    totals = {"completed", "failed", "running", "pending", "slots", "nodes", "updated_at"}
+    totals = {"completed", "failed", "running", "pending", "slots", "nodes", "at_limit", "updated_at"}
     unchanged = updated(status.tasks, **{name: getattr(stored.tasks, name) for name in totals})
     if _states(status) != _states(stored) or updated(status, tasks=unchanged, conditions=stored.conditions) != stored:
         return None

@@ -41,6 +41,7 @@ class ArrayState:
         """The numbers of the slots that their agents have reported as alive."""
         self.waiting_since = self.builder.now if view.loses_place else job.status.waiting_since
         self.needs_slots = False
+        self.is_at_limit = False
         self.has_released = False
         self.give_up_at: dict[str, float] = {}
         """The lost nodes with tasks that would not run again, each with the time at which the last is given up."""
