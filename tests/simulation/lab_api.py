@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from rmctl.api.http.access import guard, personal, projects, roles
-from rmctl.api.http.operations.job_control import control_job
+from rmctl.api.http.operations.job_control import control_as
 from rmctl.api.http.problems import Denied, Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch, patches, writes
@@ -72,7 +72,7 @@ class LabApi:
             _authorize(caller, f"{RESOURCE}/control", "POST", ref)
             if request.action == "signal":
                 personal.check_owner(caller, ref.project, "send signals")
-            is_new = control_job(tx, ref, request, caller.name)["outcome"] == "requested"
+            is_new = control_as(tx, ref, request, caller)[0]["outcome"] == "requested"
             self._world.counts[f"{request.action}s carried out"] += is_new
             for laws in self._world.feature_laws:
                 laws.controlled(tx, ref, request, is_new=is_new)

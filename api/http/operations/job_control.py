@@ -13,7 +13,9 @@ from rmctl.api.http.access import audit, personal
 from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.problems import bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
+from rmctl.api.http.resources.grants import revoke_priority
 from rmctl.api.http.resources.tasks import get_array
+from rmctl.api.http.services import Caller
 from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.runtime.pausing import describe_pause
@@ -30,7 +32,7 @@ from rmctl.resources.kinds.job_fields.tasks import TaskProgress
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.task_rows import TaskRow
-from rmctl.resources.status.endings import has_ended_for_good
+from rmctl.resources.status.endings import ending_of, has_ended_for_good
 from rmctl.resources.validation import parse
 from rmctl.store import pauses, queue, resources, tasks
 from rmctl.store.db.transaction import Tx
@@ -55,15 +57,32 @@ class JobControlRoutes(RouteGroup):
 
         def write(tx: Tx) -> tuple[Document, list[str]]:
             if isinstance(body, CancelQueued):
-                document = cancel_queued(tx, ref, body, caller.name)
+                document, warnings = cancel_queued(tx, ref, body, caller.name), list[str]()
             else:
-                document = control_job(tx, ref, body, caller.name)
+                document, warnings = control_as(tx, ref, body, caller)
             # A job that is paused along with its bundle or pool acts on the request only once it is resumed.
-            pause = describe_pause(tx, resources.get(tx, ref))
-            return document, [f"{display_ref(ref.kind, ref.name)} {pause}"] if pause else []
+            if pause := describe_pause(tx, resources.get(tx, ref)):
+                warnings.append(f"{display_ref(ref.kind, ref.name)} {pause}")
+            return document, warnings
 
         document, warnings = await self._threads.write(write)
         return messages.json_response(document, warnings=warnings)
+
+
+def control_as(tx: Tx, ref: Ref, request: Control, caller: Caller) -> tuple[Document, list[str]]:
+    """Call `control_job`, and also return the warnings. A member who requeues finished work loses its priority."""
+    job, members = _get_controllable(tx, ref, request)
+    is_rerun = request.action == "requeue" and _has_finished(tx, job, members, request.task)
+    document = control_job(tx, ref, request, caller.name)
+    if is_rerun and document["outcome"] == "requested":
+        return document, revoke_priority(tx, caller, job)
+    return document, []
+
+
+def _has_finished(tx: Tx, job: Job, members: Sequence[Job], task: int | None) -> bool:
+    if task is None:
+        return all(ending_of(member) is not None for member in members)
+    return _get_task_rows(tx, job, [task])[0].state in ("completed", "failed")
 
 
 def control_job(tx: Tx, ref: Ref, request: Control, by: str) -> Document:

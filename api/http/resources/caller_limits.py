@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 
 from rmctl.api.http.access.personal import denied
+from rmctl.api.http.resources.grants import granted_entries
 from rmctl.api.http.services import Caller
 from rmctl.controllers.admission.lookups import Lookups
-from rmctl.resources.canonical_json import Document, without
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import DEFAULT_REQUIREMENTS
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.bundle import BundleSpec
@@ -42,34 +43,6 @@ def _defaults(entry: JobEntry, given: Document, queue: QueuePolicy) -> Document:
         memory = math.ceil(vcpu * queue.memory_mib_per_vcpu)
         defaults["requirements"] = {**given.get("requirements", {}), "requiredMemoryMiB": memory}
     return defaults
-
-
-def without_lapsed_priority(
-    caller: Caller, document: Document, spec: Spec | None, before: Spec | None
-) -> tuple[Document, list[str]]:
-    """Drop a priority that an operator has granted if the member adds work to the bundle. Also return a warning."""
-    if not (caller.is_member and isinstance(spec, BundleSpec) and isinstance(before, BundleSpec)):
-        return document, []
-    if not 0 < spec.priority <= before.priority or len(_granted_entries(spec, before)) == len(spec.jobs):
-        return document, []
-    remedy = "ask an operator to grant it again"
-    warning = f"spec.priority: the priority {before.priority} was granted for other work, and has lapsed; {remedy}"
-    return without(document, "priority"), [warning]
-
-
-def _granted_entries(spec: BundleSpec, before: BundleSpec) -> dict[str, JobEntry]:
-    """Return the earlier version of each entry that is still the same work, by name. Grants cover only these."""
-    if spec.resilience_policy is not None and before.resilience_policy is None:
-        return {}
-    earlier = {entry.job_name: entry for entry in before.jobs}
-    pairs = ((entry, earlier[entry.job_name]) for entry in spec.jobs if entry.job_name in earlier)
-    return {old.job_name: old for new, old in pairs if new.job_count <= old.job_count and _size(new) == _size(old)}
-
-
-def _size(entry: JobEntry) -> tuple[object, ...]:
-    """Return what decides how much an entry's job holds, and how often. A member can change its program anyway."""
-    slots = entry.count if entry.tasks and "count" in entry.model_fields_set else None
-    return entry.requirements, entry.exclusive, entry.tasks, slots, entry.schedule
 
 
 def service_warnings(given: Spec | None, filled: Spec | None) -> list[str]:
@@ -116,7 +89,7 @@ def _check_personal(caller: Caller, spec: BundleSpec) -> None:
 
 
 def _check_time_limits(caller: Caller, spec: BundleSpec, granted: BundleSpec | None, pool: str, longest: float) -> None:
-    entries = _granted_entries(spec, granted) if granted else {}
+    entries = granted_entries(spec, granted) if granted else {}
     before = {name: entry.time_limit_seconds for name, entry in entries.items()}
     for entry in spec.jobs:
         seconds = entry.time_limit_seconds

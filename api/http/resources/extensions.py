@@ -31,6 +31,8 @@ def record_adjustment(tx: Tx, live: AnyResource, written: AnyResource, manager: 
     old, new = live.document, written.document
     names = {field.name for field in changed_fields(old, new)}
     names |= {name for name in ONE_SHOT_FIELDS if old.get(name) != new.get(name)}
+    if manager == EXTEND_MANAGER:
+        names.discard("priority")  # a granted one has lapsed
     if names != {"timeLimitSeconds" if manager == EXTEND_MANAGER else "priority"}:
         return written
     adjustment = Adjustment(generation=written.generation, base=live.history_generation)

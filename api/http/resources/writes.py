@@ -28,6 +28,7 @@ from rmctl.api.http.resources import (
     deletion_checks,
     field_ownership,
     generated_names,
+    grants,
     scaled_counts,
     validation,
 )
@@ -54,7 +55,9 @@ from rmctl.resources.commands import command
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined
+from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.custom import Defined, status_of
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.manifest_rules import new_value_errors
 from rmctl.resources.labels import ID_LABEL, PERSONAL_LABEL, SYSTEM
 from rmctl.resources.names import Ref, display_ref
@@ -339,6 +342,9 @@ def _update(
         field_ownership.store_update(
             tx, live.uid, manager, before, field_ownership.owned_fields(written), managed_fields.managers(tx, live.uid)
         )
+    if options.caller is not None and isinstance(live, Job) and grants.reruns_job(tx, live, written.spec):
+        store_warnings += grants.revoke_priority(tx, options.caller, live)
+        written = resources.get(tx, live.ref)
     if written.generation != live.generation:  # otherwise, this write may be the pause itself
         store_warnings += _warn_of_pause(tx, written)
     result = _result(tx, live, written, [*warnings, *store_warnings], options, lookups)
@@ -387,6 +393,7 @@ def _store(
         errors += deadlines.past_end_errors(checked.parsed, live, tx.now)
     if errors or checked.errors:
         raise invalid([*errors, *checked.errors], ref)
+    checked = _without_spent_priority(tx, live, checked, options, lookups)
     spec, warnings = checked.document, list(checked.warnings)
     if live is None:
         system = hooks_of(ref.kind).on_create(tx, ref, spec)
@@ -420,6 +427,20 @@ def _store(
     return stored, warnings
 
 
+def _without_spent_priority(
+    tx: Tx, live: AnyResource | None, checked: _ValidatedSpec, options: WriteOptions, lookups: Lookups
+) -> _ValidatedSpec:
+    """Drop a granted priority if a member reruns finished work. That depends on the jobs, so it cannot be cached."""
+    spec, caller = checked.parsed, options.caller
+    if caller is None or not (caller.is_member and isinstance(live, Bundle) and isinstance(spec, BundleSpec)):
+        return checked
+    if spec.priority <= 0 or not grants.reruns_bundle(tx, live, spec, lookups):
+        return checked
+    document = canonical_json.without(checked.document, "priority")
+    warnings = [*checked.warnings, grants.describe_lapse(live.spec.priority)]
+    return checked._replace(document=document, parsed=BundleSpec.model_validate(document), warnings=warnings)
+
+
 def _check_spec(
     ref: Ref, live: AnyResource | None, spec: Document, options: WriteOptions, lookups: Lookups
 ) -> _ValidatedSpec:
@@ -432,11 +453,11 @@ def _check_spec(
         given = parsed
         spec, parsed, malformed, _ = validation.check_spec(ref.kind, filled, options.validation, new=live is None)
         warnings += caller_limits.service_warnings(given, parsed)
-    if options.caller and live is not None:
-        spec, lapsed = caller_limits.without_lapsed_priority(options.caller, spec, parsed, live.spec)
-        if lapsed:
-            spec, parsed, malformed, _ = validation.check_spec(ref.kind, spec, options.validation, new=False)
-            warnings += lapsed
+    is_member = options.caller is not None and options.caller.is_member
+    if is_member and isinstance(live, Bundle) and grants.outgrows_priority(parsed, live.spec):
+        spec = canonical_json.without(spec, "priority")
+        spec, parsed, malformed, _ = validation.check_spec(ref.kind, spec, options.validation, new=False)
+        warnings.append(grants.describe_lapse(live.spec.priority))
     errors = [*malformed, *(() if live is None else validation.immutable_errors(live, spec))]
     if parsed is None:
         return _ValidatedSpec(spec, errors=errors)
