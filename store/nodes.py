@@ -237,7 +237,7 @@ def put_instance(tx: Tx, instance: Instance, *, trim: bool = True, allocated: Co
     """Store an instance. If `trim` is False, the caller must ensure that `trim_instances` follows an exit."""
     values = {**instance.__dict__, "ports": canonical(list(instance.ports)), "ready": int(instance.ready)}
     values["image_volumes"] = canonical(list(instance.image_volumes)) if instance.image_volumes else None
-    del values["cpu_seconds"], values["peak_memory_bytes"], values["cut_connections"]
+    del values["cpu_seconds"], values["peak_memory_bytes"], values["cut_connections"], values["fallback_directory"]
     INSTANCES.put(tx, _upsert_instance, values, instance)
     if trim and not instance.alive:
         trim_instances(tx, instance.uid, allocated)

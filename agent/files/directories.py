@@ -129,6 +129,10 @@ class InstanceDirectory:
         request = {"cause": cause, "reason": reason, "grace": grace} | ({} if drain is None else {"drain": drain})
         replace_json(self._file("stop.json"), request, sync="none")
 
+    def fallback_directory(self) -> str:
+        """Return where the job, or one of the slot's tasks, started instead of its `submitDir`, if it did."""
+        return str((read_json(self._file("fallback.json")) or {}).get("path", ""))
+
     def cut_connections(self) -> int:
         return int((read_json(self._file(CUT_FILE)) or {}).get("connections", 0))
 

@@ -84,6 +84,8 @@ def read_instance(directory: InstanceDirectory, node: str) -> StoredInstance | N
     if job is None:
         return None
     facts = replace(initial_facts(request, node), state="running", pid=job.pid, started_at=job.at, at=job.at)
+    if request.submit_dir:
+        facts = replace(facts, fallback_directory=directory.fallback_directory())
     ready_at = directory.ready_at()
     if ready_at is not None:
         facts = replace(facts, state="ready", ready_at=ready_at, at=ready_at)

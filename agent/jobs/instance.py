@@ -160,6 +160,11 @@ class JobInstance:
         if job is not None:
             self.started = job.started
             self.facts = replace(self.facts, pid=pid, started_at=job.at)
+            self._read_fallback_directory()
+
+    def _read_fallback_directory(self) -> None:
+        if self.request.submit_dir:
+            self.facts = replace(self.facts, fallback_directory=self.directory.fallback_directory())
 
     async def change(self, **changes: object) -> None:
         """Update `facts` and report the change."""
@@ -197,6 +202,7 @@ class JobInstance:
         async with self._report_lock:
             reported = with_command_exit(exit_record, self.request, self.directory)
             consumption = self.sampled.at_least(self.directory.consumption())
+            self._read_fallback_directory()  # a slot starts its tasks after it is attached
             self.facts = exited(self.facts, reported, consumption, self.directory.cut_connections())
             self.ended.set()
             await self._report(self.facts)

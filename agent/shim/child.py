@@ -37,6 +37,8 @@ NOTICE_LINK = ".rmctl-notices-"
 kill. The kill takes every process of the job, so none of them could write it."""
 SHIM_FAULT = 0
 """Reported instead of an errno if the failure is in the shim rather than in the job's program."""
+FELL_BACK = "\0"
+"""Begins the child's report if it could not enter its `submit_dir`. As the job's owner, it cannot record that."""
 FORK_MARGIN_KIB = 1024
 
 
@@ -81,6 +83,9 @@ class Child:
         os.close(gate_end)
         report = read_to_end(failure).decode(errors="replace")
         os.close(failure)
+        if report.startswith(FELL_BACK):
+            self._record_fallback()
+            report = report.removeprefix(FELL_BACK)
         if not report:
             return None
         os.waitpid(self.pid, 0)
@@ -90,12 +95,17 @@ class Child:
     def _record_start(self) -> None:
         self.started = write_job(self._directory, self.pid)
 
+    def _record_fallback(self) -> None:
+        with suppress(OSError):  # the job is running regardless, and its log has the notice
+            record = {"path": os.readlink(f"/proc/self/fd/{self._request['cwd']}")}
+            replace_json(os.path.join(self._directory, "fallback.json"), record, sync="content")
+
     def _run_child(self, gate: int, failure: int) -> None:
         """Execute the job in the forked child, or report the error. Never returns."""
         try:
             self._set_up()
             if os.read(gate, 1) == b"g":  # otherwise the shim died before recording the job
-                os.write(failure, self._execute().encode())
+                os.write(failure, self._execute(failure).encode())
         except Exception as error:  # noqa: BLE001 - reported to the agent
             os.write(failure, f"{SHIM_FAULT} {type(error).__name__}: {error}".encode(errors="replace"))
         finally:
@@ -119,11 +129,13 @@ class Child:
             become(Account(*account))
             die_with_parent()  # changing the user has cleared it
 
-    def _execute(self) -> str:
+    def _execute(self, report: int) -> str:
         """Execute the job's program. Returns only on failure, with the errno and message."""
         try:
             if not enter_directory(self._request.get("submit_dir", "")):
                 os.fchdir(self._request["cwd"])
+                if self._request.get("submit_dir"):
+                    os.write(report, FELL_BACK.encode())
             execute(self._request["command"], self._request["env"])
         except OSError as error:
             return f"{error.errno} {error.strerror}"

@@ -14,6 +14,7 @@ the flock `request["lock"]` for as long as it runs; `request["cwd"]` is the open
     cause.json  why the job is ending, unless it exits on its own; written before the signal and before exit.json
     usage.json  the job's CPU time and peak memory; written before exit.json, but not synced
     exit.json   how the job exited; written once all of its processes are gone
+    fallback.json  where the job started, if it could not enter its submit directory
     log, log.1  links to the two most recent log files; see output.py
 
 A slot has more files; see task_record.py.

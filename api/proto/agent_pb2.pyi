@@ -672,6 +672,7 @@ class Instance(_message.Message):
     PROGRESS_FIELD_NUMBER: _builtins.int
     CONSUMPTION_FIELD_NUMBER: _builtins.int
     IMAGE_VOLUMES_FIELD_NUMBER: _builtins.int
+    FALLBACK_DIRECTORY_FIELD_NUMBER: _builtins.int
     job_uid: _builtins.str
     job: _builtins.str
     instance_id: _builtins.str
@@ -697,6 +698,8 @@ class Instance(_message.Message):
     """The logical CPUs that the instance is pinned to, such as 2-3,6."""
     unpinned_reason: _builtins.str
     """Why the instance is not pinned despite requesting cores."""
+    fallback_directory: _builtins.str
+    """The directory that it started in, if it could not enter its submit_dir."""
     @_builtins.property
     def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -739,10 +742,11 @@ class Instance(_message.Message):
         progress: Global___SlotProgress | None = ...,
         consumption: Global___Consumption | None = ...,
         image_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        fallback_directory: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "consumption", b"consumption", "exit", b"exit", "handover", b"handover", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "at", b"at", "attempt", b"attempt", "consumption", b"consumption", "cpus", b"cpus", "detail", b"detail", "exit", b"exit", "handover", b"handover", "image_digest", b"image_digest", "image_volumes", b"image_volumes", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "not_ready", b"not_ready", "pid", b"pid", "ports", b"ports", "progress", b"progress", "ran_seconds", b"ran_seconds", "ready_at", b"ready_at", "reason", b"reason", "started_at", b"started_at", "state", b"state", "unpinned_reason", b"unpinned_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "at", b"at", "attempt", b"attempt", "consumption", b"consumption", "cpus", b"cpus", "detail", b"detail", "exit", b"exit", "fallback_directory", b"fallback_directory", "handover", b"handover", "image_digest", b"image_digest", "image_volumes", b"image_volumes", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "not_ready", b"not_ready", "pid", b"pid", "ports", b"ports", "progress", b"progress", "ran_seconds", b"ran_seconds", "ready_at", b"ready_at", "reason", b"reason", "started_at", b"started_at", "state", b"state", "unpinned_reason", b"unpinned_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__handover: _TypeAlias = _typing.Literal["handover"]  # noqa: Y015
     _WhichOneofArgType__handover: _TypeAlias = _typing.Literal["_handover", b"_handover"]  # noqa: Y015

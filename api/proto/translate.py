@@ -69,6 +69,7 @@ def instance_to_wire(facts: Instance) -> wire.Instance:
         handover=facts.handover,
         image_digest=facts.image_digest or "",
         image_volumes=facts.image_volumes[:MAX_PATHS],
+        fallback_directory=facts.fallback_directory,
         cpus=facts.cpus or "",
         unpinned_reason=facts.unpinned_reason or "",
     )
@@ -118,6 +119,7 @@ def instance_from_wire(message: wire.Instance, node: str, *, now: float) -> Inst
         image_volumes=tuple(path for path in message.image_volumes[:MAX_PATHS] if is_reportable(path)),
         cause=CAUSES.get(message.exit.cause),
         cut_connections=message.exit.cut_connections,
+        fallback_directory=message.fallback_directory[:MAX_PROBLEM_LENGTH],
         cpus=_cpu_list(message.cpus),
         unpinned_reason=message.unpinned_reason[:MAX_PROBLEM_LENGTH] or None,
         **(vars(consumption_from_wire(message.consumption)) if message.HasField("consumption") else {}),

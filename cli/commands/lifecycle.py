@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.fallback_directories import warning_of_fallbacks
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.job_selection import JobSelection
 from rmctl.cli.client.kinds import MIGRATION, NODE
@@ -371,11 +372,12 @@ def wait(
     requested = parse_goal(goal)
     targets = find_targets(session, what, may_be_absent=isinstance(requested, CreatedGoal | DeletedGoal))
     parsed_goal = goal_for(requested, targets)
-    if parsed_goal == READY:
-        documents = await_ready(session, targets, timeout_seconds, past_canary=True)
-    else:
-        is_unlimited = timeout is None and parsed_goal == COMPLETED
-        documents = await_goal(session, targets, parsed_goal, None if is_unlimited else timeout_seconds)
+    with warning_of_fallbacks(session, targets):
+        if parsed_goal == READY:
+            documents = await_ready(session, targets, timeout_seconds, past_canary=True)
+        else:
+            is_unlimited = timeout is None and parsed_goal == COMPLETED
+            documents = await_goal(session, targets, parsed_goal, None if is_unlimited else timeout_seconds)
     if output_format:
         emit(documents[0] if len(targets) == 1 and documents else as_list(documents), output_format)
         return 0

@@ -10,6 +10,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job.core.messages import with_never_fits
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.bundle_change import read_change
+from rmctl.controllers.scheduling.conversions import node_devices_of
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for, runner_of
 from rmctl.placement import FleetView, NodeView, PoolPolicy, Request, driver_label
 from rmctl.placement.claims import devices_on
@@ -61,8 +62,7 @@ def _ideal_pool(reader: FleetReader, pool: Pool) -> _IdealPool:
     for node in reader.fleet().pool(pool.name):
         board = node.board
         if board is not None and not all(board.layout.usable):
-            usable = (True,) * len(board.ids)
-            board = replace(board, layout=replace(board.layout, usable=usable, memo={}))
+            board = node_devices_of([replace(device, healthy=True) for device in reader.devices(node.name)])
         view.put_node(replace(node, no_schedule=(), spare=None, board=board, claims={}))
     policy = replace(reader.provisioner(pool).policy, plugins=())
     return _IdealPool(view, policy, pool.spec.elastic_tier is not None)

@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers import slot_reports
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.event import Event
@@ -57,12 +59,26 @@ def put_newer(tx: Tx, instance: Instance, known: Instance | None, progress: Slot
     """Store the instance, unless that would revert it to an earlier state. An exit is final."""
     if known is not None and (not known.alive or RANK[instance.state] < RANK[known.state]):
         return
+    if instance.fallback_directory:
+        _record_fallback_directory(tx, instance)
     if known != instance:
         put_instance(tx, instance, progress)
         if not instance.alive and (instance.cpu_seconds or instance.peak_memory_bytes):
             _add_consumption(tx, instance)
         if instance.cut_connections:
             _record_cut_connections(tx, instance)
+
+
+def _record_fallback_directory(tx: Tx, instance: Instance) -> None:
+    """The job controller may never see a short instance running. It clears the record at the job's next start."""
+    job = resources.by_uid(tx, instance.uid)
+    if not isinstance(job, Job) or (job.spec.tasks is None and job.status.instance_id != instance.id):
+        return
+    recorded = job.status.fallback_directories or {}
+    if recorded.get(instance.node) != instance.fallback_directory:
+        directories = {**recorded, instance.node: instance.fallback_directory}
+        resources.replace_status(tx, job, updated(job.status, fallback_directories=directories))
+        queue.enqueue(tx, job.ref)
 
 
 def _record_cut_connections(tx: Tx, instance: Instance) -> None:

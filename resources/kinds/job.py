@@ -795,6 +795,9 @@ class JobStatus(Status):
     """The logical CPUs that the current instance is pinned to, such as `2-3,6`. Passed to the job as `RM_CPUS`."""
     unpinned_reason: str | None = None
     """Why the current instance is not pinned, although the job has `requiredCores`."""
+    fallback_directories: dict[str, str] | None = None
+    """Where the latest attempt, or any of an array's tasks, started because it could not enter `submitDir`, by node.
+    These directories are deleted with the job. Agents before 0.5.0 report none."""
     reservation: TakenFrom | None = None
     """The reservation that supplies the job's capacity."""
     restarts: Restarts = Restarts()

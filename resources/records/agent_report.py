@@ -176,6 +176,8 @@ class Instance:
     """Both are set in the report of an exit. They are added to the job's totals, and not stored with the instance."""
     cut_connections: int = field(default=0, compare=False)
     """The connections that were still open when a stop's wait ended. Recorded as an event, and not stored either."""
+    fallback_directory: str = field(default="", compare=False)
+    """Where it started because it could not enter its `submitDir`. Stored in the job's status, which outlasts it."""
 
     @property
     def alive(self) -> bool:

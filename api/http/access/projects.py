@@ -35,7 +35,7 @@ SHARED_KINDS: Mapping[str, Fields] = {
         metadata=_METADATA,
         spec=_fields("pool tier zone region provider instanceType cordoned"),
         status=_fields(
-            "observedGeneration phase zone instanceType capacity capabilities lastHeartbeat agentVersion",
+            "observedGeneration phase zone instanceType capacity exclusive capabilities lastHeartbeat agentVersion",
             noSchedule=_fields("reason since"),
             gpus=_fields("index model healthy reserved"),
             conditions=_CONDITIONS,

@@ -27,10 +27,13 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.conditions import Condition
 from rmctl.resources.durations import format_age, format_duration
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import job_display_name
 from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.resources.records.messages import on_one_line, shortened
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.status.fallback_directories import describe_fallback
 from rmctl.resources.status.incidents import state_of
 from rmctl.store import effects, events, resources
 from rmctl.store.db.transaction import Tx
@@ -76,6 +79,7 @@ def build_report(tx: Tx, resource: ManagedResource[Any, Any], sources: Sources =
         *([_conditions(resource, headline, findings.omitted_conditions)] if presenter.lists_conditions else ()),
         old_secrets_section(tx, jobs),
         mismatch_section(tx, jobs),
+        _fallback_directories(tx, jobs),
         _open_effects(tx, resource.uid),
         _recent_events(tx, resource.uid),
     )
@@ -116,6 +120,17 @@ def _conditions(resource: ManagedResource[Any, Any], headline: str, omitted: tup
 
 def _without_reason(condition: Condition) -> str:
     return condition.message.removeprefix(f"{condition.reason}: ")
+
+
+def _fallback_directories(tx: Tx, jobs: list[Job]) -> Section:
+    rows = []
+    for job in jobs:
+        directories = job.status.fallback_directories
+        if directories and isinstance(bundle := resources.find(tx, job.belongs_to), Bundle):
+            retention = bundle.status.delete_at, bundle.spec.delete_after_seconds
+            text = describe_fallback(job.spec.submit_dir, directories, *retention)
+            rows.append(f"{job_display_name(job.name)} {text}")
+    return Section("working-directory", "Working directory", tuple(rows))
 
 
 def _open_effects(tx: Tx, uid: str) -> Section:

@@ -25,6 +25,7 @@ from rmctl.resources.model import updated
 from rmctl.resources.names import JobKey
 from rmctl.resources.reasons import PROTECTED, QUEUED, BundleReason, Reason, meaning_of
 from rmctl.resources.status.endings import ending_of, has_completed, has_ended_for_good
+from rmctl.resources.status.fallback_directories import describe_fallback
 from rmctl.resources.status.health import assess
 
 RUNNING_REASONS: Mapping[str, Reason] = {"primary": "PrimaryRunning", "backup": "BackupRunning"}
@@ -166,7 +167,7 @@ def ready_condition(
         is_manual = all(job.spec.start_mode == "manual" for job in jobs)  # `rmctl start BUNDLE` skips manual jobs
         return condition("Ready", True, "Dormant", dormant(jobs[0].ref if is_manual else bundle.ref))
     if job_counts.completed == job_counts.total:
-        return condition("Ready", True, "Completed", _describe_completion(jobs))
+        return condition("Ready", True, "Completed", _describe_completion(jobs) + _describe_fallback(bundle, jobs))
     details = _restarts(services) + _zones(services) + _failed_runs(jobs)
     return condition("Ready", True, "AllRunning", summary + details)
 
@@ -228,6 +229,14 @@ def _describe_completion(jobs: Sequence[Job]) -> str:
         never_ran = sum(not job.status.ever_ran for job in ended)
         text += "; endDateTime has passed" + (f", and {counted(never_ran, 'job')} never ran" if never_ran else "")
     return text
+
+
+def _describe_fallback(bundle: Bundle, jobs: Sequence[Job]) -> str:
+    for job in jobs:
+        if directories := job.status.fallback_directories:
+            text = describe_fallback(job.spec.submit_dir, directories, keep_seconds=bundle.spec.delete_after_seconds)
+            return f"; {job_display_name(job)} {text}"
+    return ""
 
 
 def _failed_runs(jobs: Sequence[Job]) -> str:

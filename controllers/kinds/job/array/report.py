@@ -32,6 +32,7 @@ from rmctl.resources.kinds.job import JobStatus, Verdict
 from rmctl.resources.model import updated
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.messages import abridged
+from rmctl.resources.status.fallback_directories import fallback_clause
 from rmctl.resources.values import changed
 
 STATUS_INTERVAL_SECONDS = 1.0
@@ -50,6 +51,8 @@ def report(array: ArrayState) -> None:
     elif not array.is_explained:
         waiting = condition("Ready", False, "Starting", "is waiting for a node")
         builder = decide_if_idle(builder) or builder.transition(to_pending).report(waiting)
+    if array.is_discarding and stored.fallback_directories:
+        builder = builder.with_status(fallback_directories=None)
     is_preempted = stored.preemption is not None and any(slot.state == "evicting" for slot in array.slots.values())
     keeps_age = builder.status.phase in ("pending", "starting", "running") or is_preempted
     counts = array.ledger.counts
@@ -128,7 +131,7 @@ def _finished(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
         return decide_if_idle(builder) or builder
     if left:
         return ended(builder, f" with {left} of {tasks} unfinished")
-    message = f"completed: {tasks} succeeded"
+    message = f"completed: {tasks} succeeded{fallback_clause(array.job)}"
     events = () if stored.phase == "completed" else (Event("JobUpdated", message),)
     completed = builder.adding(events=events).transition(to_completed).with_status(next_start_at=None)
     return completed.report(condition("Ready", True, COMPLETED, message))

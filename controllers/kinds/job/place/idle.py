@@ -23,6 +23,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import JobSpec, LastExit, Verdict
 from rmctl.resources.model import updated
 from rmctl.resources.reasons import JobReason
+from rmctl.resources.status.fallback_directories import fallback_clause
 from rmctl.resources.values import changed
 
 
@@ -96,7 +97,7 @@ def _completed(builder: DecisionBuilder) -> DecisionBuilder:
     last, builder = builder.status.last_exit, builder.transition(to_completed)
     exit_ = "exit 0" if last is None else messages.last_exit(last)
     if not _is_server(builder.job.spec):
-        return builder.report(condition("Ready", True, COMPLETED, f"completed: {exit_}"))
+        return builder.report(condition("Ready", True, COMPLETED, f"completed: {exit_}{fallback_clause(builder.job)}"))
     problem = messages.server_exited(builder.job, exit_)
     ready, advice = condition("Ready", False, "Exited", problem), f"{problem}. {messages.keep_running(builder.job)}"
     return builder.blocked_by("Exited", problem).report(ready, stalled=("Exited", advice))

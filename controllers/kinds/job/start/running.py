@@ -31,6 +31,7 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
+from rmctl.resources.status.fallback_directories import fallback_clause
 
 MISPLACED_SECONDS = 1.0
 """How long a job that has given up the wrong node lets the rest of its replica settle."""
@@ -128,6 +129,8 @@ def issue_start(
     builder = builder.transition(to_starting)
     if (waiting := checks.find_wait(builder, checks.PendingStart(node, devices, cite))) is not None:
         return waiting
+    if builder.status.fallback_directories and builder.job.spec.tasks is None:
+        builder = builder.with_status(fallback_directories=None)
     effect = build_start(builder, instances.parse_id(builder.wanted), node, devices, planned)
     silent = silent_condition(builder, builder.wanted, node, "is starting on") if node in builder.view.nodes else None
     return builder.adding(effects=(effect,)).report(
@@ -229,7 +232,8 @@ def _ready(job: Job, row: Instance, node: str) -> Condition:
     detail = f": {row.not_ready_detail}" if row.not_ready_detail else ""
     match row.state:
         case "ready" if row.ready:
-            return condition("Ready", True, "Running", f"is running on {node}{_in_reservation(job)}")
+            elsewhere = fallback_clause(job) if job.status.fallback_directories else ""
+            return condition("Ready", True, "Running", f"is running on {node}{_in_reservation(job)}{elsewhere}")
         case "ready":
             return condition("Ready", False, "NotReady", f"is running on {node} but is not ready{detail}")
         case "running":
