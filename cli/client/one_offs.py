@@ -70,9 +70,10 @@ def submit(session: Session, run: OneOff, report: Callable[[Sent], None], *, is_
         blob = LocalBlob(spec(document)["jobs"][0]["files"][ROOT], archive)
         for sent in upload_missing(session.client, [(session.project, blob)], lambda: post(dryRun="All")):
             report(sent)
-    bundle = bundle.pinned_to(post())
+    stored = post()
+    bundle = bundle.pinned_to(stored)
     if after or not is_attached:
-        _warn_if_unschedulable(session, bundle, document)
+        _warn_if_unschedulable(session, bundle, document | {"spec": spec(stored)})  # with the pool's defaults
     return bundle
 
 

@@ -155,7 +155,10 @@ def _refusal(
         causes.append("nodes")
     cause = next((options[each] for each in causes if each in options), None)
     problem = f'the job can never run in partition "{partition.name}": {never["message"]}'
-    return CliError(cause.describe(problem) if cause else problem, hint=_remedy(never, request, partition, project))
+    hint = _remedy(never, request, partition, project)
+    if not hint and never["lacks"] and request.tasks[0] > 1 and _may_spread(request, options):
+        hint = "the tasks would not fit in equal parts on several nodes either"
+    return CliError(cause.describe(problem) if cause else problem, hint=hint)
 
 
 def _remedy(never: Impossibility, request: SlurmRequest, partition: Partition, project: str) -> str:

@@ -49,6 +49,7 @@ class JobSummary(NamedTuple):
     cutover_at: float | None
     hold_until: float | None
     data_node: str | None
+    fallback_directories: dict[str, str] | None
     shares_replica: bool
     ever_ran: bool
     owes_restart: bool

@@ -39,6 +39,10 @@ def reference_place(world, request):
     others = len(nodes) - sum(count for _, count in groups)
     if others:
         clauses.append("1 other node does not fit either" if others == 1 else f"{others} other nodes do not fit either")
+    for expression in () if request.service else request.selector:
+        if not expression.matches({}) and not any(expression.key in node.labels for node in nodes):
+            clauses.append(f'no node in the pool has the label "{expression.key}"')
+            break
     return ("no", "no node fits: " + "; ".join(clauses)), counts
 
 

@@ -105,6 +105,18 @@ def test_a_job_runs_as_its_owner_in_the_directory_that_it_was_submitted_from(lab
     assert lab.path(f"{ana.directory}/slurm-{job}.out").stat().st_uid == USERS["ana"]
 
 
+@pytest.mark.parametrize("array", ["", pytest.param("--array 1-2", marks=pytest.mark.night)])
+def test_a_command_whose_directory_is_gone_says_where_its_files_are(lab, ana, array):
+    first = ana.ok(f"rmctl run --detach -- sh -c '{GATE}'").strip()
+    submitted = ana.run(f"mkdir d1; cd d1; rmctl run --detach {array} --after {first} -- sh -c 'echo result >model'")
+    assert "warning" not in submitted.err
+    waited = ana.run(f"mv d1 d2; touch go; rmctl wait --timeout 60s --for=completed {submitted.out}")
+    notice = re.search(r"warning: \S+ (could not enter \S+/d1, so its files are in n.:(\S+) until 2\S+)", waited.err)
+    assert (waited.code, notice is not None) == (0, True), waited
+    assert lab.read(f"{notice[2]}/model") == "result\n"
+    assert notice[1] in ana.ok(f"rmctl why {submitted.out}")
+
+
 def test_others_see_a_job_but_cannot_cancel_read_enter_or_change_it(lab, ana, ben):
     job = ana.submit("-J train -o out", f"echo started; {GATE}")
     until(lambda: ben.ok(f"squeue -h -j {job} -o '%i %j %u %T'"), f"{job} train ana RUNNING\n".__eq__)

@@ -15,6 +15,9 @@ from tests.support.waiting import until
 
 GATE = "until [ -e go ]; do sleep 0.05; done"
 
+NEVER = 'the job can never run in partition "default"'
+EVEN_EMPTY = "it would not fit even if the pool were empty"
+
 
 @pytest.fixture(scope="module")
 def cluster():
@@ -288,8 +291,10 @@ def test_the_shell_of_salloc_has_a_terminal_and_runs_steps_until_its_client_is_g
     [
         ("--bb=1", "--bb=1: not supported; copy the data in the script"),
         ("-p gpu", '--partition=gpu: there is no partition "gpu"; the partitions are: default'),
-        ("--gres=gpu:3", '--gres=gpu:3: partition "default" has no nodes with 3 GPUs'),
-        ("-N3", '--nodes=3: partition "default" has 2 nodes that can run this project\'s jobs'),
+        ("--gres=gpu:3", f"--gres=gpu:3: {NEVER}: no node fits: 2 nodes have 2 gpu free, 3 needed; {EVEN_EMPTY}"),
+        ("-G1 -c8", f"--cpus-per-task=8: {NEVER}: no node fits: 2 nodes have 4 vCPU free, 8 needed; {EVEN_EMPTY}"),
+        ("-N1 -n6", f"--ntasks=6: {NEVER}: no node fits: 2 nodes have 4 vCPU free, 6 needed; {EVEN_EMPTY}"),
+        ("-N3", f"--nodes=3: {NEVER}: it needs 3 separate nodes, but the pool has only 2 nodes"),
         ("-d afterok:999", "--dependency=afterok:999: project default has no job or array 999"),
         ("-N2 -a 1-2", "--array=1-2: the tasks of an array cannot span several nodes"),
     ],
@@ -300,6 +305,12 @@ def test_a_refusal_names_its_line_and_stores_nothing(fleet, directive, message):
 
     assert (result.code, result.out, result.err.splitlines()[0]) == (1, "", f"sbatch: error: job.sh:3: {message}")
     assert "refused" not in ok(fleet, "get", "bundles", "-o", "json")
+
+
+def test_tasks_that_fit_no_single_node_are_spread(fleet):
+    job = submit(fleet, "-n3 --gpus-per-task=1 --time=-1 -o out", "echo $SLURM_JOB_NUM_NODES $SLURM_TASKS_PER_NODE")
+    assert finish(fleet, job) == ["COMPLETED|0:0"]
+    assert read(fleet, "out") == "2 2,1\n"
 
 
 def test_srun_outside_a_job_runs_one_command_and_run_warns_of_directives(fleet):

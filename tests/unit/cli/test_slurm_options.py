@@ -17,7 +17,7 @@ from rmctl.cli.errors import CliError
 from rmctl.cli.slurm import values
 from rmctl.cli.slurm.dependencies import namesakes
 from rmctl.cli.slurm.directives import read_variables
-from rmctl.cli.slurm.partitions import Partition, fit, longest_time
+from rmctl.cli.slurm.partitions import Partition, longest_time, with_known_names
 from rmctl.cli.slurm.request import merge, read_request
 from rmctl.cli.slurm.step_check import find_refusals
 from rmctl.cli.slurm.table.sbatch import SBATCH
@@ -160,7 +160,7 @@ def a_partition(size=4, **queue):
     ],
 )
 def test_node_lists_become_a_selector(text, size, allowed):
-    request = fit(read_request(flags(text)), flags(text), a_partition(), "default")
+    request = with_known_names(read_request(flags(text)), flags(text), a_partition())
     selector = selectors.parse(request.node_selector)
     selected = {name for name in ("n1", "n2", "n3", "n4") if selector.matches({NODE_NAME: name})}
     assert (len(request.tasks), selected) == (size, allowed)
@@ -168,7 +168,7 @@ def test_node_lists_become_a_selector(text, size, allowed):
 
 def test_more_nodes_can_be_excluded_than_one_expression_holds():
     options = flags("-xn[1-99]")
-    selector = selectors.parse(fit(read_request(options), options, a_partition(100), "default").node_selector)
+    selector = selectors.parse(with_known_names(read_request(options), options, a_partition(100)).node_selector)
     assert [number for number in range(1, 101) if selector.matches({NODE_NAME: f"n{number}"})] == [100]
 
 
@@ -182,12 +182,33 @@ def test_exclude_only_warns_if_the_server_has_no_selectors(api, rmctl):
     api.on("GET pools", Response({"items": [{"metadata": {"name": "default"}, "spec": {}}]}))
     api.on("GET nodes", Response({"items": nodes}))
     cause = {"field": "spec.jobs[0].nodeSelector", "reason": "FieldValueUnknown", "message": "unknown field"}
+    api.on("POST plan", status(422, "Invalid", "invalid", causes=[cause]))
     api.on("POST batch", status(422, "Invalid", "invalid", causes=[cause]), Response({"items": [{"name": "job-7"}]}))
 
     result = rmctl("sbatch", "--parsable", "-xn1", "--wrap", "true")
     entries = [each.body["documents"][0]["spec"]["jobs"][0] for each in api.requests if each.method == "POST"]
-    assert [entry.get("nodeSelector") for entry in entries] == ["rmctl/name notin (n1)", None]
+    assert [entry.get("nodeSelector") for entry in entries] == ["rmctl/name notin (n1)"] * 2 + [None]
     assert (result.out, "--exclude=n1: ignored, because the server is older" in result.err) == ("7\n", True)
+
+
+@pytest.mark.parametrize(
+    ("queue", "state", "code"),
+    [
+        ({}, {}, 1),
+        (None, {}, 1),
+        ({}, {"noSchedule": [{"reason": "cordoned"}]}, 0),
+        ({}, {"gpus": [{"healthy": False}]}, 0),
+        (None, {"capacity": {"vcpu": {"reserved": 4}}}, 0),
+    ],
+)
+def test_an_older_servers_plan_refuses_a_job_only_if_waiting_cannot_help(api, rmctl, queue, state, code):
+    (node,) = a_partition(1).nodes
+    api.on("GET pools", Response({"items": [{"metadata": {"name": "default"}, "spec": {"queue": queue}}]}))
+    api.on("GET nodes", Response({"items": [node | {"spec": {"pool": "default"}, "status": node["status"] | state}]}))
+    placement = {"job": "", "answer": "unschedulable", "sentence": "no node fits"}
+    api.on("POST plan", Response({"items": [{"placements": [placement]}]}))
+    api.on("POST batch", Response({"items": [{"name": "job-7"}]}))
+    assert rmctl("sbatch", "--wrap", "true").code == code
 
 
 def test_time_min_lets_a_members_limit_drop_to_the_maximum():
@@ -275,6 +296,7 @@ def test_srun_submits_a_job_for_a_layout_that_only_its_step_has(api, rmctl, text
     pool = {"metadata": {"name": "default"}, "spec": {"tiers": [{"scaleOut": "elastic"}]}}
     api.on("GET pools", Response({"items": [pool]}))
     api.on("GET nodes", Response({"items": []}))
+    api.on("POST plan", Response({"feasibility": [{"job": "", "nodes": [], "never": None}]}))
     api.on("POST batch", status(403, "Forbidden", "submitted"))
     warning, error = rmctl("srun", *text.split(), "--qos=long", "true").err.splitlines()[:2]
     assert (warning.partition(" --qos")[0], "submitted" in error) == ("srun: warning:", True)

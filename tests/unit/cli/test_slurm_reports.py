@@ -248,11 +248,11 @@ def test_an_empty_filter_cancels_nothing(api, workload, lines, option):
     assert (lines("scancel", option), writes(api)) == ([], [])
 
 
-def test_a_node_that_an_exclusive_job_holds_has_nothing_idle(api, workload, lines):
+def test_a_node_that_an_exclusive_job_holds_has_nothing_idle(api, lines):
     api.on("GET pools", Response({"items": [{"metadata": {"name": "default"}, "spec": {}}]}))
     nodes = [a_node(name, used=1, gpus=[("H100", 0)]) for name in ("n10", "n2", "head")]
+    nodes[1]["status"]["exclusive"] = True
     api.on("GET nodes", Response({"items": nodes}))
-    workload(a_row(7, exclusive=True, nodes=["n2"]), a_row(8, nodes=["n10", "head"]))
 
     assert lines("sinfo", "-NhO", "NodeList: ,StateCompact: ,CPUsState: ,GresUsed:") == [
         "head mix 1/3/0/4 gpu:H100:0",

@@ -12,7 +12,6 @@ from rmctl.cli.slurm import values
 from rmctl.cli.slurm.allocation import expand_pattern, format_hosts
 from rmctl.cli.slurm.directives import decode_script, read_directives, read_variables
 from rmctl.cli.slurm.exports import select_variables
-from rmctl.cli.slurm.partitions import Partition, fit
 from rmctl.cli.slurm.request import merge, read_request
 from rmctl.cli.slurm.table.sbatch import SBATCH
 from tests.support.fake_api import Response, status
@@ -113,46 +112,6 @@ def test_an_invalid_value_is_refused_with_its_option(text):
         read_request(flags(text))
 
 
-def test_a_request_must_fit_one_node_in_every_respect():
-    def node(cpus, memory, gpus):
-        capacity = {"vcpu": {"cap": cpus}, "memory": {"cap": memory}}
-        return {"metadata": {"name": "n"}, "status": {"capacity": capacity, "gpus": [{"model": each} for each in gpus]}}
-
-    def fitted(text, scale_out="fixed"):
-        nodes = [node(2, 100, ["A40"]), node(8, 200, [])]
-        partition = Partition("p", is_default=True, spec={"tiers": [{"scaleOut": scale_out}]}, nodes=nodes)
-        return fit(read_request(flags(text)), flags(text), partition, "default")
-
-    assert fitted("--gres=gpu:a40:1 --mem=0")[2:5] == (100, 1, "A40")
-    assert fitted("-c9", "elastic").cpus == 9
-    with pytest.raises(CliError, match='--cpus-per-task=8: partition "p" has no nodes with 8 CPUs'):
-        fitted("-G1 -c8")
-
-
-def fit_on(text, project="default", labels=(), queue=None):
-    status = {"phase": "running", "capacity": {"vcpu": {"cap": 4}}, "gpus": [{}, {}]}
-    nodes = [{"metadata": {"name": name, "labels": dict.fromkeys(labels, "")}, "status": status} for name in "ab"]
-    partition = Partition("p", is_default=True, spec={"queue": queue}, nodes=nodes)
-    return fit(read_request(flags(text)), flags(text), partition, project)
-
-
-def test_a_job_that_exceeds_its_projects_limit_is_refused_unless_it_is_preemptible():
-    queue = {"projects": {"*": {"limits": {"gpu": 3}}, "big": {"limits": {"gpu": 4}}}}
-    with pytest.raises(CliError, match=r"--gres=gpu:2: the job needs 4 gpu in all, .* is limited to 3"):
-        fit_on("-N2 --gres=gpu:2", queue=queue)
-    assert fit_on("-N2 --gres=gpu:2", "big", queue=queue) == fit_on("-N2 --gres=gpu:2 -qpreemptible", queue=queue)
-
-
-@pytest.mark.parametrize(
-    ("project", "labels", "remedy"),
-    [("default", ["rmctl/driver.owner"], "rmctl login"), ("user--ana", [], "--run-as-owner")],
-)
-def test_the_wrong_kind_of_node_is_refused_with_a_remedy(project, labels, remedy):
-    with pytest.raises(CliError) as raised:
-        fit_on("", project, labels)
-    assert remedy in raised.value.hint
-
-
 def test_fewer_tasks_than_ntasks_per_node_draw_a_warning(capsys):
     assert read_request(flags("-n1 --ntasks-per-node=2")).tasks == [1]
     assert "--ntasks-per-node=2: only an upper bound" in capsys.readouterr().err
@@ -180,8 +139,8 @@ def test_afterok_outranks_afterany_for_the_same_job():
 
 
 def test_time_limits_are_rounded_up_to_minutes():
-    texts = "5 2:30 1:02:00 2-3 2-3:04 1-0:0:1 0 UNLIMITED".split()
-    assert [values.time_limit(text) / 60 for text in texts] == [5, 3, 62, 3060, 3064, 1441, 0, 0]
+    texts = "5 2:30 1:02:00 2-3 2-3:04 1-0:0:1 0 UNLIMITED -1".split()
+    assert [values.time_limit(text) / 60 for text in texts] == [5, 3, 62, 3060, 3064, 1441, 0, 0, 0]
 
 
 def test_export_selects_and_sets_variables():

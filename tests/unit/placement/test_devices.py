@@ -333,7 +333,10 @@ def test_selector_shortage_also_reports_the_unfiltered_count():
     result = assigned(gpus(2, "gpuModel = H200"), nodes=[node])
     assert result == "no node fits: 1 node has 0 gpu free where gpuModel = H200, 2 needed (4 free in total)"
     result = assigned(Ask("gpu", 1, 500, parse_devices("gpumodel = H100")), nodes=[node], claims=[holds("a", 0)])
-    assert result == "no node fits: 1 node has 0 gpu free where gpumodel = H100, 0.5 needed (1 free in total)"
+    assert result == (
+        "no node fits: 1 node has 0 gpu free where gpumodel = H100, 0.5 needed (1 free in total); "
+        'no gpu or node in the pool has the key "gpumodel" (did you mean gpuModel?)'
+    )
     long = assigned(gpus(1, f"gpuModel in (x, {'y' * 5000})"), nodes=[node])
     assert len(long) < 300
 
@@ -476,3 +479,24 @@ def test_devices_of_another_class_do_not_change_a_gpu_placement(count):
         return plan(a_request(devices=(gpus(count),)), fleet, ONE_TIER)
 
     assert ranked(views + discovered) == ranked(views)
+
+
+def test_aliases_match_unless_a_label_has_their_key():
+    attributes = {"gpuProduct": "H100-SXM5-80GB", "gpuModel": "H100", "migCapable": "true"}
+    ask = gpus(1, "gpu.product = H100-SXM5-80GB, gpu.model = H100, mig.capable = true, numaNode = 1")
+    assert assigned(ask, nodes=[a_gpu_node("a", 2, numa=(0, 1), **attributes)]) == ["gpu-01"]
+    labelled = a_gpu_node("a", 2, numa=(0, 1), labels={"mig.capable": "false"}, **attributes)
+    assert assigned(ask, nodes=[labelled]).endswith("1 needed (2 free in total)")
+
+
+@pytest.mark.parametrize(
+    ("selector", "ending"),
+    [
+        ("fabric.domian", 'has the key "fabric.domian" (did you mean fabric.domain?)'),
+        ("xyz > 1", 'has the key "xyz"'),
+        ("fabric.domain = f2, !xyz", "(1 free in total)"),
+    ],
+)
+def test_a_key_is_unknown_only_if_it_is_required_and_no_node_has_it(selector, ending):
+    nodes = [a_gpu_node("a", 1), a_gpu_node("b", 1, labels={"fabric.domain": "f1"})]
+    assert assigned(gpus(1, selector), nodes=nodes).endswith(ending)

@@ -109,11 +109,20 @@ def test_the_workload_says_whether_a_limit_keeps_a_running_array_from_growing(la
     assert [(row["tasks"]["running"], row["reason"]) for row in workload(stage)] == [(2, reason)]
 
 
+@pytest.mark.parametrize("work", [{"requirements": shares(600)}, {"exclusive": True}])
+def test_an_array_is_at_its_limit_by_its_charge(lab, work):
+    stage = lab(1, 1, 1, gpu=2)
+    stage.submit("user--ben/a", 0, tasks=4, count=4, **work)
+    assert [(row["tasks"]["running"], row["reason"]) for row in workload(stage)] == [(2, "ProjectLimit")]
+
+
 def test_the_workload_marks_an_exclusive_job(lab):
     stage = lab(2, 2, gpu=4)
     stage.submit("user--ben/a", 0, exclusive=True)
     stage.submit("user--ben/b", 0)
     assert [row["exclusive"] for row in workload(stage)] == [True, False]
+    stage.fleet.advance(2)
+    assert [stage.fleet.get(f"node/{name}").status.exclusive for name in ("n1", "n2")] == [True, None]
 
 
 def test_an_exclusive_job_counts_as_its_whole_node(lab):

@@ -320,6 +320,13 @@ def test_a_granted_time_limit_does_not_spread_to_more_work(lab, before, after):
     assert lab.send("ana", "PATCH", path, {"spec": {"jobs": [entry | after]}}).status_code == 403
 
 
+def test_a_created_bundle_keeps_its_owner_when_it_is_applied(lab):
+    document = a_document(name=(name := next(NAMES)), project="user--ana")
+    assert lab.send("ana", "POST", f"{ANA}/bundles", document, fieldManager="m").is_success
+    assert lab.apply("ana", document, fieldManager="m").is_success
+    assert account_of(lab.stored("bundle", name)) == "ana"
+
+
 def test_an_exclusive_job_gets_no_default_memory_limit(lab):
     entries = lab.create(spec=a_bundle(a_job_entry("a", exclusive=True), a_job_entry("b"))).spec.jobs
     assert [bool(entry.requirements.required_memory_mib) for entry in entries] == [False, True]
