@@ -13,6 +13,7 @@ from rmctl.controllers.scheduling.queue_messages import (
 from rmctl.controllers.scheduling.turn import Turn
 from rmctl.controllers.workloads.disruption.policy import may_preempt
 from rmctl.placement import Amounts, Claim, FleetView, PoolPolicy, Request
+from rmctl.placement.explain.explanation import reserved_for_others_clause
 from rmctl.placement.explain.suggestions import Suggestion
 from rmctl.placement.filters import may_host_with_devices
 from rmctl.placement.nomination import fits_when_empty, jobs_in_the_way
@@ -46,7 +47,7 @@ def describe_position(backlog: Backlog, job: Job, request: Request, now: float) 
     elif any(nominee.nodes for nominee in turn.ahead):
         prospect = "waiting for capacity that is not held for other jobs"
     else:
-        prospect = "waiting for capacity to become free"
+        prospect = "waiting for capacity to become free" + reserved_for_others_clause(request, fleet)
     if not resource and not turn.contender.victims and _has_preemptible_peer(turn):
         prospect += f"; preemptible jobs yield only to a priority above {turn.contender.priority}"
     prospect += describe_beyond_limit(job.status.queue, job.project)

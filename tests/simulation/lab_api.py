@@ -16,6 +16,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job_fields.control import Control
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
+from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
 if TYPE_CHECKING:
@@ -72,7 +73,10 @@ class LabApi:
             _authorize(caller, f"{RESOURCE}/control", "POST", ref)
             if request.action == "signal":
                 personal.check_owner(caller, ref.project, "send signals")
+            before = resources.find(tx, ref)
             is_new = control_as(tx, ref, request, caller)[0]["outcome"] == "requested"
+            if is_new and request.action == "requeue" and caller.is_member and _has_completed_alone(before):
+                assert resources.get(tx, ref).spec.priority <= 0, f"{ref} is run again with its granted priority"
             self._world.counts[f"{request.action}s carried out"] += is_new
             for laws in self._world.feature_laws:
                 laws.controlled(tx, ref, request, is_new=is_new)
@@ -91,6 +95,11 @@ class LabApi:
                 self._world.counts[f"{verb} accepted"] += 1
 
         self._world.client.write(attempt)
+
+
+def _has_completed_alone(job: Any) -> bool:
+    """The other members of a gang may still be running."""
+    return job.status.phase == "completed" and not job.spec.gang_size
 
 
 def _authorize(caller: Caller, route: str, method: str, ref: Ref) -> None:

@@ -151,3 +151,10 @@ def test_a_waiting_job_names_the_reservation_in_its_way(tmp_path, clouds, name, 
         stage.submit("large", 5)
         assert ready(stage.job("a"))[1].endswith(ending)
         assert "reservation" not in ready(stage.job("large"))[1]
+
+
+def test_why_names_the_reservation_that_a_queued_job_waits_for(stage):
+    for name in ("shop/r", "blog/r"):
+        stage.reserve(name, 3, holder="team")
+    stage.submit(NAME, 2)
+    assert stage.fleet.why_of(stage.job(NAME)).headline.endswith("in another project holds capacity on n1.")
