@@ -36,8 +36,9 @@ def _find_unknown(expressions: Iterable[Expression], known: set[str], nodes: Col
 
 def _suggest(key: str, known: set[str], nodes: Collection[NodeView]) -> str:
     keys = known.union(*[node.labels for node in nodes])
-    spellings = {each.lower(): each for each in sorted(keys)}
-    nearest = closest(key.lower(), spellings)
+    spellings = {each.lower(): each for each in sorted(keys - {key})}
+    cutoff = 0.85 if "/" in key else 0.6  # a common prefix makes any two keys look alike
+    nearest = closest(key.lower(), spellings, cutoff)
     return did_you_mean(nearest and spellings[nearest])
 
 

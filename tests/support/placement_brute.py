@@ -39,11 +39,27 @@ def reference_place(world, request):
     others = len(nodes) - sum(count for _, count in groups)
     if others:
         clauses.append("1 other node does not fit either" if others == 1 else f"{others} other nodes do not fit either")
-    for expression in () if request.service else request.selector:
-        if not expression.matches({}) and not any(expression.key in node.labels for node in nodes):
-            clauses.append(f'no node in the pool has the label "{expression.key}"')
-            break
+    if not request.service:
+        clauses += list(unknown_keys(request, nodes))[:1]
     return ("no", "no node fits: " + "; ".join(clauses)), counts
+
+
+def unknown_keys(request, nodes):
+    """The generated keys are not alike, so none is suggested for another."""
+
+    def unlabelled(expressions):
+        required = [expression.key for expression in expressions if not expression.matches({})]
+        return [key for key in required if all(node.label(key) is None for node in nodes)]
+
+    for key in unlabelled(request.selector):
+        yield f'no node in the pool has the label "{key}"'
+    layouts = [node.board.layout for node in nodes if node.board is not None]
+    devices = [device for layout in layouts for device in zip(layout.kinds, layout.attributes, strict=True)]
+    for ask in (*request.devices, *request.group_devices):
+        attributes = [each for kind, each in devices if kind == ask.kind]
+        for key in unlabelled(ask.selector.expressions):
+            if attributes and not any(key in each for each in attributes):
+                yield f'no {ask.kind} or node in the pool has the key "{key}"'
 
 
 def plural(reason):

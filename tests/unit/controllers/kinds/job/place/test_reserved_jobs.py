@@ -69,7 +69,9 @@ def test_other_jobs_cannot_use_the_booked_devices(holder: str | None) -> None:
     mine = booked(holder=holder, devices=devices("gpu-00", "gpu-01", "gpu-02"))
     env = with_gpus(mine)
     env.run()
-    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 1 gpu free, 2 needed")
+    status, reason, message = env.condition_tuple("Unschedulable")
+    assert (status, reason) == ("True", "NoFit")
+    assert message.startswith("no node fits: 1 node has 1 gpu free, 2 needed; reservation night holds capacity on ")
 
 
 def test_one_job_of_a_bundle_can_be_the_holder() -> None:
@@ -134,7 +136,9 @@ def test_open_ended_job_cannot_use_the_capacity_of_a_future_reservation() -> Non
     env = JobStage().node("node-a")
     env.fleet.put_claim(claim_of(booked("node-a", holder=None, capacity_milli=3500, starts_at=START + 50)))
     env.run()
-    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vCPU free, 1 needed")
+    status, reason, message = env.condition_tuple("Unschedulable")
+    assert (status, reason) == ("True", "NoFit")
+    assert message.startswith("no node fits: 1 node has 0.5 vCPU free, 1 needed; reservation night holds capacity on ")
 
 
 def test_job_is_stopped_and_rescheduled_when_its_reservation_ends() -> None:
