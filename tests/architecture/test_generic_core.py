@@ -18,7 +18,7 @@ SQL_FILTER = re.compile(r"WHERE.*\bkind (?:=|<>|IN) \(?'([a-z-]+)'", re.DOTALL)
 KIND_SPECIFIC = {
     *("hooks", "affected_jobs", "deletion_checks", "job_writes", "migrations", "references", "volumes"),
     *("placement_preview", "plan", "pruning", "request_size", "task_logs", "tasks", "traffic", "uncordoning"),
-    *("caller_limits", "deadlines", "extensions", "generated_names", "job_logs", "outdated_instances"),
+    *("caller_limits", "deadlines", "extensions", "generated_names", "grants", "job_logs", "outdated_instances"),
     "route_logs",
 }
 """The modules in `api/http/resources` that implement hooks, or that exist only for certain kinds."""

@@ -22,6 +22,7 @@ from rmctl.resources.status.endings import ending_of
 from rmctl.resources.values import changed
 from rmctl.store import resources, tasks
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 
 
 def granted_entries(spec: BundleSpec, before: BundleSpec) -> dict[str, JobEntry]:
@@ -39,9 +40,11 @@ def _size(entry: JobEntry) -> tuple[object, ...]:
     return entry.requirements, entry.exclusive, entry.tasks, slots, entry.schedule
 
 
-def outgrows_priority(spec: object, before: BundleSpec) -> bool:
-    """Return True if the spec keeps a granted priority, but has more work or more time."""
-    if not isinstance(spec, BundleSpec) or not 0 < spec.priority <= before.priority:
+def outgrows_priority(caller: Caller | None, spec: object, before: object) -> bool:
+    """Return True if a member's spec keeps a granted priority, but has more work or more time."""
+    if not (caller and caller.is_member and isinstance(spec, BundleSpec) and isinstance(before, BundleSpec)):
+        return False
+    if not 0 < spec.priority <= before.priority:
         return False
     granted = granted_entries(spec, before)
     for entry in spec.jobs:
@@ -58,8 +61,12 @@ def _end_time(spec: BundleSpec, entry: JobEntry) -> float:
     return timestamp(text) if text else math.inf
 
 
-def reruns_bundle(tx: Tx, live: Bundle, spec: BundleSpec, lookups: Lookups) -> bool:
-    """Return True if the valid spec would run one of the bundle's finished jobs or tasks again."""
+def reruns_with_priority(tx: Tx, caller: Caller | None, live: AnyResource, spec: object, lookups: Lookups) -> bool:
+    """Return True if a member's valid spec keeps a granted priority, and would run a finished job or task again."""
+    if not (caller and caller.is_member and isinstance(live, Bundle) and isinstance(spec, BundleSpec)):
+        return False
+    if spec.priority <= 0:
+        return False
     bundle, jobs = changed(live, spec=spec), {job.name: job for job in _list_jobs(tx, live)}
     change = BundleChange(bundle, expected_jobs(live.ref, spec, lookups, account_of(live)), jobs, tx.now)
     if any(ending_of(job) is not None for job, _ in change.updated):
@@ -72,8 +79,10 @@ def reruns_bundle(tx: Tx, live: Bundle, spec: BundleSpec, lookups: Lookups) -> b
     return any(reruns_job(tx, job, spec) for job in jobs.values())
 
 
-def reruns_job(tx: Tx, job: Job, spec: BundleSpec | JobSpec) -> bool:
+def reruns_job(tx: Tx, job: AnyResource, spec: BundleSpec | JobSpec) -> bool:
     """Return True if the spec has a new restart request that applies to finished work."""
+    if not isinstance(job, Job):
+        return False
     if job.spec.tasks is None:
         return ending_of(job) is not None and is_new(spec.restarted_at, job.spec.restarted_at)
     counts = tasks.get_counts(tx, job.uid)
@@ -82,7 +91,7 @@ def reruns_job(tx: Tx, job: Job, spec: BundleSpec | JobSpec) -> bool:
     return counts.failed > 0 and is_new(spec.retried_at, job.spec.retried_at)
 
 
-def revoke_priority(tx: Tx, caller: Caller, job: Job) -> list[str]:
+def revoke_priority(tx: Tx, caller: Caller, job: AnyResource) -> list[str]:
     """Take a granted priority from the bundle whose job a member is running again, and return the warning.
 
     The jobs lose it in the same transaction, or the rerun could be placed before the bundle is reconciled.

@@ -55,9 +55,7 @@ from rmctl.resources.commands import command
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined
-from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.custom import Defined, status_of
-from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.manifest_rules import new_value_errors
 from rmctl.resources.labels import ID_LABEL, PERSONAL_LABEL, SYSTEM
 from rmctl.resources.names import Ref, display_ref
@@ -342,7 +340,7 @@ def _update(
         field_ownership.store_update(
             tx, live.uid, manager, before, field_ownership.owned_fields(written), managed_fields.managers(tx, live.uid)
         )
-    if options.caller is not None and isinstance(live, Job) and grants.reruns_job(tx, live, written.spec):
+    if options.caller is not None and grants.reruns_job(tx, live, written.spec):
         store_warnings += grants.revoke_priority(tx, options.caller, live)
         written = resources.get(tx, live.ref)
     if written.generation != live.generation:  # otherwise, this write may be the pause itself
@@ -431,14 +429,11 @@ def _without_spent_priority(
     tx: Tx, live: AnyResource | None, checked: _ValidatedSpec, options: WriteOptions, lookups: Lookups
 ) -> _ValidatedSpec:
     """Drop a granted priority if a member reruns finished work. That depends on the jobs, so it cannot be cached."""
-    spec, caller = checked.parsed, options.caller
-    if caller is None or not (caller.is_member and isinstance(live, Bundle) and isinstance(spec, BundleSpec)):
-        return checked
-    if spec.priority <= 0 or not grants.reruns_bundle(tx, live, spec, lookups):
+    if live is None or not grants.reruns_with_priority(tx, options.caller, live, checked.parsed, lookups):
         return checked
     document = canonical_json.without(checked.document, "priority")
     warnings = [*checked.warnings, grants.describe_lapse(live.spec.priority)]
-    return checked._replace(document=document, parsed=BundleSpec.model_validate(document), warnings=warnings)
+    return checked._replace(document=document, parsed=live.spec.model_validate(document), warnings=warnings)
 
 
 def _check_spec(
@@ -453,8 +448,7 @@ def _check_spec(
         given = parsed
         spec, parsed, malformed, _ = validation.check_spec(ref.kind, filled, options.validation, new=live is None)
         warnings += caller_limits.service_warnings(given, parsed)
-    is_member = options.caller is not None and options.caller.is_member
-    if is_member and isinstance(live, Bundle) and grants.outgrows_priority(parsed, live.spec):
+    if live is not None and grants.outgrows_priority(options.caller, parsed, live.spec):
         spec = canonical_json.without(spec, "priority")
         spec, parsed, malformed, _ = validation.check_spec(ref.kind, spec, options.validation, new=False)
         warnings.append(grants.describe_lapse(live.spec.priority))

@@ -186,4 +186,6 @@ def test_a_detached_command_that_cannot_be_scheduled_is_submitted_with_a_warning
     warning = result.err.splitlines()[0]
     assert (result.code, result.out) == (0, "bundle/huge\n")
     assert warning.startswith("rmctl: warning: bundle/huge cannot be scheduled now: ")
-    assert warning.endswith("8 needed. It will wait; see `rmctl -n lab why bundle/huge`")
+    assert warning.endswith(
+        "8 needed; it would not fit even if the pool were empty. It will wait; see `rmctl -n lab why bundle/huge`"
+    )
