@@ -28,6 +28,7 @@ from rmctl.api.http.resources import (
     deletion_checks,
     field_ownership,
     generated_names,
+    grants,
     scaled_counts,
     validation,
 )
@@ -240,6 +241,9 @@ def _merge(
     applied = merge.without_paths(desired, [conflict.path for conflict in skipped])
     owned = owners.get(manager, hooks.unowned_fields)
     merged = merge.three_way(current, owned, with_kept(applied), others)
+    # The manager that has created a resource owns its system labels too, but cannot apply them.
+    if system_labels := {key: value for key, value in live.labels.items() if key.startswith(SYSTEM)}:
+        merged = {**merged, "labels": {**(merged.get("labels") or {}), **system_labels}}
     return _MergeResult(
         field_ownership.update_last_applied(live, manager, desired, merged),
         changed_rows(field_ownership.after_apply(owners, manager, applied, [conflict.path for conflict in taken])),
@@ -336,6 +340,9 @@ def _update(
         field_ownership.store_update(
             tx, live.uid, manager, before, field_ownership.owned_fields(written), managed_fields.managers(tx, live.uid)
         )
+    if options.caller is not None and grants.reruns_job(tx, live, written.spec):
+        store_warnings += grants.revoke_priority(tx, options.caller, live)
+        written = resources.get(tx, live.ref)
     if written.generation != live.generation:  # otherwise, this write may be the pause itself
         store_warnings += _warn_of_pause(tx, written)
     result = _result(tx, live, written, [*warnings, *store_warnings], options, lookups)
@@ -384,6 +391,7 @@ def _store(
         errors += deadlines.past_end_errors(checked.parsed, live, tx.now)
     if errors or checked.errors:
         raise invalid([*errors, *checked.errors], ref)
+    checked = _without_spent_priority(tx, live, checked, options, lookups)
     spec, warnings = checked.document, list(checked.warnings)
     if live is None:
         system = hooks_of(ref.kind).on_create(tx, ref, spec)
@@ -417,6 +425,17 @@ def _store(
     return stored, warnings
 
 
+def _without_spent_priority(
+    tx: Tx, live: AnyResource | None, checked: _ValidatedSpec, options: WriteOptions, lookups: Lookups
+) -> _ValidatedSpec:
+    """Drop a granted priority if a member reruns finished work. That depends on the jobs, so it cannot be cached."""
+    if live is None or not grants.reruns_with_priority(tx, options.caller, live, checked.parsed, lookups):
+        return checked
+    document = canonical_json.without(checked.document, "priority")
+    warnings = [*checked.warnings, grants.describe_lapse(live.spec.priority)]
+    return checked._replace(document=document, parsed=live.spec.model_validate(document), warnings=warnings)
+
+
 def _check_spec(
     ref: Ref, live: AnyResource | None, spec: Document, options: WriteOptions, lookups: Lookups
 ) -> _ValidatedSpec:
@@ -429,11 +448,10 @@ def _check_spec(
         given = parsed
         spec, parsed, malformed, _ = validation.check_spec(ref.kind, filled, options.validation, new=live is None)
         warnings += caller_limits.service_warnings(given, parsed)
-    if options.caller and live is not None:
-        spec, lapsed = caller_limits.without_lapsed_priority(options.caller, spec, parsed, live.spec)
-        if lapsed:
-            spec, parsed, malformed, _ = validation.check_spec(ref.kind, spec, options.validation, new=False)
-            warnings += lapsed
+    if live is not None and grants.outgrows_priority(options.caller, parsed, live.spec):
+        spec = canonical_json.without(spec, "priority")
+        spec, parsed, malformed, _ = validation.check_spec(ref.kind, spec, options.validation, new=False)
+        warnings.append(grants.describe_lapse(live.spec.priority))
     errors = [*malformed, *(() if live is None else validation.immutable_errors(live, spec))]
     if parsed is None:
         return _ValidatedSpec(spec, errors=errors)
