@@ -108,7 +108,10 @@ OPTIONS: dict[str, dict[str, str]] = {
         MISSING: "`rmctl get resources` lists all kinds; add -A to include all projects",
     },
     "rmctl top": {"--sort-by": "the output is always sorted by claimed capacity, highest first"},
-    "rmctl secret": {"get": "secret values cannot be read back; `rmctl secret list` shows keys and digests"},
+    "rmctl secret": {
+        "get": "secret values cannot be read back; `rmctl secret list` shows keys and digests",
+        "import": "`rmctl secret set NAME --from-env-file FILE` stores a file's variables",
+    },
     "rmctl secret set": {
         EXTRA_ARGUMENT: (
             "the value is read from stdin, since other users can read arguments: `rmctl secret set NAME KEY <FILE`"

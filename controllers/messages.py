@@ -8,6 +8,7 @@ from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Job, Retry
 from rmctl.resources.names import Ref
+from rmctl.resources.secret_references import describe_absence
 
 
 def counted(number: int, noun: str) -> str:
@@ -91,8 +92,8 @@ def describe_nodes(total: int, available: int) -> str:
     return nodes if available == total else f"{available} of {nodes} available"
 
 
-def missing_secret(field: str, project: str, secret: str, key: str) -> str:
-    return f"{field}: secret {secret} has no key {key}; set it with `{set_secret(project, secret, key)}`"
+def missing_secret(field: str, project: str, secret: str, key: str | None) -> str:
+    return f"{field}: secret {describe_absence(secret, key)}; set it with `{set_secret(project, secret, key)}`"
 
 
 def refused_start(reason: str) -> str:

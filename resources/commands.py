@@ -43,5 +43,7 @@ def quoted(verb: str, *arguments: str | Ref | Name, project: str = "") -> str:
     return f"`{command(verb, *arguments, project=project)}`"
 
 
-def set_secret(project: str, secret: str, key: str) -> str:
-    return command("secret set", secret, key, project=project)
+def set_secret(project: str, secret: str, key: str | None) -> str:
+    """Without a key, the command sets the whole secret."""
+    arguments = ("--from-env-file", "FILE") if key is None else (key,)
+    return command("secret set", secret, *arguments, project=project)

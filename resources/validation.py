@@ -212,6 +212,9 @@ SAFE_TO_ECHO = ("a number", "an integer", "true or false")
 """Types whose fields never hold secrets, so an invalid value is safe to echo in a message."""
 _FOREIGN_JOB_FIELDS = {
     "entrypoint": "container.entrypoint",
+    "env_file": "secretEnvFrom",
+    "envFile": "secretEnvFrom",
+    "envFrom": "secretEnvFrom",
     "environment": "env",
     "healthcheck": "readiness",
     "name": "jobName",

@@ -18,7 +18,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.store import effects, nodes, resources
@@ -42,6 +42,8 @@ class _Delivery(NamedTuple):
     key: str
     earliest: float
     latest: float
+    may_be_absent: bool = False
+    """True for a key of `secretEnvFrom`, which an instance can have started without."""
 
 
 def find_holders(tx: Tx, jobs: Iterable[Job]) -> list[Holder]:
@@ -50,14 +52,14 @@ def find_holders(tx: Tx, jobs: Iterable[Job]) -> list[Holder]:
     histories: dict[tuple[str, str, str], secrets.History] = {}
     for job in jobs:
         certainty: dict[tuple[str, str], bool] = {}
-        for secret, key, earliest, latest in _list_deliveries(tx, job):
+        for secret, key, earliest, latest, may_be_absent in _list_deliveries(tx, job):
             if (job.project, secret, key) not in histories:
                 histories[job.project, secret, key] = secrets.get_history(tx, job.project, secret, key)
             history = histories[job.project, secret, key]
             possible = history.digests_between(earliest, latest)
             if history.current is None or possible == {history.current}:
                 continue
-            is_certain = possible.isdisjoint({history.current, None})
+            is_certain = history.current not in possible and (may_be_absent or None not in possible)
             certainty[secret, key] = is_certain or certainty.get((secret, key), False)
         holders += [Holder(job, *key, is_certain) for key, is_certain in certainty.items()]
     return holders
@@ -67,13 +69,24 @@ def list_held_keys(tx: Tx, jobs: Iterable[Job], secret: str) -> set[str]:
     return {each.key for job in jobs for each in _list_deliveries(tx, job) if each.secret == secret}
 
 
+def list_used_keys(tx: Tx, project: str, spec: JobSpec) -> Iterator[tuple[str, str, str]]:
+    """Yield the field, secret and key of each value that a job would start with now."""
+    for field, source in spec.secret_keys():
+        if source.key is not None:
+            yield field, source.secret, source.key
+        else:
+            keys = filter(spec.imports_key, secrets.list_keys(tx, project, source.secret))
+            yield from ((field, source.secret, key) for key in keys)
+
+
 def _list_deliveries(tx: Tx, job: Job) -> Iterator[_Delivery]:
     """A registry login is left out, because only a pull uses it."""
     if job.spec.tasks is not None:
-        keys = [key for field, key in job.spec.secret_keys() if field != "container.login"]
+        keys = [used for used in list_used_keys(tx, job.project, job.spec) if used[0] != "container.login"]
         for slot in nodes.list_instances(tx, uid=job.uid) if keys else ():
             if slot.alive and slot.started_at is not None:
-                yield from (_Delivery(key.secret, key.key, slot.started_at, slot.started_at) for key in keys)
+                for field, secret, key in keys:
+                    yield _Delivery(secret, key, slot.started_at, slot.started_at, field == "secretEnvFrom")
         return
     if job.status.instance_id is None or job.status.phase not in ("starting", "running", "stopping"):
         return
@@ -86,6 +99,10 @@ def _list_deliveries(tx: Tx, job: Job) -> Iterator[_Delivery]:
     for start in (effect for effect in sent if effect.kind in (START, PREPARE) and effect.state != "rejected"):
         # The job's spec may have changed since, so the keys come from the command.
         yield from (_delivery(source, start) for source in start.request["spec"].get("secretEnv", {}).values())
+        if "secretEnvFrom" in start.request["spec"]:
+            for field, secret, key in list_used_keys(tx, job.project, JobSpec.model_validate(start.request["spec"])):
+                if field == "secretEnvFrom":
+                    yield _Delivery(secret, key, *_read_between(start), may_be_absent=True)
         files = {path: (file, start) for path, file in start.request["spec"].get("files", {}).items()}
         for write in writes:
             for path, file in write.request.get("files", {}).items():
@@ -132,7 +149,7 @@ def _list_current_users(tx: Tx, job: Job, holders: Sequence[Holder]) -> Iterator
     for other in resources.children(tx, job.owner) if job.owner is not None else ():
         if not isinstance(other, Job) or other.deleting or not other.spec.active or not is_service(other.spec):
             continue
-        used = keys & {(key.secret, key.key) for _, key in other.spec.secret_keys()}
+        used = keys & {(secret, key) for _, secret, key in list_used_keys(tx, other.project, other.spec)}
         if not used or other.status.phase == "completed":
             continue
         if used - {(holder.secret, holder.key) for holder in find_holders(tx, [other])}:

@@ -12,7 +12,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import entry_name
 from rmctl.resources.substitution import ESCAPE, RUN_TIME, substitute, with_values
 
-COPIED_FIELDS = ("image", "workingDir", "secretEnv", "parameters")
+COPIED_FIELDS = ("image", "workingDir", "secretEnv", "secretEnvFrom", "parameters")
 COPIED_CONTAINER_FIELDS = ("user", "login")
 
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import sys
+from http import HTTPStatus
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import BadManifest, ManifestProblem, UsageError
+from rmctl.cli.errors import ApiStatusError, BadManifest, CliError, ManifestProblem, UsageError
 from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
@@ -23,6 +25,7 @@ MAX_BYTES = 64 * 1024
 MIN_MASKED_CHARACTERS = 6
 """Shorter values are not masked in logs, since they also occur in ordinary text."""
 MAX_NAMED_USERS = 3
+MAX_NAMED_KEYS = 8
 MAX_NAMED_HOLDERS = 20
 HEADER = ("SECRET", "KEY", "DIGEST", "AGE", "USED BY")
 
@@ -33,14 +36,24 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="name of the secret")]
 def set_(
     context: typer.Context,
     name: Name,
-    key: Annotated[str, typer.Argument(metavar="KEY", help="key in the secret")],
+    key: Annotated[str, typer.Argument(metavar="[KEY]", help="key in the secret")] = "",
+    env_file: Annotated[
+        str,
+        typer.Option("--from-env-file", metavar="FILE", help="a .env file, or - for stdin, to store instead of KEY"),
+    ] = "",
 ) -> int:
     """Store a value, read from stdin or a hidden prompt. A trailing newline is removed.
+
+    With --from-env-file, store each of the file's variables as a key, and leave the secret's other keys alone.
 
     Names the running jobs that still hold an old value, and prints the commands that restart them.
     """
     session: Session = context.obj
     output_format = session.output("json")
+    if bool(key) == bool(env_file):
+        raise UsageError("expected either KEY or --from-env-file FILE", hint="rmctl secret set --help")
+    if env_file:
+        return _set_from_file(session, name, env_file, output_format)
     if "=" in key:
         command = session.command("secret set", name, key.partition("=")[0])
         problem = "the value cannot be an argument, since other users can read arguments"
@@ -59,10 +72,67 @@ def set_(
     out(safe(f"secret/{name} {key} {response.get('outcome')}"))
     if len(value) < MIN_MASKED_CHARACTERS:
         warn(f"the value is shorter than {MIN_MASKED_CHARACTERS} characters, so it is not masked in logs")
-    routes = response.get("usedByRoutes")
-    if key in ("tls.crt", "tls.key"):
+    is_certificate = key in ("tls.crt", "tls.key")
+    if is_certificate:
         print_info(f"Routes with certificate: {{secret: {name}}} use it as soon as tls.crt and tls.key match")
-    elif routes:
+    usage = f"Jobs receive the value on their next start via secretEnv: {{NAME: {{secret: {name}, key: {key}}}}}"
+    _print_users(session, response, usage, names_routes=not is_certificate)
+    return 0
+
+
+def _set_from_file(session: Session, name: str, file: str, output_format: str) -> int:
+    path, variables = _path(session, name), _read_env_file(file)
+    values = {key: value for key, value in variables.items() if value}
+    if not values:
+        raise BadManifest([ManifestProblem(file, "no variable has a value; expected lines of NAME=VALUE")])
+    try:
+        response = session.client.send("PATCH", path, {"values": values})
+    except ApiStatusError as error:
+        if error.code != HTTPStatus.METHOD_NOT_ALLOWED:
+            raise
+        raise CliError("this server sets only one key at a time; upgrade it to use --from-env-file") from None
+    if output_format:
+        emit(response, output_format)
+    else:
+        out_lines(safe(f"secret/{name} {item['key']} {item['outcome']}") for item in response["items"])
+    if empty := [key for key in variables if key not in values]:
+        warn(f"skipped {abridged(empty, MAX_NAMED_KEYS)}: a secret cannot be empty; set an empty variable in `env`")
+    if output_format:
+        return 0
+    if short := [key for key, value in values.items() if len(value) < MIN_MASKED_CHARACTERS]:
+        print_info(f"Too short to be masked in logs: {abridged(short, MAX_NAMED_KEYS)}")
+    if others := response["otherKeys"]:
+        delete = session.command("secret delete", name, "KEY")
+        print_info(f"The secret still has {abridged(others, MAX_NAMED_KEYS)}. To remove a key: {delete}")
+    _print_users(session, response, f"Jobs receive the values on their next start via secretEnvFrom: {name}")
+    return 0
+
+
+def _read_env_file(file: str) -> dict[str, str]:
+    """Raises BadManifest, even where compose only warns, since nobody could read the damaged value back."""
+    from rmctl.cli.compose.env_files import parse_env_file
+    from rmctl.cli.compose.report import ConversionReport
+    from rmctl.cli.compose.sources import MAX_FILE_BYTES, Sources
+
+    def read(path: Path) -> bytes:
+        if file == "-":
+            return sys.stdin.buffer.read(MAX_FILE_BYTES + 1) if sys.stdin is not None else b""
+        with path.open("rb") as stream:
+            return stream.read(MAX_FILE_BYTES + 1)
+
+    report, variables, shown = ConversionReport(), {}, "stdin" if file == "-" else file
+    with report.limits():
+        text = Sources(read, Path(), "", report).text(Path(shown))
+        variables = parse_env_file(text or "", shown, report, outer={}, earlier={})
+    if report.findings:
+        raise BadManifest([ManifestProblem(str(finding.location), finding.text) for finding in report.findings])
+    return {key: str(variable.value) for key, variable in variables.items()}
+
+
+def _print_users(session: Session, response: dict[str, Any], usage: str, *, names_routes: bool = True) -> None:
+    """Say whom the change affects. If that is nobody, print `usage`."""
+    routes = response.get("usedByRoutes")
+    if routes and names_routes:
         print_info(f"Used without a restart by {abridged(routes, MAX_NAMED_HOLDERS)}")
     if old := response.get("oldValueIn"):
         print_info(f"Still running with an old value: {abridged(old, MAX_NAMED_HOLDERS)}")
@@ -71,10 +141,7 @@ def set_(
     if old or unknown:
         _print_advice(session, [response])
     elif not routes:
-        print_info(
-            f"Jobs receive the value on their next start via secretEnv: {{NAME: {{secret: {name}, key: {key}}}}}"
-        )
-    return 0
+        print_info(usage)
 
 
 @app.command("list")

@@ -85,7 +85,8 @@ class OneOff(NamedTuple):
     def has_secrets(self) -> bool:
         files = self.inherited.get("files", {}).values()
         has_secret_file = any(isinstance(file, dict) and "secret" in file for file in files)
-        return bool(self.secret_env or self.inherited.get("secretEnv") or has_secret_file)
+        inherits_variables = self.inherited.get("secretEnv") or self.inherited.get("secretEnvFrom")
+        return bool(self.secret_env or inherits_variables or has_secret_file)
 
     @property
     def retention_seconds(self) -> float:
@@ -147,6 +148,7 @@ def _entry(run: OneOff, resolved: Resolved) -> Document:
         "container": inherited.get("container"),
         "parameters": inherited.get("parameters"),
         "secretEnv": {**_without(inherited.get("secretEnv", {}), run.env), **run.secret_env} or None,
+        "secretEnvFrom": inherited.get("secretEnvFrom"),
         "interactive": run.interactive or None,
         "writableDirectory": bool(run.fetch) or None,
         "node": run.node or None,

@@ -137,7 +137,11 @@ class Server:
         cadence = settings.cadence
         self._switchboard = Switchboard(self._store, self._execute, self._relay, cadence.heartbeat_seconds)
         driver = AgentDriver(
-            self._connections, secrets=self._secrets.value, texts=self._find_text, seconds=cadence.answer_seconds
+            self._connections,
+            secrets=self._secrets.value,
+            whole_secrets=self._secrets.values,
+            texts=self._find_text,
+            seconds=cadence.answer_seconds,
         )
         machine_drivers = drivers(clouds, self._store, self._environment, self._join_token)
         self._audit = MachineAudit(self._store, self._environment, machine_drivers)

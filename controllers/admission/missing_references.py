@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.resources.commands import command, set_secret
 from rmctl.resources.kinds.bundle import BundleSpec
-from rmctl.resources.kinds.job_entry import GivenWork, SecretKey
+from rmctl.resources.kinds.job_entry import GivenWork, SecretKey, WholeSecret
 from rmctl.resources.kinds.node import SpareSpec
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.kinds.spare_pool import SparePoolSpec
@@ -15,6 +15,7 @@ from rmctl.resources.names import BUILT_IN_KINDS, Ref
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.blobs import short_digest
 from rmctl.resources.resource import Spec
+from rmctl.resources.secret_references import describe_absence
 from rmctl.resources.suggestions import closest, did_you_mean
 from rmctl.resources.validation import FieldError, first_errors
 
@@ -49,10 +50,13 @@ def check_templates(path: str, spares: SpareSpec | SparePoolSpec, lookups: Looku
     )
 
 
-def check_secret(ref: Ref, path: str, secret_key: SecretKey, lookups: Lookups) -> list[FieldError]:
-    if lookups.secret(ref.project, secret_key.secret, secret_key.key):
+def check_secret(ref: Ref, path: str, secret_key: SecretKey | WholeSecret, lookups: Lookups) -> list[FieldError]:
+    if secret_key.key is None:
+        if lookups.secret_keys(ref.project, secret_key.secret):
+            return []
+    elif lookups.secret(ref.project, secret_key.secret, secret_key.key):
         return []
-    problem = f"secret not found: {secret_key.secret} has no key {secret_key.key}"
+    problem = f"secret not found: {describe_absence(secret_key.secret, secret_key.key)}"
     return [FieldError(path, problem, set_secret(ref.project, secret_key.secret, secret_key.key))]
 
 

@@ -108,7 +108,7 @@ class StartJob(StartRequest):
     prepare: bool = False
     """If True, the agent admits the instance and holds its capacity, but waits for StartPrepared to start it."""
     secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
-    """The values of the spec's `secretEnv`."""
+    """The values of the spec's `secretEnv` and `secretEnvFrom`."""
     login: str = field(default="", repr=False)
     """USER:PASSWORD for the image's registry, if the job has a login secret."""
     files: tuple[File, ...] = ()

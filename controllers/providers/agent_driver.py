@@ -37,7 +37,7 @@ from rmctl.controllers.providers.volume_commands import (
 )
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.resources.durations import format_duration
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import (
@@ -259,11 +259,13 @@ class AgentDriver:
         connections: Connections,
         *,
         secrets: Secrets | None = None,
+        whole_secrets: Callable[[str, str], Mapping[str, str]] = lambda _project, _name: {},
         texts: Texts = lambda _digest: None,
         seconds: float = RESPONSE_TIMEOUT_SECONDS,
     ) -> None:
         self._connections = connections
         self._secrets = secrets
+        self._whole_secrets = whole_secrets
         self._texts = texts
         self.timeout_seconds = seconds
 
@@ -414,6 +416,11 @@ class AgentDriver:
 
     def _secret_values(self, effect: EffectRecord) -> dict[str, str] | Deferred:
         values = {}
+        if secret := effect.request["spec"].get("secretEnvFrom"):
+            project, spec = effect.request["project"], JobSpec.model_validate(effect.request["spec"])
+            if not (stored := self._whole_secrets(project, secret)):
+                return Deferred(missing_secret("secretEnvFrom", project, secret, None), MISSING_SECRET_RETRY_SECONDS)
+            values = {key: text for key, text in stored.items() if spec.imports_key(key)}
         for name, secret_key in effect.request["spec"].get("secretEnv", {}).items():
             value = self._secret_value(effect, f"secretEnv.{name}", secret_key)
             if isinstance(value, Deferred):

@@ -55,11 +55,13 @@ class Reader:
     def effects(self, uid: str) -> Sequence[EffectRecord]:
         return effects.list_of(self._tx, uid)
 
-    def has_secret(self, project: str, name: str, key: str) -> bool:
+    def has_secret(self, project: str, name: str, key: str | None) -> bool:
         return secrets.contains(self._tx, project, name, key)
 
-    def secret_digest(self, project: str, name: str, key: str) -> str | None:
-        """Return a keyed digest that changes with the secret's value, or None if the key does not exist."""
+    def secret_digest(self, project: str, name: str, key: str | None) -> str | None:
+        """Return a keyed digest that changes with the key's value, or None if it does not exist. None is every key."""
+        if key is None:
+            return " ".join(map("=".join, self.secret_digests(project, name).items())) or None
         return secrets.find_digest(self._tx, project, name, key)
 
     def secret_digests(self, project: str, name: str) -> dict[str, str]:

@@ -20,6 +20,7 @@ from rmctl.resources.kinds.job_entry import (
     Requirements,
     SecretKey,
     TimeLimit,
+    WholeSecret,
     Work,
 )
 from rmctl.resources.kinds.job_fields.control import Cancellation, Control
@@ -168,7 +169,7 @@ class JobSpec(EntryFields, Work, Spec):
     """The generation of the job's owner. An increase clears the restart history and a terminal failure without
     restarting a running instance."""
 
-    def secret_keys(self) -> Iterator[tuple[str, SecretKey]]:
+    def secret_keys(self) -> Iterator[tuple[str, SecretKey | WholeSecret]]:
         yield from super().secret_keys()
         for path, file in self.files.items():
             if file.secret is not None and file.key is not None:
@@ -281,6 +282,7 @@ class JobSpec(EntryFields, Work, Spec):
                 any(not variable.mask for variable in self.secret_env.values()),
                 any(not file.mask for file in self.files.values()),
                 self.secret_env and self.referenced_secrets,
+                self.image and self.secret_env_from,  # a key may be valid only as a container's variable
             ),
         )
 

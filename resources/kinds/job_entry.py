@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import AfterValidator, BeforeValidator, Field, GetJsonSchemaHandler, model_validator
 from pydantic_core import CoreSchema
@@ -281,6 +281,13 @@ class SecretKey(Frozen):
     """The name of the secret."""
     key: Text
     """The key within the secret."""
+
+
+class WholeSecret(NamedTuple):
+    """A reference to every key of a secret, which must have at least one."""
+
+    secret: str
+    key: None = None
 
 
 class SecretVariable(SecretKey):
@@ -619,6 +626,11 @@ class Work(Declared):
     ] = Field(default_factory=dict)
     """Environment variables whose values are read from secrets when the job starts. `command`, `env` and the probes
     can reference them as `${env.NAME}`."""
+    secret_env_from: Annotated[
+        Annotated[Text, AfterValidator(_label)] | None, Use("restart", "revert", to_agent=True)
+    ] = None
+    """The name of a secret whose keys all become environment variables when the job starts. `env` and `secretEnv` take
+    precedence, and a key that `env` would not accept as a name is skipped."""
     parameters: Annotated[dict[Text, Parameter], Use("restart", "revert", to_agent=True)] = Field(default_factory=dict)
     """Values for `${param.NAME}` references. Each is also passed to the job as the environment variable
     `RM_PARAM_NAME`, in upper case."""
@@ -668,11 +680,19 @@ class Work(Declared):
         for field, variables in (("env", self.env), ("secretEnv", self.secret_env)):
             yield from ((field, name) for name in variables if not ENV_NAME.fullmatch(name))
 
-    def secret_keys(self) -> Iterator[tuple[str, SecretKey]]:
+    def secret_keys(self) -> Iterator[tuple[str, SecretKey | WholeSecret]]:
         """Yield the field path and reference for each secret that the job uses."""
         yield from ((f"secretEnv.{name}", secret_key) for name, secret_key in self.secret_env.items())
+        if self.secret_env_from is not None:
+            yield "secretEnvFrom", WholeSecret(self.secret_env_from)
         if self.container is not None and self.container.login is not None:
             yield "container.login", self.container.login
+
+    def imports_key(self, key: str) -> bool:
+        """Return True if this key of the `secretEnvFrom` secret becomes a variable."""
+        if key in self.env or key in self.secret_env or key.startswith(RESERVED_ENV):
+            return False
+        return (CONTAINER_ENV_NAME if self.image else ENV_NAME).fullmatch(key) is not None
 
     @property
     def referenced_secrets(self) -> tuple[str, ...]:

@@ -9,7 +9,7 @@ from itertools import groupby
 
 from sqlalchemy import select
 
-from rmctl.resources.secret_references import secret_references
+from rmctl.resources.secret_references import secret_references, whole_secrets
 from rmctl.store.auth import secrets
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.tables import deleted_resources, effects, generations, resources
@@ -18,7 +18,7 @@ from rmctl.store.specs.blobs import OPEN
 
 RETENTION_SECONDS = 3600.0
 """How long a key is retained after it was set, which covers an apply that has not stored its spec yet."""
-MARKER = '"secret":'
+MARKER = '"secret'
 Key = tuple[str, str, str]
 """A project, a secret and a key."""
 
@@ -38,7 +38,9 @@ def list_unused(tx: Tx) -> list[Key]:
     unused = _list_expired(tx)
     for project, text in _list_documents(tx) if unused else ():
         try:
-            unused -= {(project, found["secret"], found["key"]) for found in secret_references(json.loads(text))}
+            document = json.loads(text)
+            unused -= {(project, found["secret"], found["key"]) for found in secret_references(document)}
+            unused -= {key for name in whole_secrets(document) for key in unused if key[:2] == (project, name)}
         except ValueError:
             unused = {key for key in unused if key[0] != project}
     return sorted(unused)

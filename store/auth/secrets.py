@@ -197,7 +197,7 @@ def remove(tx: Tx, project: str, name: str, key: str | None = None, *, held: Col
     The keys that running jobs have `held` keep their history, in case they are set again.
     """
     prefix = _index_name(project, name, "")
-    keys = [entry.removeprefix(prefix) for entry in meta.list_by_prefix(tx, prefix)] if key is None else [key]
+    keys = list_keys(tx, project, name) if key is None else [key]
     for each in keys:
         if each in held:
             _store_history(tx, project, name, each, get_history(tx, project, name, each).changes)
@@ -220,7 +220,15 @@ def any_sealed(tx: Tx) -> bool:
     return meta.find(tx, SEALING_KEY) is not None
 
 
-def contains(tx: Tx, project: str, name: str, key: str) -> bool:
+def list_keys(tx: Tx, project: str, name: str) -> list[str]:
+    prefix = _index_name(project, name, "")
+    return [entry.removeprefix(prefix) for entry in meta.list_by_prefix(tx, prefix)]
+
+
+def contains(tx: Tx, project: str, name: str, key: str | None) -> bool:
+    """Return True if the secret has the key, or with None, any key."""
+    if key is None:
+        return bool(list_keys(tx, project, name))
     return meta.find(tx, _index_name(project, name, key)) is not None
 
 

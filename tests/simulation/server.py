@@ -106,7 +106,9 @@ class SimServer:
         self.catalogs = self.world.machines.catalogs(self.store, self.environment)
         rented = () if self.world.rented is None else (self.world.rented.driver(self.environment),)
         messages = (Mailbox(self.world),) if self.world.profile.alerts else ()
-        agents = AgentDriver(self.connections, secrets=self._find_secret, texts=self._text)
+        agents = AgentDriver(
+            self.connections, secrets=self._find_secret, whole_secrets=self.world.secrets.values, texts=self._text
+        )
         self.manager = Manager(
             self.store,
             self.environment,

@@ -210,7 +210,12 @@ class ElasticFleet:
         machines = MachineDriver(self._client, self.clock, fleet=FLEET, join_token=join_token)
         drivers = [
             InlineAgentDriver(
-                AgentDriver(self._connections, secrets=lambda *key: self.secrets.get(key), texts=self._find_text)
+                AgentDriver(
+                    self._connections,
+                    secrets=lambda *key: self.secrets.get(key),
+                    whole_secrets=self._read_secret,
+                    texts=self._find_text,
+                )
             ),
             machines,
             *self._other_drivers(),
@@ -225,6 +230,9 @@ class ElasticFleet:
         self.manager.fleet.hydrate()
         self.store.add_commit_hook(self.manager.reconciler)
         self.facts = UnbatchedFacts(self.store, machine_token=join_token)
+
+    def _read_secret(self, project: str, name: str) -> dict[str, str]:
+        return {path[2]: value for path, value in self.secrets.items() if path[:2] == (project, name)}
 
     def _find_text(self, digest: str) -> str | None:
         with self.store.read() as tx:

@@ -5,7 +5,8 @@ Values are write-only.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from starlette.requests import Request
@@ -18,7 +19,7 @@ from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.explain.visibility import permitted_step
 from rmctl.api.http.problems import Problem, bad_request, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, project_of
-from rmctl.api.http.secret_holders import Holder, advise, find_holders, list_held_keys
+from rmctl.api.http.secret_holders import Holder, advise, find_holders, list_held_keys, list_used_keys
 from rmctl.api.http.secret_validation import name_errors, value_problem
 from rmctl.controllers.fleet.traffic import secret_changed
 from rmctl.resources.canonical_json import Document
@@ -27,6 +28,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY
 from rmctl.resources.kinds.route import Route as EdgeRoute
+from rmctl.resources.quoting import quoted
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import FieldError
 from rmctl.store import resources
@@ -35,6 +37,7 @@ from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 
 MAX_NAMED_JOBS = 5
+MAX_KEYS_PER_REQUEST = 1000
 BASE = f"{ROOT}/namespaces/{{project}}/secrets"
 
 
@@ -44,6 +47,7 @@ class SecretRoutes(RouteGroup):
     def routes(self) -> list[Route]:
         return [
             Route(BASE, self.list, methods=["GET"]),
+            Route(f"{BASE}/{{name}}", self.set_all, methods=["PATCH"]),
             Route(f"{BASE}/{{name}}", self.delete, methods=["DELETE"]),
             Route(f"{BASE}/{{name}}/{{key}}", self.set, methods=["PUT"]),
             Route(f"{BASE}/{{name}}/{{key}}", self.delete, methods=["DELETE"]),
@@ -59,8 +63,8 @@ class SecretRoutes(RouteGroup):
             routes = _list_routes(tx, project)
             return [
                 _secret_document(secret, files, users)
-                | _drift(tx, holders, secret.name, secret.key, request)
-                | _route_users(routes, secret.name, secret.key)
+                | _drift(tx, holders, secret.name, [secret.key], request)
+                | _route_users(routes, secret.name, [secret.key])
                 for secret in secrets.list_all(tx, project)
             ]
 
@@ -68,32 +72,56 @@ class SecretRoutes(RouteGroup):
         return messages.json_response({"kind": "SecretList", "apiVersion": "rmctl/v1", "items": items})
 
     async def set(self, request: Request) -> Response:
-        """Set a secret. The value is written before its database row, so that a row never exists without a value."""
         project, name, key = _read_path(request)
         assert key is not None, "the route includes a key"
-        value = await messages.document(request, read_value)
+        (item,), users = await self._store(request, project, name, {key: await messages.document(request, read_value)})
+        return messages.json_response(item | users)
+
+    async def set_all(self, request: Request) -> Response:
+        """Set several keys together, so that no job starts with only some of them. Other keys are left alone."""
+        project, name, _ = _read_path(request)
+        values = await messages.document(request, partial(read_values, name))
+        items, users = await self._store(request, project, name, values)
+        keys = await self._threads.read(lambda tx: secrets.list_keys(tx, project, name))
+        others = [key for key in keys if key not in values]
+        return messages.json_response({"name": name, "items": items, "otherKeys": others} | users)
+
+    async def _store(
+        self, request: Request, project: str, name: str, values: Mapping[str, str]
+    ) -> tuple[tuple[Document, ...], Document]:
+        """Return each key's result, and the fields about their users.
+
+        The values are written before their database rows, so that a row never exists without a value.
+        """
         files = self._files()
         by = messages.caller(request).name
 
-        await self._threads.write(lambda tx: secret_retention.retain(tx, [(project, name, key)]))
-        digests = await self._threads.run_writing(lambda: files.put(project, name, key, value))
+        def put_values() -> dict[str, secrets.ValueDigest]:
+            files.put_all(project, name, values)
+            return {key: files.digest(project, value) for key, value in values.items()}
 
-        def write(tx: Tx) -> Document:
+        await self._threads.write(lambda tx: secret_retention.retain(tx, [(project, name, key) for key in values]))
+        digests = await self._threads.run_writing(put_values)
+
+        def index(tx: Tx, key: str) -> Document:
             indexed = secrets.find_digest(tx, project, name, key)
-            digest = digests.replacing(indexed)
+            digest = digests[key].replacing(indexed)
             secrets.put(tx, project, name, key, digest)
-            secret_changed(tx, project, name)
             secrets.unmark_managed(tx, project, name, key)
             audit.record_server_action(tx, f"set secret {project}/{name} {key}", by=by)
             outcome = "created" if indexed is None else "configured"
             return {"name": name, "key": key, "digest": digest, "revision": digest, "outcome": outcome}
 
-        def read_drift(tx: Tx) -> Document:
-            drift = _drift(tx, find_holders(tx, _list_jobs(tx, project)), name, key, request)
-            return drift | _route_users(_list_routes(tx, project), name, key)
+        def write(tx: Tx) -> tuple[Document, ...]:
+            items = tuple(index(tx, key) for key in values)
+            secret_changed(tx, project, name)
+            return items
 
-        result = await self._threads.write(write)
-        return messages.json_response(result | await self._threads.read(read_drift))
+        def read_users(tx: Tx) -> Document:
+            drift = _drift(tx, find_holders(tx, _list_jobs(tx, project)), name, values, request)
+            return drift | _route_users(_list_routes(tx, project), name, values)
+
+        return await self._threads.write(write), await self._threads.read(read_users)
 
     async def delete(self, request: Request) -> Response:
         """Delete a secret. Running jobs keep the value they started with, but cannot restart without it."""
@@ -120,6 +148,8 @@ class SecretRoutes(RouteGroup):
             warnings = [_deletion_warning(project, name, deleted_key, jobs) for deleted_key, jobs in used.items()]
             if key is None or stored == {key}:
                 warnings += _lockout_warnings(tx, project, name)
+                if importers := [str(job.ref) for job in _list_jobs(tx, project) if job.spec.secret_env_from == name]:
+                    warnings.append(_deletion_warning(project, name, None, importers))
             return status, warnings
 
         response, warnings = await self._threads.write(write)
@@ -151,6 +181,21 @@ def read_value(body: Any) -> str:
     return value
 
 
+def read_values(name: str, body: Any) -> dict[str, str]:
+    """Like `read_value`, for several keys of the named secret."""
+    values = body["values"] if isinstance(body, dict) and set(body) == {"values"} else None
+    if not isinstance(values, dict) or not all(isinstance(text, str) for pair in values.items() for text in pair):
+        raise bad_request('expected {"values": {KEY: STRING}}')
+    if not 0 < len(values) <= MAX_KEYS_PER_REQUEST:
+        raise invalid([FieldError("values", f"must have 1 to {MAX_KEYS_PER_REQUEST} keys, got {len(values)}")])
+    for key, value in values.items():
+        if errors := name_errors(name, key):
+            raise invalid([FieldError("values", f"the key {quoted(key)} {errors[0].message}")])
+        if problem := value_problem(value):
+            raise invalid([FieldError(f"values.{key}", problem)])
+    return values
+
+
 def _secret_document(
     secret: secrets.SecretKey, files: SecretFiles, users: dict[tuple[str, str], list[str]]
 ) -> Document:
@@ -167,13 +212,13 @@ def _secret_document(
     return document
 
 
-def _drift(tx: Tx, holders: list[Holder], name: str, key: str, request: Request) -> Document:
-    """Return the fields about the jobs that hold an old value of a key, or may. Empty fields are omitted."""
-    holders = [holder for holder in holders if (holder.secret, holder.key) == (name, key)]
+def _drift(tx: Tx, holders: list[Holder], name: str, keys: Collection[str], request: Request) -> Document:
+    """Return the fields about the jobs that hold an old value of the keys, or may. Empty fields are omitted."""
+    holders = [holder for holder in holders if holder.secret == name and holder.key in keys]
     is_limited = messages.caller(request).is_limited
     fields = {
-        "oldValueIn": [str(holder.job.ref) for holder in holders if holder.is_certain],
-        "unknownValueIn": [str(holder.job.ref) for holder in holders if not holder.is_certain],
+        "oldValueIn": list(dict.fromkeys(str(holder.job.ref) for holder in holders if holder.is_certain)),
+        "unknownValueIn": list(dict.fromkeys(str(holder.job.ref) for holder in holders if not holder.is_certain)),
         "advice": [
             {"text": advice.text, "command": permitted_step(advice.command) if is_limited else advice.command}
             for advice in advise(tx, holders)
@@ -182,7 +227,7 @@ def _drift(tx: Tx, holders: list[Holder], name: str, key: str, request: Request)
     return {field: value for field, value in fields.items() if value}
 
 
-def _deletion_warning(project: str, name: str, key: str, users: list[str]) -> str:
+def _deletion_warning(project: str, name: str, key: str | None, users: list[str]) -> str:
     jobs = abridged(list(dict.fromkeys(users)), MAX_NAMED_JOBS)
     return f"{jobs} cannot restart or move until you run `{set_secret(project, name, key)}`"
 
@@ -196,12 +241,12 @@ def _lockout_warnings(tx: Tx, project: str, name: str) -> list[str]:
     return [f"{abridged(routes, MAX_NAMED_JOBS)} will respond with 503 until you run `{remedy}`"]
 
 
-def _route_users(routes: Iterable[EdgeRoute], name: str, key: str) -> Document:
-    """Return the field that lists the routes that use a key, which is omitted if none does."""
+def _route_users(routes: Iterable[EdgeRoute], name: str, keys: Collection[str]) -> Document:
+    """Return the field that lists the routes that use the keys, which is omitted if none does."""
     users = []
     for route in routes:
         own = route.spec.certificate
-        is_certificate = own is not None and own.secret == name and key in (CHAIN_KEY, PRIVATE_KEY)
+        is_certificate = own is not None and own.secret == name and (CHAIN_KEY in keys or PRIVATE_KEY in keys)
         if is_certificate or _has_users_in(route, name):
             users.append(str(route.ref))
     return {"usedByRoutes": users} if users else {}
@@ -215,8 +260,8 @@ def _jobs_by_secret(tx: Tx, project: str) -> dict[tuple[str, str], list[str]]:
     """Map each (secret, key) to the jobs that use it."""
     users: dict[tuple[str, str], list[str]] = {}
     for job in resources.list_all(tx, "job", project):
-        for _, source in job.spec.secret_keys():
-            users.setdefault((source.secret, source.key), []).append(printable(str(job.ref)))
+        for _, secret, key in list_used_keys(tx, project, job.spec):
+            users.setdefault((secret, key), []).append(printable(str(job.ref)))
     return users
 
 

@@ -14,11 +14,12 @@ from rmctl.resources.commands import Name, quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainedJob, DrainJobState, ObstacleReason
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_entry import SecretKey
+from rmctl.resources.kinds.job_entry import SecretKey, WholeSecret
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, Migration
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.messages import NOT_READY
+from rmctl.resources.secret_references import describe_absence
 
 RETRY_SECONDS = 30.0
 """Delay before a drain retries a failed move."""
@@ -38,7 +39,7 @@ class ObservedJob:
     siblings: Sequence[Job] = ()
     """The other jobs in its bundle."""
     budget: Budget = field(default_factory=Budget)
-    missing_secret: SecretKey | None = None
+    missing_secret: SecretKey | WholeSecret | None = None
     """A secret key that the job needs in order to start, but that does not exist."""
 
     @property
@@ -58,7 +59,7 @@ class ObservedJob:
         if self.job is None or not self.job.spec.active:
             return None
         if self.missing_secret is not None:
-            return f"secret {self.missing_secret.secret} has no key {self.missing_secret.key}"
+            return f"secret {describe_absence(self.missing_secret.secret, self.missing_secret.key)}"
         return find_start_problem(self.job)
 
     @property

@@ -27,6 +27,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.reasons import nature_of
+from rmctl.resources.secret_references import describe_absence
 
 
 class Obstacle(NamedTuple):
@@ -210,7 +211,7 @@ def _missing_secret(observed: ObservedJob) -> Obstacle | None:
         return None
     secret, key = observed.missing_secret.secret, observed.missing_secret.key
     remedy = f"set it with `{set_secret(observed.ref.project, secret, key)}`"
-    return Obstacle("NoSecret", f"cannot restart: secret {secret} has no key {key}; {remedy}")
+    return Obstacle("NoSecret", f"cannot restart: secret {describe_absence(secret, key)}; {remedy}")
 
 
 def _blocked_update(job: Job) -> Obstacle | None:

@@ -41,7 +41,7 @@ LOWEST_PRIORITY = -1000
 LOOPBACK = "127.0.0.1"
 INHERITED_FIELDS = {
     *("pool", "job_name", "owner", "node_selector", "image", "image_digest", "command", "working_dir"),
-    *("env", "secret_env", "parameters", "files", "peers"),
+    *("env", "secret_env", "secret_env_from", "parameters", "files", "peers"),
 }
 INHERITED_OPTIONS = {
     *("entrypoint", "login", "user", "hostname", "shm_mib", "tmpfs", "ulimits"),

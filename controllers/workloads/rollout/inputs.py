@@ -38,7 +38,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import FAILURE_CAUSES, exit_status
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.secret_references import secret_references
+from rmctl.resources.secret_references import secret_references, whole_secrets
 from rmctl.resources.values import changed
 
 MAX_NAMED = 3
@@ -234,7 +234,8 @@ def describe_halt(
 
 def _mention_secrets(owner: Bundle | NodeService) -> str:
     """Return a sentence to append to a halt that no spec change explains. A secret's value may have changed instead."""
-    names = sorted({reference["secret"] for reference in secret_references(owner.document)})
+    with_keys = (reference["secret"] for reference in secret_references(owner.document))
+    names = sorted({*with_keys, *whole_secrets(owner.document)})
     if not names:
         return ""
     secrets = f"{'value of secret' if len(names) == 1 else 'values of secrets'} {abridged(names, MAX_NAMED)}"
