@@ -105,3 +105,8 @@ class ManagedResource(Generic[S, T]):
     @property
     def deleting(self) -> bool:
         return self.deletion_timestamp is not None
+
+    @property
+    def generation_name(self) -> str:
+        """How messages refer to the current spec."""
+        return f"generation {self.generation}"

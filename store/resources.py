@@ -218,7 +218,7 @@ def replace(
         return resource
     stored = _write(tx, resource, new)
     if differs:
-        events.add(tx, resource.ref, resource.uid, Event("SpecChanged", f"generation {stored.generation}"))
+        events.add(tx, resource.ref, resource.uid, Event("SpecChanged", stored.generation_name))
     queue.enqueue_applied(tx, resource.ref)
     return stored
 

@@ -47,6 +47,7 @@ DEFAULT_READY_DELAY_SECONDS = 1.0
 """A job without a readiness probe becomes ready after this long."""
 STARTUP_PROBE_INTERVAL_SECONDS = 1.0
 """The maximum interval between readiness probes until the job is ready, regardless of the configured period."""
+HTML_MARKUP = re.compile(r"<(style|script)\b.*?(</\1>|$)|<[^>]*(>|$)", re.DOTALL | re.IGNORECASE)
 UNSENDABLE_IN_HEADER = re.compile(r"\n[^ \t]|\r[^ \t\n]|[^\x00-\xff]")
 """`http.client` accepts a line break only if the next line is indented."""
 BODY_BYTES = 200
@@ -215,7 +216,8 @@ def _excerpt(response: HTTPResponse, target: ProbeTarget) -> str:
     except (OSError, HTTPException):
         return ""
     text = encoded.apply(target.mask.apply(data))[:BODY_BYTES].decode(errors="replace")
-    return inline_output(text)
+    is_page = text.lstrip().lower().startswith(("<!doctype html", "<html"))
+    return inline_output(HTML_MARKUP.sub(" ", text) if is_page else text)
 
 
 async def _exec(argv: tuple[str, ...], target: ProbeTarget, timeout_seconds: float) -> ProbeResult:

@@ -69,7 +69,7 @@ from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_li
 from rmctl.cli.views.editable import as_yaml, editable
 from rmctl.cli.views.improvements import improvement_lines, replacement_lines
 from rmctl.cli.views.losses import loss_lines
-from rmctl.cli.views.previews import launch_lines, preview_lines, refuse_incomplete
+from rmctl.cli.views.previews import disruption_lines, launch_lines, preview_lines, refuse_incomplete
 from rmctl.cli.views.wire import Document, ready, spec, title
 from rmctl.resources.names import display_ref
 from rmctl.resources.records.images import LOCAL_BUILDS, MAX_PULL_SECONDS, SHORT_DIGEST, digest_of
@@ -575,16 +575,25 @@ def _plan(
     items, admission, pruned = response.get("items", []), _admission(response), pruned_items(response)
     cloud_fields = ("catalogs", "machines", "spend", "replacements")
     provisioning: Document = {name: response[name] for name in cloud_fields if name in response}
+    disruptions: Document = {name: response[name] for name in ("downtime", "alsoRestarts") if name in response}
     if only:
-        items, admission = _filter_jobs(items, only), {}
+        items, admission, disruptions = _filter_jobs(items, only), {}, {}
     if output_format:
         emit(
-            {"items": items, **provisioning, **admission, **pruned_field(response), **({"loss": loss} if loss else {})},
+            {
+                "items": items,
+                **provisioning,
+                **disruptions,
+                **admission,
+                **pruned_field(response),
+                **({"loss": loss} if loss else {}),
+            },
             output_format,
         )
     else:
         print_plan(items)
         out_lines(pruned_lines(response, "would be pruned"))
+        out_lines(disruption_lines(disruptions, session.project))
         out_lines(launch_lines(provisioning))
         out_lines(line for pool in provisioning.get("replacements", ()) for line in replacement_lines(pool))
         separator = [""] if files else []

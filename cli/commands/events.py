@@ -25,6 +25,7 @@ from rmctl.cli.typer_app import AllProjects
 from rmctl.cli.views.summary import ScopeMessage
 from rmctl.cli.views.wire import ReferenceClock, integer, subject
 from rmctl.resources.durations import format_duration
+from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.resources.records.messages import shortened
 
 MIN_COLUMN_WIDTHS = (4, 7, 20)
@@ -44,7 +45,10 @@ def events(
         int, typer.Option(min=1, max=10_000, show_default=False, help="maximum number of events [100]")
     ] = 100,
 ) -> int:
-    """List events, newest first; with -w, newest last."""
+    """List events, newest first; with -w, newest last.
+
+    On a terminal, routine writes and effects are left out. Pipe the output to see them all.
+    """
     session: Session = context.obj
     output_format = session.output("json", "yaml", "jsonpath")
     words = [whose] if whose else what or []
@@ -58,10 +62,11 @@ def events(
     if output_format:
         emit(as_list(items), output_format)
         return 0
-    if items:
+    shown = [event for event in items if not _is_folded(event)] or items
+    if shown:
         out_lines(
             event_lines(
-                items,
+                shown,
                 ReferenceClock(session.now()),
                 session.scope_message,
                 show_resource=target is None,
@@ -70,6 +75,8 @@ def events(
         )
     else:
         print_info(f"no events{f' for {target}' if target else ''}")
+    if len(shown) < len(items):
+        print_info(f"left out {len(items) - len(shown)} of {len(items)} events as routine; add `| cat` to see them")
     if on_terminal() and not (target or all_projects):
         own_projects = ("", session.project)
         report_other_projects(
@@ -79,6 +86,10 @@ def events(
             )
         )
     return 0
+
+
+def _is_folded(event: Event) -> bool:
+    return event.get("type") in LIFECYCLE_EVENTS and on_terminal()
 
 
 def _find_subject(session: Session, words: Sequence[str]) -> Target:
@@ -93,6 +104,8 @@ def _find_subject(session: Session, words: Sequence[str]) -> Target:
 def _print_new_events(session: Session, target: Target | None, limit: int, project: str) -> int:
     """Print the latest `limit` events, oldest first, then follow new and repeated events until interrupted."""
     for event in stream_events(session, target, limit=limit, project=project):
+        if _is_folded(event):
+            continue
         clock, projects = ReferenceClock(session.now()), project == ALL_PROJECTS
         out_lines(
             event_lines(

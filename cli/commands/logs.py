@@ -23,12 +23,18 @@ from rmctl.cli.commands.timed_logs import TimedRequest, print_timed
 from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.terminal import print_info, warn
-from rmctl.cli.views.logs import TAIL_BYTES, gap_warning, report_earlier_attempt, report_omissions, write_log
+from rmctl.cli.views.logs import (
+    TAIL_BYTES,
+    gap_warning,
+    report_earlier_attempt,
+    report_omissions,
+    shown_attempt,
+    write_log,
+)
 from rmctl.cli.views.wire import Document, metadata, spec
 from rmctl.resources.instants import timestamp
 from rmctl.resources.names import ROLES, JobKey, entry_name
 from rmctl.resources.quantities import format_bytes
-from rmctl.resources.records.attempts import generation_of
 
 Write = Callable[[str], None]
 MAX_FOLLOWED = 64
@@ -238,9 +244,7 @@ def _print_job(
         print_info(f"job/{key.display_name} has no output")
     elif previous or (truncated and tail is None):
         more = _omitted_output_hint(text, headers) if truncated else ""
-        instance = headers.get("rmctl-log-instance", "-")
-        generation = f", job generation {number}" if (number := generation_of(instance)) else ""
-        print_info(f"attempt {headers.get('rmctl-log-attempt', '-')}{generation}, instance {instance}{more}")
+        print_info(f"{shown_attempt(headers)}, instance {headers.get('rmctl-log-instance', '-')}{more}")
     return 0
 
 

@@ -25,11 +25,17 @@ def gap_warning(count: int) -> str:
     return f"{amount} output is missing here because the node discarded it; {remedy}"
 
 
+def shown_attempt(headers: Mapping[str, str]) -> str:
+    """Name the attempt whose output a response contains."""
+    return describe_attempt(headers.get("rmctl-log-attempt", "-"), headers.get("rmctl-log-generation"))
+
+
 def report_earlier_attempt(key: JobKey, headers: Mapping[str, str]) -> None:
     """Say so if the output is not from the current attempt, which typically has not printed anything yet."""
-    if (current := headers.get("rmctl-log-current")) and (shown := headers.get("rmctl-log-instance")):
-        source = f"{describe_attempt(shown)}, not from the current {describe_attempt(current)}"
-        print_info(f"job/{key.display_name}: this output is from {source}")
+    if (instance := headers.get("rmctl-log-current")) and "rmctl-log-instance" in headers:
+        current = describe_attempt(instance.rpartition(".")[2], headers.get("rmctl-log-current-generation"))
+        shown = "an earlier run" if shown_attempt(headers) == current else shown_attempt(headers)
+        print_info(f"job/{key.display_name}: this output is from {shown}, not from the current {current}")
 
 
 def report_omissions(
@@ -48,6 +54,4 @@ def report_omissions(
     if "rmctl-log-untimed" in headers:
         warn("--since was ignored: the server stores only the tail of this output, without timestamps")
     if "rmctl-log-earlier" in headers:
-        instance = headers.get("rmctl-log-instance")
-        shown = describe_attempt(instance) if instance else f"attempt {headers.get('rmctl-log-attempt', '-')}"
-        print_info(f"{subject}showing only {shown}; use --all to include earlier attempts")
+        print_info(f"{subject}showing only {shown_attempt(headers)}; use --all to include earlier attempts")

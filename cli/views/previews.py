@@ -9,6 +9,7 @@ from rmctl.cli.errors import WaitTimedOut
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import safe
 from rmctl.cli.views.wire import Document, integer
+from rmctl.resources.durations import format_duration
 from rmctl.resources.quantities import format_price, format_spend
 
 
@@ -76,3 +77,28 @@ def _devices(node: Document) -> str:
 
 def _score(node: Document) -> str:
     return f"score {node['score']:g}" if "score" in node else ""
+
+
+def disruption_lines(plan: Document, project: str) -> Iterator[str]:
+    """Yield the restarts in other bundles, and each entry's downtime. Projects other than `project` are named."""
+
+    def named(row: Document, field: str) -> str:
+        return str(row[field]) if row["project"] == project else f"{row[field]} (project {row['project']})"
+
+    if others := plan.get("alsoRestarts"):
+        yield safe(f"also restarts: {', '.join(named(row, 'job') for row in others)}")
+    for row in plan.get("downtime", ()):
+        yield safe(f"downtime: {named(row, 'entry')} has no ready job {_describe_downtime(row)}")
+
+
+def _describe_downtime(row: Document) -> str:
+    seconds, hold_seconds = row["seconds"], row["holdSeconds"]
+    if seconds is None:
+        return "after the change"
+    duration = f"for about {format_duration(max(round(seconds), 1))}"
+    if hold_seconds is None:
+        return duration
+    if not hold_seconds:
+        return f"{duration}, and its route does not hold requests"
+    outcome = "; the rest fail" if seconds > hold_seconds else ""
+    return f"{duration}, and its route holds requests for {format_duration(hold_seconds)}{outcome}"

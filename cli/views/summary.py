@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from rmctl.cli.views.wire import Document, metadata, namespace, ready, status, title
+from rmctl.cli.views.wire import Document, metadata, namespace, owner_generation, ready, status, title
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant
 from rmctl.resources.status.health import ResourceHealth
@@ -121,7 +121,8 @@ def _wide_cells(document: Document) -> tuple[str, ...]:
         pair for pair in sorted((metadata(document).get("labels") or {}).items()) if not pair[0].startswith(SYSTEM)
     )
     labels = ",".join(f"{key}={value}" for key, value in user_labels)
-    return (f"{observed}/{generation}", str(status(document).get("address") or "-"), labels or "-")
+    of_owner = owner_generation(document) if document.get("kind") == "job" else 0
+    return (str(of_owner or f"{observed}/{generation}"), str(status(document).get("address") or "-"), labels or "-")
 
 
 def not_ready(summaries: Sequence[Summary]) -> list[Document]:

@@ -123,6 +123,11 @@ def blocker(job: Document) -> Document:
     return _mapping(status(job), "blocker")
 
 
+def owner_generation(job: Document) -> int:
+    """Return the generation of the bundle or node service that the job's spec comes from, or 0 if it is unknown."""
+    return integer(spec(job).get("heldGeneration") or spec(job).get("historyGeneration"))
+
+
 def integer(value: object) -> int:
     """Return the value if it is an integer, otherwise 0."""
     return value if isinstance(value, int) and not isinstance(value, bool) else 0

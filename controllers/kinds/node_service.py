@@ -42,7 +42,13 @@ from rmctl.controllers.workloads.rollout.inputs import (
     rollout_events,
     with_pending_change,
 )
-from rmctl.controllers.workloads.rollout.last_good import GoodVersion, expand_good_service, find_good_version
+from rmctl.controllers.workloads.rollout.last_good import (
+    GoodVersion,
+    expand_good_service,
+    find_good_version,
+    good_generation,
+    held_at,
+)
 from rmctl.controllers.workloads.rollout.template_progress import templates_to_enqueue
 from rmctl.controllers.workloads.rollout.undone_restart import rewound_jobs, with_restart_time
 from rmctl.placement import FleetView
@@ -188,7 +194,7 @@ def _copy_to(service: NodeService, node: Node, job: ExpectedJob) -> Apply:
     document = document_on(job, node.name, node.spec.pool, service.generation)
     return Apply(
         Ref("job", job_name_on(service.name, node.name), PROJECT),
-        without(document, "active"),
+        held_at(without(document, "active"), good_generation(service, job), service.generation),
         labels={**job.labels, JOB_LABEL: node.name},
         finalizers=(INSTANCE_FINALIZER,),
     )

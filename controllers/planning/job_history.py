@@ -23,6 +23,10 @@ class JobHistory:
     """When it first had no ready instance."""
     ready_at: float | None = None
     """When its latest instance became ready."""
+    before: Job | None = None
+    """The job as it was before it first gained, lost or replaced a ready instance."""
+    readiness: dict[float, bool] = field(default_factory=dict)
+    """When each of those happened, and whether the job had a ready instance afterwards."""
 
 
 class JobHistories(defaultdict[Ref, JobHistory]):
@@ -38,15 +42,18 @@ class JobHistories(defaultdict[Ref, JobHistory]):
                     history.allocations.append(allocation)
                     history.placed_at = history.placed_at or self._now()
                 case ResourceWritten(resource=Job() as job, before=before):
-                    self._written(
-                        job, before.status.instance_id if isinstance(before, Job) and is_serving(before) else None
-                    )
+                    self._written(job, before if isinstance(before, Job) else None)
                 case _:
                     pass
 
-    def _written(self, job: Job, was_serving: str | None) -> None:
+    def _written(self, job: Job, before: Job | None) -> None:
         history = self[job.ref]
+        was_serving = before.status.instance_id if before is not None and is_serving(before) else None
         if is_serving(job) and job.status.instance_id != was_serving:
             history.ready_at = self._now()
-        elif was_serving and not is_serving(job) and history.down_at is None:
-            history.down_at = self._now()
+        elif was_serving and not is_serving(job):
+            history.down_at = history.down_at or self._now()
+        else:
+            return
+        history.before = history.before or before
+        history.readiness[self._now()] = is_serving(job)

@@ -86,6 +86,8 @@ class StartRequest:
     """The jobs of its replica that it depends on, directly or not. A node's shutdown stops them after it."""
     is_first_run: bool = False
     """For a job with `requiredPaths`: its earlier attempts never ran, because nodes have rejected them."""
+    owner_generation: int = 0
+    """The release that the instance runs, for logs and reports. It is not sent to the agent."""
 
     def to_document(self) -> Document:
         """Defaults are omitted, so a new field does not change the fingerprint of existing effects."""

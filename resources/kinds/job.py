@@ -168,6 +168,13 @@ class JobSpec(EntryFields, Work, Spec):
     history_generation: Annotated[Count, Use("live", "derived", runtime=True)] = 0
     """The generation of the job's owner. An increase clears the restart history and a terminal failure without
     restarting a running instance."""
+    held_generation: Annotated[Count | None, Use("live", "derived", runtime=True)] = None
+    """Set while a rollout holds the job at an earlier version: the owner's generation that its spec comes from."""
+
+    @property
+    def owner_generation(self) -> int:
+        """The number that `rmctl history` has for this spec, or 0 if it is not known."""
+        return self.held_generation or self.history_generation
 
     def secret_keys(self) -> Iterator[tuple[str, SecretKey | WholeSecret]]:
         yield from super().secret_keys()
@@ -971,6 +978,12 @@ class JobStatus(Status):
 
 class Job(ManagedResource[JobSpec, JobStatus]):
     """A job resource."""
+
+    @property
+    def generation_name(self) -> str:
+        """A job's own generation also counts stops and address changes, so people are shown its owner's."""
+        number = self.spec.owner_generation
+        return f"generation {number} of {self.belongs_to}" if number else super().generation_name
 
     def blocker_for(self, reason: str) -> str:
         """Return the blocker message recorded for this condition reason, or "" if there is none."""

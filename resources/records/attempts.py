@@ -1,6 +1,12 @@
-"""Names a job's attempts, whose numbers alone are ambiguous because each generation counts from 1."""
+"""Names a job's attempts, whose numbers alone are ambiguous because each run counts from 1."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:  # the CLI does not load the models
+    from rmctl.resources.records.effect import EffectRecord
 
 
 def generation_of(instance: str) -> int | None:
@@ -12,8 +18,12 @@ def generation_of(instance: str) -> int | None:
             return None
 
 
-def describe_attempt(instance: str) -> str:
-    """Return a phrase such as `attempt 1 of job generation 3`."""
-    if (generation := generation_of(instance)) is None:
-        return f"instance {instance}"
-    return f"attempt {instance.rpartition('.')[2]} of job generation {generation}"
+def owner_generations(effects: Iterable[EffectRecord]) -> dict[str, int]:
+    """Return the generation of its owner that each instance ran, by ID. Starts before an upgrade have none."""
+    starts = (effect.request for effect in effects if "ownerGeneration" in effect.request)
+    return {start["instance"]: start["ownerGeneration"] for start in starts}
+
+
+def describe_attempt(attempt: int | str, owner_generation: int | str | None) -> str:
+    """Return a phrase such as `attempt 1 of generation 3`, with the number that `rmctl history` shows."""
+    return f"attempt {attempt} of generation {owner_generation}" if owner_generation else f"attempt {attempt}"

@@ -74,6 +74,8 @@ def record_write(
             verb = f"created generation {resource.generation}"
         case "deleted":
             verb = "requested the deletion"
+        case _ if spec_changed and resource.ref.kind == "job":  # its generation names no release
+            verb = "changed the spec"
         case _ if spec_changed:
             verb = f"applied generation {resource.generation}"
         case _:

@@ -178,7 +178,10 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     f"{ROOT}/backup": {"GET": READ, "POST": Permission("admin", "create backups")},
     f"{ROOT}/backup/kept": {"POST": Permission("admin", "create backups")},
     SECRETS: {"GET": Permission("operator", "list secrets", Reach.PATH, oversees=True)},
-    f"{SECRETS}/{{name}}": {"PATCH": Permission("operator", "set secrets", Reach.PATH), "DELETE": Permission("operator", "delete secrets", Reach.PATH, oversees=True)},
+    f"{SECRETS}/{{name}}": {
+        "PATCH": Permission("operator", "set secrets", Reach.PATH),
+        "DELETE": Permission("operator", "delete secrets", Reach.PATH, oversees=True),
+    },
     f"{SECRETS}/{{name}}/{{key}}": {
         "PUT": Permission("operator", "set secrets", Reach.PATH),
         "DELETE": Permission("operator", "delete secrets", Reach.PATH, oversees=True),

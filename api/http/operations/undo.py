@@ -104,6 +104,7 @@ class UndoStep:
     keeps_fields: bool = True
     """False to revert even the fields that an undo otherwise always keeps."""
     kept_rules: tuple[KeptRule, ...] = ()
+    trigger: str = ""
 
     @property
     def document(self) -> Document:
@@ -250,8 +251,12 @@ def undo_all(
     criteria: Sequence[str] = (),
     *,
     planned: bool = False,
+    trigger: str = "",
 ) -> list[tuple[UndoStep, writes.WriteResult]]:
-    """Revert every resource. Raises one problem that lists all errors, or Unresolved for a custom kind."""
+    """Revert every resource. Raises one problem that lists all errors, or Unresolved for a custom kind.
+
+    `trigger` is the flag or setting that makes the server undo a change on the caller's behalf.
+    """
     named = {request.ref for request in requests}
     chosen = batch.write_all((request.ref, partial(_choose_steps, tx, request, named)) for request in requests)
     own = {
@@ -261,7 +266,7 @@ def undo_all(
         if step.ref == request.ref
     }
     steps = list({step.ref: own.get(step.ref, step) for part in chosen for step in part}.values())
-    steps = [step.keeping_rules(tx) for step in steps]
+    steps = [replace(step, trigger=trigger).keeping_rules(tx) for step in steps]
     specs = {step.ref: step.document for step in steps}
     request_size.check(specs, planned=planned)
     lookups = References(tx, specs, criteria=criteria)
@@ -403,9 +408,10 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
         secret_warnings = secret_warnings or warn_of_reverted_revisions(step.ref.project, live.document, document)
     resource = written.resource
     if written.outcome != "unchanged":
-        generations.mark_undone(tx, resource.uid, target.number, caller.name)
+        by = step.trigger or caller.name
+        generations.mark_undone(tx, resource.uid, target.number, by)
         audit.record_write(tx, caller, resource, written.outcome, repeats=target.number)
-        message = f"generation {resource.generation} restores generation {target.number} ({printable(caller.name)})"
+        message = f"generation {resource.generation} restores generation {target.number} ({printable(by)})"
         events.add(tx, resource.ref, resource.uid, Event("Undone", message))
     if step.restart is not None:
         written = with_undone_restart(tx, written, lookups)

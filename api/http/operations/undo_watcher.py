@@ -145,7 +145,8 @@ def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Seq
         if member.changed
     ]
     _add_events(tx, guard, Event("UndoTriggered", undo.failure, "Warning"))
-    reverted = undo_all(tx, requests, replace(options, caller=caller), caller, criteria)
+    trigger = "--undo-on-failure" if is_apply else "update.onFailure"
+    reverted = undo_all(tx, requests, replace(options, caller=caller), caller, criteria, trigger=trigger)
     for step, written in reverted:  # no client may be waiting for the result
         for warning in (*(rule.warning for rule in step.kept_rules), *written.interrupted.job_warnings):
             events.add(tx, step.ref, written.resource.uid, Event("Undone", str(warning), "Warning"))

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.records.attempts import owner_generations
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.store import effects, events
@@ -76,9 +77,10 @@ def _disadvantage(best: Mapping[str, float], other: Mapping[str, float]) -> str:
 
 
 def _request(tx: Tx, job: Job, *, before: float) -> list[tuple[float, str]]:
-    """Return a timeline entry for the owner's last spec change before placement, if it is still in the history."""
+    """Return a timeline entry for the change that the instance runs, if it is still in the history."""
+    running = owner_generations(effects.list_of(tx, job.uid)).get(job.status.instance_id or "")
     for generation in generations.of(tx, job.owner) if job.owner else ():
-        if generation.at is not None and generation.at <= before:
+        if generation.at is not None and (generation.number == running if running else generation.at <= before):
             verb = "created" if generation.number == 1 else "applied"
             return [(generation.at, f"{generation.written_by} {verb} generation {generation.number}")]
     return []

@@ -44,14 +44,14 @@ from rmctl.resources.names import Ref, job_display_name, job_ref
 from rmctl.resources.quantities import KIB, format_bytes, format_requirements
 from rmctl.resources.reasons import PROTECTED, QUEUED, meaning_of
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.attempts import describe_attempt, generation_of
+from rmctl.resources.records.attempts import describe_attempt, generation_of, owner_generations
 from rmctl.resources.records.blobs import short_digest
 from rmctl.resources.records.exits import exit_status
 from rmctl.resources.records.images import SHORT_DIGEST
 from rmctl.resources.records.local_times import format_local_time
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.status.health import assess
-from rmctl.store import nodes, resources
+from rmctl.store import effects, nodes, resources
 from rmctl.store.capacity import ledger, unheard
 from rmctl.store.db.transaction import Tx
 
@@ -130,7 +130,8 @@ class JobPresenter(Presenter[Job]):
         yield from batch.facts(job)
         yield from _schedule_facts(job)
         yield from _history_facts(job, self.now)
-        yield Fact("Generation", self.generation)
+        if spec.owner_generation:
+            yield Fact("Generation", f"{spec.owner_generation} of {job.belongs_to}", job.belongs_to)
 
     def details(self, tx: Tx) -> Iterable[Section]:
         job = self.resource
@@ -408,7 +409,10 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
     yield Section("last-runs", "Recent runs", rows)
     if exited := [instance for instance in nodes.list_instances(tx, uid=job.uid) if not instance.alive]:
         exited.sort(key=lambda instance: -instance.at)
-        yield Section("exits", "Exits", tuple(exit_cells(instance, job.status.run_generation) for instance in exited))
+        generations = shown_generations(tx, job)
+        yield Section(
+            "exits", "Exits", tuple(exit_cells(instance, generations.get(instance.id)) for instance in exited)
+        )
         yield last_output(tx, job)
     if job.status.node and (ready := conditions.find(job.status.conditions, "Ready")) and ready.status == "True":
         yield Section("history", "Startup timeline", history.steps(tx, job))
@@ -434,22 +438,19 @@ def launch_sections(tx: Tx, job: Job) -> list[Section]:
     return []
 
 
-def exit_cells(instance: Instance, current_generation: int = 1) -> tuple[str, ...]:
+def exit_cells(instance: Instance, generation: int | None = None) -> tuple[str, ...]:
     return (
         rfc3339(int(instance.at)),
-        _attempt_name(instance.id, instance.attempt, current_generation),
+        describe_attempt(instance.attempt, generation),
         f"ran {format_duration(instance.ran_seconds)}",
         instance.node,
         joined(exit_status(instance.code, instance.signal), instance.reason, separator=": "),
     )
 
 
-def _attempt_name(instance: str, attempt: int, current_generation: int = 1) -> str:
-    """Name an attempt, with its generation unless the job has had only one."""
-    generation = generation_of(instance)
-    return (
-        describe_attempt(instance) if generation and max(generation, current_generation) > 1 else f"attempt {attempt}"
-    )
+def shown_generations(tx: Tx, job: Job) -> dict[str, int]:
+    """Return the owner's generation for each instance, unless the owner has had only one."""
+    return owner_generations(effects.list_of(tx, job.uid)) if job.spec.history_generation > 1 else {}
 
 
 def last_output(tx: Tx, job: Job, attempt: int | None = None) -> Section:
@@ -459,9 +460,9 @@ def last_output(tx: Tx, job: Job, attempt: int | None = None) -> Section:
         return Section("output", "Last output", (), is_output=True)
     lines = tail.text.decode("utf-8", "replace").splitlines()[-OUTPUT_LINES:]
     current = job.status.run_generation
-    title = f"Last output from {_attempt_name(tail.instance, tail.attempt, current)}"
+    title = f"Last output from {describe_attempt(tail.attempt, shown_generations(tx, job).get(tail.instance))}"
     if (generation_of(tail.instance) or current) < current:
-        title += f" (the current one is {current})"
+        title += " (before the last update or restart)"
     return Section("output", title, tuple(lines), is_output=True)
 
 

@@ -32,7 +32,7 @@ from rmctl.resources.instants import rfc3339, rfc3339_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
-from rmctl.resources.records.attempts import generation_of
+from rmctl.resources.records.attempts import generation_of, owner_generations
 from rmctl.resources.status.endings import ending_of
 from rmctl.store import effects, nodes, resources
 from rmctl.store.db.transaction import Tx
@@ -81,6 +81,8 @@ class JobLogInfo:
     """The ID of the running instance or, if the job has no such instance, of the latest generation's attempt."""
     images: Mapping[str, str] = field(default_factory=dict)
     """The image of each instance that is a container."""
+    generations: Mapping[str, int] = field(default_factory=dict)
+    """The owner's generation for each instance, where it is known."""
 
 
 class LatestInstance(NamedTuple):
@@ -142,7 +144,7 @@ class LogRoutes:
         if selected or (options.follow and (queried_nodes or options.timestamps or awaits_first_start) and not missing):
             headers = {
                 **_source_headers(selected, options),
-                **_current_header(job_info, selected[-1].instance if selected else None, options),
+                **_version_headers(job_info, selected[-1].instance if selected else None, options),
                 **({"Rmctl-Log-Slot": "true"} if job_info.is_array else {}),
                 **({"Rmctl-Log-Missing": ",".join(missing)} if missing else {}),
             }
@@ -150,7 +152,7 @@ class LogRoutes:
                 headers["Rmctl-Log-Earlier"] = "true"
             return respond(self._stream(command, job_info, selected, options), headers)
         headers = _tail_headers(job_info.tail) | ({"Rmctl-Log-Stored": ",".join(missing)} if missing else {})
-        headers |= _current_header(job_info, job_info.tail.instance if job_info.tail else None, options)
+        headers |= _version_headers(job_info, job_info.tail.instance if job_info.tail else None, options)
         headers |= {"Rmctl-Log-Untimed": "true"} if options.timestamps else {}
         stored = job_info.tail.text if job_info.tail else b""
         text = _apply_tail_limit(stored, options)
@@ -393,17 +395,21 @@ def has_earlier(sources: list[LogSource], nodes: tuple[str, ...], since: float) 
 def _title(source: LogSource, job_info: JobLogInfo, options: LogOptions) -> bytes:
     """Return an attempt's heading. Its timestamp is within the requested period, so that it is merged like a line."""
     stamp = f"{rfc3339_milliseconds(max(source.began, options.since))} " if options.timestamps else ""
-    generation, image = generation_of(source.instance), job_info.images.get(source.instance)
-    version = (f", job generation {generation}" if generation else "") + (f", image {image}" if image else "")
+    generation, image = job_info.generations.get(source.instance), job_info.images.get(source.instance)
+    version = (f", generation {generation}" if generation else "") + (f", image {image}" if image else "")
     began = rfc3339(int(source.began))
     return f"{stamp}[rmctl: attempt {source.attempt} on {source.node}{version}, from {began}]\n".encode()
 
 
-def _current_header(job_info: JobLogInfo, shown: str | None, options: LogOptions) -> dict[str, str]:
-    """Name the current instance if the client asked for the latest output, and gets that of another instance."""
-    if options.attempt is not None or job_info.is_array or shown is None or job_info.current in (None, shown):
+def _version_headers(job_info: JobLogInfo, shown: str | None, options: LogOptions) -> dict[str, str]:
+    """Name the output's generation, and the current instance if the client asked for it and gets another's output."""
+    if shown is None or job_info.is_array:
         return {}
-    return {"Rmctl-Log-Current": str(job_info.current)}
+    headers: dict[str, object] = {"Rmctl-Log-Generation": job_info.generations.get(shown)}
+    if options.attempt is None and job_info.current is not None and job_info.current != shown:
+        headers["Rmctl-Log-Current"] = job_info.current
+        headers["Rmctl-Log-Current-Generation"] = job_info.generations.get(job_info.current)
+    return {name: str(value) for name, value in headers.items() if value}
 
 
 def _source_headers(selected: list[LogSource], options: LogOptions) -> dict[str, str]:
@@ -463,7 +469,12 @@ def _find(tx: Tx, ref: Ref, attempt: int | str | None) -> JobLogInfo:
     current = running or (f"{job.uid}.{job.status.run_generation}.{job.status.attempt}" if is_replaced else None)
     starts = (effect.request for effect in effects.list_of(tx, job.uid) if effect.kind in START_EFFECTS)
     images = {start["instance"]: image for start in starts if (image := start.get("spec", {}).get("image"))}
-    return JobLogInfo(job.uid, running, tail, _newest(tx, job.uid).nodes, job.spec.tasks is not None, current, images)
+    generations = owner_generations(effects.list_of(tx, job.uid))
+    if current is not None and running is None:
+        generations.setdefault(current, job.spec.owner_generation)
+    return JobLogInfo(
+        job.uid, running, tail, _newest(tx, job.uid).nodes, job.spec.tasks is not None, current, images, generations
+    )
 
 
 def _is_gone_or_ended(tx: Tx, uid: str) -> bool:

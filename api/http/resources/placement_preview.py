@@ -14,6 +14,7 @@ from rmctl.api.http.sandboxes import open_full_sandbox, open_sandbox, survival_w
 from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.planning.downtime_preview import list_downtimes, list_restarted
 from rmctl.controllers.planning.improvement.replacement_preview import ReplacementPreview
 from rmctl.controllers.planning.loss_preview import Loss, NothingToLose, preview_loss
 from rmctl.controllers.planning.preview import JobPreviews, Preview
@@ -30,7 +31,7 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.kinds.template import Template
-from rmctl.resources.names import ROLES, Ref, display_ref, job_key, job_ref
+from rmctl.resources.names import ROLES, Ref, display_ref, job_display_name, job_key, job_ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -64,6 +65,8 @@ class AdmissionPreview(NamedTuple):
     admission: Document
     warnings: Sequence[str] = ()
     """The pools' promises that the apply would break."""
+    disruptions: Mapping[str, Sequence[Document]] = MappingProxyType({})
+    """The plan's fields `downtime` and `alsoRestarts`, unless they are empty."""
 
 
 def preview_admission(
@@ -175,8 +178,35 @@ def _read(
         }
     admission: Document = {"kind": "noCapacity" if unplaceable else "ok", "unplaceable": unplaceable}
     return AdmissionPreview(
-        tuple(items), launches, admission | ({"incomplete": sandbox.problem} if sandbox.problem else {})
+        tuple(items),
+        launches,
+        admission | ({"incomplete": sandbox.problem} if sandbox.problem else {}),
+        disruptions=_read_disruptions(sandbox, results, caller, reader),
     )
+
+
+def _read_disruptions(
+    sandbox: Sandbox, results: Sequence[writes.WriteResult], caller: Caller, reader: FleetReader
+) -> dict[str, list[Document]]:
+    """`alsoRestarts` has the jobs that no item mentions, such as those that use the address of a job that moves."""
+    written = {each.resource.ref for each in results}
+    listed = {job_ref(job.job, each.resource.project) for each in results for job in each.interrupted.restarts}
+    others: list[Document] = [
+        {"project": job.project, "job": job_display_name(job.name)}
+        for job in list_restarted(sandbox)
+        if job.belongs_to not in written and job.ref not in listed and caller.can_access(job.project)
+    ]
+    downtime: list[Document] = [
+        {
+            "project": each.bundle.project,
+            "entry": f"{each.bundle.name}/{each.entry}",
+            "seconds": None if each.seconds is None else round(each.seconds, 1),
+            "holdSeconds": each.hold_seconds,
+        }
+        for each in list_downtimes(sandbox, reader)
+        if caller.can_access(each.bundle.project)
+    ]
+    return {field: rows for field, rows in (("downtime", downtime), ("alsoRestarts", others)) if rows}
 
 
 def _jobs_by_node(sandbox: Sandbox, jobs: Mapping[Ref, Sequence[Preview]]) -> dict[str, list[str]]:

@@ -188,6 +188,7 @@ def plan_document(results: Sequence[writes.WriteResult], preview: AdmissionPrevi
         "apiVersion": "rmctl/v1",
         "items": items,
         **preview.launches,
+        **preview.disruptions,
         "admission": preview.admission,
     }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Any
 
 import typer
@@ -21,6 +22,7 @@ HEADER: tuple[str, ...] = ("GENERATION", "AGE", "BY", "CHANGED", "RESULT")
 REDACTED_FIELDS = (".env", ".parameters", ".files")
 """A field's value is hidden if its path contains one of these strings, because the value may be secret or long."""
 MAX_VALUE_LENGTH = 40
+IMAGE_FIELD = re.compile(r"(jobs\[[^]]+]\.|job\.|tiers\[[^]]+]\.machine\.)?image")
 Item = dict[str, Any]
 
 
@@ -68,13 +70,28 @@ def _digests(item: Item) -> str:
 
 
 def _summarize_changes(item: Item) -> str:
-    if item.get("repeats"):
-        return f"reverted to generation {item['repeats']}"
+    """Name every changed image, since it identifies a release, or else the first change."""
     changes = item.get("changes") or ()
+    images = list(filter(None, map(_describe_image, changes)))
+    if item.get("repeats"):
+        return ", ".join((f"reverted to generation {item['repeats']}", *images))
     if not changes:
         return "created" if item.get("generation") == 1 else "-"
-    more = f" and {len(changes) - 1} more" if len(changes) > 1 else ""
-    return f"{_describe_change(changes[0])}{more}"
+    named = images or [_describe_change(changes[0])]
+    more = f" and {len(changes) - len(named)} more" if len(changes) > len(named) else ""
+    return f"{', '.join(named)}{more}"
+
+
+def _describe_image(change: Item) -> str | None:
+    field, old, new = str(change.get("field")), change.get("old"), change.get("new")
+    if old is None and isinstance(new, dict) and "image" in new and IMAGE_FIELD.fullmatch(f"{field}.image"):
+        return f"{field} added with {_short_image(new['image'])}"
+    return f"{field} {_short_image(old)} → {_short_image(new)}" if IMAGE_FIELD.fullmatch(field) else None
+
+
+def _short_image(image: object) -> str:
+    name, at, digest = str(image or "none").partition("@")
+    return f"{name}{at}{digest[:SHORT_DIGEST]}"
 
 
 def _describe_change(change: Item) -> str:

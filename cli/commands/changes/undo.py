@@ -16,7 +16,7 @@ from rmctl.cli.errors import UNSCHEDULABLE, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out_lines, print_info
-from rmctl.cli.views.previews import launch_lines, refuse_incomplete
+from rmctl.cli.views.previews import disruption_lines, launch_lines, refuse_incomplete
 
 
 def undo(
@@ -56,6 +56,7 @@ def undo(
         out_lines(map(str, targets))
     elif dry_run:
         print_plan(items)
+        out_lines(disruption_lines(response, session.project))
         out_lines(launch_lines(response))
         out_lines(planned_undo_lines(items))
     else:

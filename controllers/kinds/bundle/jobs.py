@@ -8,6 +8,7 @@ from typing import NamedTuple
 from rmctl.controllers.runtime.decision import Apply, Delete
 from rmctl.controllers.workloads.expansion.bundle_jobs import INSTANCE_FINALIZER, ExpectedJob, KeptJob, expand
 from rmctl.controllers.workloads.one_offs import is_one_off
+from rmctl.controllers.workloads.rollout.last_good import good_generation, held_at
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
@@ -61,7 +62,7 @@ def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
     """Return the current spec of a job that the rollout has not reached yet. A new end applies to it immediately."""
     document = job.document
     if not is_one_off(job.spec):  # a new generation would run a failed command again
-        document = without(document, "historyGeneration")
+        document = held_at(without(document, "historyGeneration"), job.spec.owner_generation, bundle.history_generation)
     if any(entry.job_name == job.spec.entry for entry in bundle.spec.jobs):
         end = bundle.spec.end_of(job.spec.entry)
         document = without(document, "endDateTime") | ({} if end is None else {"endDateTime": end})
@@ -70,7 +71,8 @@ def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
 
 def added_document(bundle: Bundle, job: ExpectedJob, *, broken: bool) -> Document:
     """Return the spec of a job that is created with the last good version. A later restart is part of the rollout."""
-    return _with_bundle_fields(bundle, job.document, job.spec.restarted_at, broken=broken)
+    document = held_at(job.document, good_generation(bundle, job), bundle.history_generation)
+    return _with_bundle_fields(bundle, document, job.spec.restarted_at, broken=broken)
 
 
 def _with_bundle_fields(bundle: Bundle, document: Document, restarted: float | None, *, broken: bool) -> Document:

@@ -85,6 +85,17 @@ def expand_good_service(service: NodeService, good: GoodVersion) -> ExpectedJob 
         return None
 
 
+def good_generation(owner: Bundle | NodeService, job: ExpectedJob) -> int:
+    """Return the generation of a job that is copied from another, or from the last good version. 0 is unknown."""
+    cause = owner.status.rollout.cause
+    return job.spec.owner_generation or (0 if cause is None else cause.last_good.generation)
+
+
+def held_at(document: Document, generation: int, current: int) -> Document:
+    """Record in a job's spec that it comes from an earlier generation of its owner, if it does."""
+    return document | {"heldGeneration": generation} if 0 < generation < current else document
+
+
 def _parse_templates(good: GoodVersion) -> dict[str, TemplateSpec]:
     return {name: parse(TemplateSpec, document) for name, document in good.templates.items()}
 

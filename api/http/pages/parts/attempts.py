@@ -10,7 +10,8 @@ from rmctl.api.http.pages.render import log_url
 from rmctl.api.http.presenters.job import exit_cells
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.agent_report import Instance
-from rmctl.store import nodes
+from rmctl.resources.records.attempts import owner_generations
+from rmctl.store import effects, nodes
 from rmctl.store.db.transaction import Tx
 
 OUTPUT_LINES = 12
@@ -28,6 +29,8 @@ class AttemptRow(NamedTuple):
     ended: str
     look: str
     bar: Segment
+    generation: int | None
+    """The generation of the job's owner, if it is known."""
 
 
 def list_attempts(tx: Tx, uid: str, page: str) -> tuple[AttemptRow, ...]:
@@ -37,6 +40,7 @@ def list_attempts(tx: Tx, uid: str, page: str) -> tuple[AttemptRow, ...]:
     first = min(map(_started_at, instances), default=tx.now)
     scale = WIDTH / max(tx.now - first, 1.0)
     log, separator, query = log_url(page).partition("?")
+    generations = owner_generations(effects.list_of(tx, uid))
     attempts: list[AttemptRow] = []
     for instance in instances:
         start, number = _started_at(instance), instance.attempt
@@ -48,7 +52,8 @@ def list_attempts(tx: Tx, uid: str, page: str) -> tuple[AttemptRow, ...]:
         # Attempt numbers start over at 1 after a restart, and a log link opens the newest attempt with that number.
         is_reused = any(newer.number == number for newer in attempts)
         href = "" if is_reused else f"{log}?attempt={number}{'&' if separator else ''}{query}"
-        attempts.append(AttemptRow(number, href, instance.node, start, format_duration(seconds), ended, look, bar))
+        took, generation = format_duration(seconds), generations.get(instance.id)
+        attempts.append(AttemptRow(number, href, instance.node, start, took, ended, look, bar, generation))
     return tuple(attempts)
 
 

@@ -47,6 +47,7 @@ def start(
     mounts: Document | None = None,
     table: Document | None = None,
     after: tuple[str, ...] = (),
+    owner_generation: int = 0,
 ) -> Effect:
     """Build a StartJob effect. `key` is the instance key and defaults to the job's role.
 
@@ -72,6 +73,7 @@ def start(
         leader_address="" if leader is None else leader.address,
         leader_port=None if leader is None else leader.port,
         after=after,
+        owner_generation=owner_generation,
         is_first_run=is_first_run and instance.attempt > 1,
     )
     document = request.to_document() | filled_values(job.spec) | ready_lists.request_fields(job.spec)

@@ -95,6 +95,7 @@ def _with_current_fields(old: JobSpec, job: Job) -> JobSpec:
     requirements = {name: getattr(spec.requirements, name) for name in CURRENT_REQUIREMENTS}
     fields["requirements"] = updated(old.requirements, **requirements)
     fields["peers"] = {key: spec.peers.get(key) or places for key, places in old.peers.items()}
+    fields["held_generation"] = old.owner_generation or None
     fields["replica"] = spec.replica or old.replica
     if run_fingerprint(old) != job.status.run_fingerprint:
         fields["restarted_at"] = job.status.restarted_at

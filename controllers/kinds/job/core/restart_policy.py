@@ -124,7 +124,10 @@ def after_end(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, 
         avoid = status.phase == "backoff" and status.consecutive_failures == 1
         exclusion = {"excluded_node": last.node, "excluded_cause": "failed", "excluded_reason": messages.RECOVERING}
         status = updated(status, **(exclusion if avoid else NO_EXCLUSION))
-    event = Event("JobUpdated", end.summary, rule.severity, {"node": last.node, "attempt": last.attempt})
+    message = (
+        f"was killed by {end.summary}" if last.cause == "exited" and last.signal and not last.reason else end.summary
+    )
+    event = Event("JobUpdated", message, rule.severity, {"node": last.node, "attempt": last.attempt})
     return Recovery(status, (event, *recovery.events))
 
 

@@ -24,7 +24,14 @@ def build_start(
     """`status` names the run and the image digest. `move` is set if the instance is its target."""
     job, view = builder.job, builder.view
     start = partial(
-        effects.start, job, instance, node, devices, status=status, after=dependency_names(job, view.sibling_jobs)
+        effects.start,
+        job,
+        instance,
+        node,
+        devices,
+        status=status,
+        owner_generation=job.spec.owner_generation,
+        after=dependency_names(job, view.sibling_jobs),
     )
     if move is not None:
         return start(move.gpu_index, key=target_key(job, move), takes_over=move.strategy == "handover")

@@ -1,0 +1,81 @@
+"""Reads from a settled sandbox which services a change would interrupt, and which jobs it would restart."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.planning.job_history import JobHistories
+from rmctl.controllers.planning.sandbox import Sandbox
+from rmctl.controllers.workloads.disruption.policy import is_serving
+from rmctl.controllers.workloads.expansion.traffic_fields import is_service
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import Ref
+
+
+class Downtime(NamedTuple):
+    """The longest period in which an entry that is serving now would have no ready job."""
+
+    bundle: Ref
+    entry: str
+    seconds: float | None
+    """None if it is still down when the preview ends."""
+    hold_seconds: int | None
+    """How long all of its routes hold requests. None if it has no route."""
+
+
+def list_restarted(sandbox: Sandbox) -> list[Job]:
+    """Return the ready jobs that would get another instance, as they are now."""
+    return [job for job in _interrupted(sandbox.jobs) if sandbox.jobs[job.ref].allocations]
+
+
+def list_downtimes(sandbox: Sandbox, reader: FleetReader) -> Iterator[Downtime]:
+    """An entry that the change removes, stops or ends has no downtime."""
+    interrupted: dict[tuple[Ref, str], list[Job]] = {}
+    for job in _interrupted(sandbox.jobs):
+        interrupted.setdefault((job.belongs_to, job.spec.entry), []).append(job)
+    for (owner, name), before in interrupted.items():
+        bundle = reader.find(owner)
+        if not isinstance(bundle, Bundle):
+            continue
+        entry = next((entry for entry in bundle.spec.jobs if entry.job_name == name), None)
+        jobs = [job for job in reader.bundle_jobs(owner.name, owner.project) if job.spec.entry == name]
+        if entry is None or not any(map(_should_serve, jobs)):
+            continue
+        routes = [route for route in entry.routes if route.redirect is None]
+        members = [*jobs, *before]
+        if routes and bundle.status.active is not None and not any(job.spec.failover_seconds for job in members):
+            members = [job for job in members if job.spec.role == bundle.status.active.role]  # nothing would switch
+        seconds = _find_longest_gap(members, sandbox.jobs)
+        if seconds is None or (seconds == math.inf and sandbox.problem):
+            continue
+        hold_seconds = min((route.max_hold_seconds for route in routes), default=None)
+        yield Downtime(owner, name, None if seconds == math.inf else seconds, hold_seconds)
+
+
+def _interrupted(histories: JobHistories) -> list[Job]:
+    jobs = (histories[ref].before for ref in sorted(histories))
+    return [job for job in jobs if job is not None and is_serving(job)]
+
+
+def _should_serve(job: Job) -> bool:
+    return is_service(job.spec) and job.spec.active and not (job.deleting or job.status.ended)
+
+
+def _find_longest_gap(jobs: Sequence[Job], histories: JobHistories) -> float | None:
+    """Return None if one of the jobs is always ready, and infinity if none is in the end."""
+    ready = {job.ref: is_serving(histories[job.ref].before or job) for job in jobs}
+    changes = ((at, ref, is_ready) for ref in ready for at, is_ready in histories[ref].readiness.items())
+    gaps, down_at = [], None
+    # The writes of a transaction share one time, and a job is stopped because another has become ready.
+    for at, ref, is_ready in sorted(changes, key=lambda change: (change[0], not change[2])):
+        ready[ref] = is_ready
+        if down_at is None and not any(ready.values()):
+            down_at = at
+        elif down_at is not None and is_ready:
+            gaps.append(at - down_at)
+            down_at = None
+    return max(gaps, default=None) if down_at is None else math.inf
