@@ -20,7 +20,8 @@ from rmctl.cli.manifests.documents import load
 from rmctl.cli.manifests.manifest import API_VERSION, Manifest
 from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.changes import volume_name
-from rmctl.cli.views.wire import name, spec, status
+from rmctl.cli.views.deploy_lines import published_endpoints
+from rmctl.cli.views.wire import name, spec
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.labels import COMPOSE_LABEL
 from rmctl.resources.names import ROLES
@@ -140,19 +141,5 @@ def refuse_data_loss(items: Sequence[Item], *, alternative: str) -> None:
 def endpoint_lines(session: Session, bundle: str) -> Iterator[str]:
     """Yield the address of each port that the bundle's running jobs publish."""
     for job in sorted(fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={bundle}"}).items, key=name):
-        address = status(job).get("address")
-        if status(job).get("phase") != "running" or spec(job).get("role") != ROLES[0] or not address:
-            continue
-        for port in spec(job).get("requirements", {}).get("requiredHostPorts", ()):
-            endpoint = _endpoint(port, address, status(job).get("node"))
+        for endpoint in published_endpoints(job) if spec(job).get("role") == ROLES[0] else ():
             yield f"{bundle}/{spec(job)['jobName']} is published on {endpoint}"
-
-
-def _endpoint(port: str, node_address: str, node: object) -> str:
-    """Format a port such as `8180:80/tcp` or `127.0.0.1:8180:80/udp`."""
-    numbers, _, protocol = port.partition("/")
-    first, *rest = numbers.split(":")
-    suffix = "" if protocol == "tcp" else f"/{protocol}"
-    if "." in first:
-        return f"{first}:{rest[0]}{suffix} (only from node {node})"
-    return f"[{node_address}]:{first}{suffix}" if ":" in node_address else f"{node_address}:{first}{suffix}"

@@ -20,6 +20,7 @@ ALL_KINDS_ALIASES = ("resources", "resource", "all")
 KINDS = BUILT_IN_KINDS
 POOL, NODE, DRAIN, MIGRATION = map(built_in_kind, ("pool", "node", "drain", "migration"))
 BUNDLE, JOB, RESERVATION, TEMPLATE, VOLUME = map(built_in_kind, ("bundle", "job", "reservation", "template", "volume"))
+EDGE, ROUTE = map(built_in_kind, ("edge", "route"))
 
 
 def find_kind(word: str, kinds: Iterable[KindName] = KINDS) -> KindName | None:

@@ -9,7 +9,7 @@ from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.waiting import BUNDLE_LABEL, stalled_condition
-from rmctl.cli.errors import UsageError
+from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.views.wire import Document, spec, status
 from rmctl.resources.instants import rfc3339
 
@@ -37,6 +37,21 @@ def would_only_stop(job: Document, changes: Document) -> bool:
     """Return True if `rmctl stop` has left the job's process running, for which `restartedAt` means `stop --now`."""
     is_running = status(job).get("phase") in ("starting", "running")
     return "restartedAt" in changes and spec(job).get("active") is False and is_running
+
+
+def list_idle_jobs(session: Session, target: Target) -> list[Document]:
+    """Return a bundle's jobs if its restart is known to affect none: each is a cron job, is stopped, or has ended."""
+    if target.kind.name != "bundle":
+        return []
+    try:
+        jobs = fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={target.name}"}, target.project).items
+    except CliError:  # the restart itself has succeeded
+        return []
+    return jobs if all(map(_ignores_restart, jobs)) else []
+
+
+def _ignores_restart(job: Document) -> bool:
+    return bool(spec(job).get("schedule") or status(job).get("ended")) or status(job).get("phase") == "dormant"
 
 
 def _failed_fields(session: Session, target: Target, document: Document) -> tuple[str, ...]:

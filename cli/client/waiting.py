@@ -43,23 +43,19 @@ MAX_BUNDLES = 64
 STATUSES = {"true": "True", "false": "False", "unknown": "Unknown"}
 
 
-def await_ready(
-    session: Session, targets: Sequence[Target], seconds: float, *, past_canary: bool = False, rollouts: bool = False
-) -> list[Document]:
-    """Wait for the targets to become ready, and warn about each one that is ready but degraded.
+def await_ready(session: Session, targets: Sequence[Target], seconds: float) -> list[Document]:
+    """Wait for the targets to become ready, even past a canary, and warn about each one that is ready but degraded."""
+    documents = await_goal(session, targets, READY, seconds)
+    report_pauses_and_risks(session, documents)
+    return documents
 
-    A rollout that pauses after its canary also ends the wait, since the caller has to promote it. If `past_canary` is
-    true, keep waiting instead. If `rollouts` is true, also wait until pools have replaced their outdated instances.
-    """
-    has_pool = any(target.kind.name == "pool" for target in targets)
-    goal = ROLLED_OUT if rollouts and has_pool else READY_OR_PAUSED
-    documents = await_goal(session, targets, READY if past_canary else goal, seconds)
+
+def report_pauses_and_risks(session: Session, documents: Sequence[Document]) -> None:
     for owner, project in dict.fromkeys((owner, namespace(doc)) for doc in documents for owner in paused_rollouts(doc)):
         print_info(f"{owner} is paused after its canary. Next: {session.command('promote', owner, project=project)}")
     for document in documents:
         if (degraded := condition(document, "ResilienceDegraded")).get("status") == "True":
             warn(f"{title(document)}: {degraded.get('message', 'degraded')}")
-    return documents
 
 
 def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds: float | None) -> list[Document]:
@@ -68,10 +64,13 @@ def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds:
     If `seconds` is None, there is no timeout. Raises WaitTimedOut, Stalled or ApiStatusError.
     """
     progress = open_progress(live=not session.flags.output)
-    tracker = WaitTracker(targets, goal, session.project, progress, session.scope_message)
+    return track(session, WaitTracker(targets, goal, session.project, progress, session.scope_message), seconds)
+
+
+def track(session: Session, tracker: WaitTracker, seconds: float | None) -> list[Document]:
     tracker.is_limited = session.client.is_limited
     try:
-        with progress, closing(follow(session, tracker.topics(), Deadline(seconds))) as updates:
+        with tracker.progress, closing(follow(session, tracker.topics(), Deadline(seconds))) as updates:
             for update in updates:
                 tracker.update(update)
                 if not tracker.pending:
@@ -123,7 +122,7 @@ class WaitTracker:
         if len(groups) > MAX_TOPICS or any(kind == JOB.name for kind, _ in groups):
             return []
         return [
-            Topic(JOB, {"labelSelector": f"{BUNDLE_LABEL} in ({_names(group[:MAX_BUNDLES])})"}, project, optional=True)
+            job_topic(project, [target.name for target in group])
             for (kind, project), group in groups.items()
             if kind == BUNDLE.name
         ]
@@ -143,12 +142,12 @@ class WaitTracker:
         document = change.document
         key = (change.kind, namespace(document), str(metadata(document).get("name")))
         if key not in self.pending:
-            if change.kind == JOB.name and change.type != "DELETED" and _is_blocking(document):
+            if change.kind == JOB.name and change.type != "DELETED" and is_blocking(document):
                 self.blocking_jobs[key] = document
                 self._report(document)
             elif change.type == "DELETED" or not _is_retrying_start(document, self.blocking_jobs.get(key, {})):
                 self.blocking_jobs.pop(key, None)
-                self.progress.clear(title(document))
+                self._clear(document)
             return
         counts_as_deleted = isinstance(self.goal, DeletedGoal) and change.kind == VOLUME.name and _is_retired(document)
         if change.type == "DELETED" or counts_as_deleted or not self.pending[key].matches(document):
@@ -183,7 +182,13 @@ class WaitTracker:
             self.reached.append(self.latest[key])
             name = title(self.latest[key])
         is_paused = isinstance(self.goal, ReadyOrPaused) and key in self.latest and paused_rollouts(self.latest[key])
-        self.progress.finish(name, "paused" if is_paused else self.goal.outcome)
+        self._finish(key[0], name, "paused" if is_paused else self.goal.outcome)
+
+    def _finish(self, _kind: str, name: str, outcome: str, /) -> None:
+        self.progress.finish(name, outcome)
+
+    def _clear(self, job: Document) -> None:
+        self.progress.clear(title(job))
 
     def _report(self, document: Document) -> None:
         state = ready(document)
@@ -234,7 +239,8 @@ def _is_retired(volume: Document) -> bool:
 def _progress_stage(document: Document) -> tuple[object, ...] | None:
     """Identify a stage whose message changes only to show progress: a job's download, or a bundle's start."""
     is_starting = document.get("kind") == BUNDLE.name and ready(document).reason == "Starting"
-    is_delayed = blocker(document).get("reason") == "StartDelayed"
+    is_pulling = (status(document).get("deferred") or {}).get("reason") == "Pulling"
+    is_delayed = is_pulling or blocker(document).get("reason") == "StartDelayed"
     return (status(document).get("phase"), status(document).get("pid")) if is_starting or is_delayed else None
 
 
@@ -246,7 +252,7 @@ def _empty_pool_hint(job: Document, is_limited: bool) -> str:
     return f". Next: {ask_administrator(join) if is_limited else join}"
 
 
-def _is_blocking(job: Document) -> bool:
+def is_blocking(job: Document) -> bool:
     """Return True if the job is holding up its bundle.
 
     A job that is being deleted counts only while an unresponsive node is delaying the deletion.
@@ -270,8 +276,9 @@ def _is_retrying_start(job: Document, blocked: Document) -> bool:
     return was_rejected and ready(job).reason == "Starting" and status(job).get("phase") != "running"
 
 
-def _names(targets: Sequence[Target]) -> str:
-    return ",".join(target.name for target in targets)
+def job_topic(project: str, owners: Sequence[str]) -> Topic:
+    selector = f"{BUNDLE_LABEL} in ({','.join(owners[:MAX_BUNDLES])})"
+    return Topic(JOB, {"labelSelector": selector}, project, optional=True)
 
 
 def stalled_condition(document: Document) -> Document:

@@ -20,6 +20,7 @@ from rmctl.cli.client.compose_bundles import (
     load_manifests,
     refuse_data_loss,
 )
+from rmctl.cli.client.deploy_report import DeployReport
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.ignored_limits import recording
 from rmctl.cli.client.kinds import POOL
@@ -37,7 +38,7 @@ from rmctl.cli.client.targets import Target, jobs
 from rmctl.cli.client.transport.http import RESPONSE_TIMEOUT_SECONDS
 from rmctl.cli.client.undoing import await_guards, created_lines, item_name
 from rmctl.cli.client.uploads import declare_pending, upload_missing
-from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal, await_ready
+from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal
 from rmctl.cli.errors import (
     FOUND_DIFFERENCES,
     UNSCHEDULABLE,
@@ -173,7 +174,7 @@ def apply(
         with suppress(CliError):  # the change has been applied, and the response carries only warnings
             session.client.send("GET", paths.SURVIVAL, query={"since": since})
     if wait and not dry_run:
-        _await_apply(session, response, timeout_seconds, undo_on_failure=undo_on_failure)
+        _await_apply(session, response, timeout_seconds, compose, undo_on_failure=undo_on_failure)
     if output_format or dry_run:
         return 0
     if compose is not None:
@@ -230,7 +231,9 @@ def _print_compose_summary(session: Session, item: Item, *, is_ready: bool) -> N
         print_info(f"`{session.command('delete', item_name(item))}` keeps the data, unless you add --delete-volumes")
 
 
-def _await_apply(session: Session, response: Document, timeout_seconds: float, *, undo_on_failure: bool) -> None:
+def _await_apply(
+    session: Session, response: Document, timeout_seconds: float, compose: Manifest | None, *, undo_on_failure: bool
+) -> None:
     """Wait until the applied resources are ready and the pruned ones are gone, and report the outcome.
 
     The server undoes a failed change whether or not this command is still running.
@@ -238,11 +241,14 @@ def _await_apply(session: Session, response: Document, timeout_seconds: float, *
     items, guards, deadline = response.get("items", []), response.get("undoGuards", []), session.now() + timeout_seconds
     failure: Stalled | WaitTimedOut | None = None
     try:
-        await_ready(session, [_target(session, item) for item in items], timeout_seconds)
-    except (Stalled, WaitTimedOut) as error:
-        failure = error
-    try:
-        await_guards(session, guards, failure, whole_apply=undo_on_failure)
+        with DeployReport(
+            session, items, is_guarded=bool(guards), without_ports=[compose.name] if compose else ()
+        ) as report:
+            try:
+                report.wait([_target(session, item) for item in items], timeout_seconds)
+            except (Stalled, WaitTimedOut) as error:
+                failure = error
+            await_guards(session, guards, failure, whole_apply=undo_on_failure)
     except (Stalled, WaitTimedOut) as error:
         if not undo_on_failure:
             raise

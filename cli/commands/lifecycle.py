@@ -8,12 +8,13 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.deploy_report import DeployReport
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.job_selection import JobSelection
 from rmctl.cli.client.kinds import MIGRATION, NODE
 from rmctl.cli.client.name_lookup import bundle_or_targets, find_targets
 from rmctl.cli.client.patching import patch, patch_resource, print_changed
-from rmctl.cli.client.restarts import restart_requests, would_only_stop
+from rmctl.cli.client.restarts import list_idle_jobs, restart_requests, would_only_stop
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, parse_bundle_name
 from rmctl.cli.client.waiting import (
@@ -34,7 +35,7 @@ from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import as_list, emit, emit_all, label
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
-from rmctl.cli.views.wire import Document, condition, ready, spec, status
+from rmctl.cli.views.wire import Document, condition, ready, spec, status, title
 from rmctl.resources.instants import rfc3339
 
 RESTARTABLE = ("bundle", "job", "node-service")
@@ -195,7 +196,7 @@ def restart(
         bool, typer.Option("--all", help="also discard the results of arrays, and run all their tasks again")
     ] = False,
 ) -> int:
-    """Restart bundles or jobs, including failed ones. For a cron job, start a run now.
+    """Restart bundles or jobs, including failed ones. Naming a cron job itself starts a run now.
 
     An array needs --failed or --all.
 
@@ -223,7 +224,8 @@ def restart(
     awaited = [target for target in targets if target not in cron_jobs]
     cron_documents = [document for document in documents if spec(document).get("schedule")]
     if wait and awaited:
-        documents = [*cron_documents, *await_ready(session, awaited, timeout_seconds)]
+        with DeployReport(session, is_restart=not failed) as report:
+            documents = [*cron_documents, *report.wait(awaited, timeout_seconds)]
     if output_format:
         emit_all(documents, output_format)
         return 0
@@ -238,11 +240,20 @@ def restart(
             out(f"{target} restarted its canary; the other jobs restart when it is promoted")
         elif str(target) in dormant:
             out(f"{target} is stopped and was not started")
+        elif idle_jobs := list_idle_jobs(session, target):
+            out(f"{target} has nothing to restart")
+            _suggest_runs(session, idle_jobs)
         else:
             out(f"{target} {'restarted' if wait else 'is being restarted'}")
     if not wait or cron_jobs:
         print_info(f"Next: {session.command('get', targets[0], '-w')}")
     return 0
+
+
+def _suggest_runs(session: Session, jobs: Iterable[Document]) -> None:
+    for job in jobs:
+        if status(job).get("schedule") and not (status(job)["schedule"].get("suspended") or status(job).get("ended")):
+            print_info(f"To start a run of its cron job now: {session.command('restart', title(job))}")
 
 
 def _restart_one(session: Session, target: Target, document: Document, changes: Document) -> Document:
@@ -372,7 +383,7 @@ def wait(
     targets = find_targets(session, what, may_be_absent=isinstance(requested, CreatedGoal | DeletedGoal))
     parsed_goal = goal_for(requested, targets)
     if parsed_goal == READY:
-        documents = await_ready(session, targets, timeout_seconds, past_canary=True)
+        documents = await_ready(session, targets, timeout_seconds)
     else:
         is_unlimited = timeout is None and parsed_goal == COMPLETED
         documents = await_goal(session, targets, parsed_goal, None if is_unlimited else timeout_seconds)

@@ -7,9 +7,10 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.deploy_report import DeployReport
 from rmctl.cli.client.name_lookup import bundle_or_targets
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
+from rmctl.cli.client.waiting import DEFAULT_TIMEOUT
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit_all
@@ -52,7 +53,8 @@ def promote(
     if output_format in ("json", "yaml"):
         emit_all(results, output_format)
     if wait:
-        await_ready(session, targets, timeout_seconds, rollouts=True)
+        with DeployReport(session) as report:
+            report.wait(targets, timeout_seconds, rollouts=True)
     elif not output_format and any(result["outcome"] == "promoted" for result in results):
         print_info(f"Next: {session.command('wait', targets[0])}")
     return 0

@@ -35,6 +35,13 @@ class Progress:
             self._states[name] = state
             self._show(name, state)
 
+    def show_step(self, name: str, step: str) -> None:
+        """Show a passing state in the live view. It deserves no line of its own."""
+
+    def print_result(self, name: str, result: str, *, is_failure: bool) -> None:  # noqa: ARG002
+        """Print a permanent line, even after the live view has ended."""
+        print_info(f"{name}  {result}")
+
     def clear(self, name: str) -> None:
         """Remove an item from the live view. Lines that were already printed remain."""
 
@@ -84,6 +91,12 @@ class LiveProgress(Progress):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._view.stop()
+
+    def show_step(self, name: str, step: str) -> None:
+        self._states[name] = step
+
+    def print_result(self, name: str, result: str, *, is_failure: bool) -> None:
+        self._view.print_above(name, result, "red" if is_failure else "green")
 
     def clear(self, name: str) -> None:
         self._states.pop(name, None)

@@ -79,13 +79,13 @@ class LiveStates:
     def stop(self) -> None:
         self._live.stop()
 
-    def print_above(self, name: str, outcome: str) -> None:
+    def print_above(self, name: str, outcome: str, color: str = "green") -> None:
         """Print a permanent line above the live view."""
-        self._live.console.print(Text.assemble((safe(name), ""), GAP * " ", (safe(outcome), "green")), soft_wrap=True)
+        self._live.console.print(Text.assemble((safe(name), ""), GAP * " ", (safe(outcome), color)), soft_wrap=True)
 
     def __rich__(self) -> Table:
         elapsed = Text(format_duration(int(time.monotonic() - self._started)), "dim")
-        rows = [(Text(safe(name)), Text(safe(state), "dim")) for name, state in self._states.items()]
+        rows = [(Text(safe(name)), Text(safe(state), "dim")) for name, state in list(self._states.items())]
         if len(rows) > MAX_LIVE_LINES:
             rows[MAX_LIVE_LINES:] = [(Text(f"and {len(rows) - MAX_LIVE_LINES} more", "dim"), Text())]
         left = len(elapsed) + max((len(name) for name, _ in rows), default=0) + 3 * GAP + 1

@@ -7,10 +7,11 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.deploy_report import DeployReport
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, parse_job_reference
-from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
+from rmctl.cli.client.waiting import DEFAULT_TIMEOUT
 from rmctl.cli.commands.apply import fits, print_plan
 from rmctl.cli.errors import UNSCHEDULABLE, UsageError
 from rmctl.cli.output.durations import parse_duration
@@ -69,5 +70,6 @@ def scale(
         refuse_incomplete(response.get("admission", {}))
         return 0 if fits(item) else UNSCHEDULABLE
     if wait:
-        await_ready(session, [bundle.pinned_to(item["object"])], timeout_seconds)
+        with DeployReport(session, [item]) as report:
+            report.wait([bundle.pinned_to(item["object"])], timeout_seconds)
     return 0

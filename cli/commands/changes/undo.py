@@ -6,11 +6,12 @@ from typing import Annotated, Any
 
 import typer
 
+from rmctl.cli.client.deploy_report import DeployReport
 from rmctl.cli.client.name_lookup import find_targets
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.undoing import planned_undo_lines, request_undo, undone_lines
-from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
+from rmctl.cli.client.waiting import DEFAULT_TIMEOUT
 from rmctl.cli.commands.apply import fits, print_plan
 from rmctl.cli.errors import UNSCHEDULABLE, UsageError
 from rmctl.cli.output.durations import parse_duration
@@ -67,9 +68,10 @@ def undo(
     if wait:
         # A bundle reports its halt until it has seen the reverted template, so the template has to be ready first.
         templates = [_target(session, item) for item in items if item.get("kind") == "template"]
-        if templates and any(target.kind.name != "template" for target in targets):
-            await_ready(session, templates, timeout_seconds)
-        await_ready(session, targets, timeout_seconds, rollouts=True)
+        with DeployReport(session, items) as report:
+            if templates and any(target.kind.name != "template" for target in targets):
+                report.wait(templates, timeout_seconds)
+            report.wait(targets, timeout_seconds, rollouts=True)
     elif not output_format:
         print_info(f"Next: {session.command('get', targets[0], '-w')}")
     return 0

@@ -1,0 +1,313 @@
+"""The report that `apply --wait`, `restart` and `undo --wait` print on stderr while a change rolls out."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from types import TracebackType
+from typing import Self
+
+from rmctl.cli.client import paths
+from rmctl.cli.client.fetching import fetch_all
+from rmctl.cli.client.job_progress import JobProgress
+from rmctl.cli.client.kinds import BUNDLE, EDGE, JOB, ROUTE, KindName
+from rmctl.cli.client.session import Session
+from rmctl.cli.client.targets import Target
+from rmctl.cli.client.waiting import (
+    MAX_TOPICS,
+    READY_OR_PAUSED,
+    ROLLED_OUT,
+    Goal,
+    WaitTracker,
+    is_blocking,
+    job_topic,
+    paused_rollouts,
+    report_pauses_and_risks,
+    track,
+)
+from rmctl.cli.client.watching import Topic, Update, WatchChange
+from rmctl.cli.errors import CliError, Stalled, WaitTimedOut
+from rmctl.cli.output.progress import open_progress
+from rmctl.cli.output.terminal import print_info
+from rmctl.cli.views.deploy_lines import job_addresses, rollout_of, route_address, undo_targets
+from rmctl.cli.views.logs import shown_attempt
+from rmctl.cli.views.wire import Document, is_status_stale, metadata, name, namespace, ready, spec, status, title
+from rmctl.resources.durations import format_duration
+from rmctl.resources.quoting import ESCAPE_SEQUENCE
+from rmctl.resources.status.traffic_verdict import describe_traffic
+
+OWNERS = (BUNDLE.name, "node-service")
+WORKLOADS = (*OWNERS, JOB.name)
+NODE_SERVICE_PROJECT = "default"
+OUTPUT_LINES = 10
+OUTPUT_BYTES = 4096
+MAX_ADDRESSES = 8
+
+
+class DeployReport:
+    """A context manager, which prints the conclusion when its block ends, since an undo guard may overturn a wait.
+
+    The report only reads. If a request for a detail fails, that detail is left out.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        items: Sequence[Document] = (),
+        *,
+        is_restart: bool = False,
+        is_guarded: bool = False,
+        without_ports: Collection[str] = (),
+    ) -> None:
+        """`items` are the server's results for the written resources. `is_guarded` means that it undoes a failure.
+
+        `without_ports` names the bundles whose ports the command prints itself.
+        """
+        self._session, self._is_restart, self._is_guarded = session, is_restart, is_guarded
+        self._without_ports = without_ports
+        self._items = {(item.get("kind"), item.get("project") or "", item.get("name")): item for item in items}
+        self._restarted = {
+            (item.get("project") or session.project, f"job/{job}")
+            for item in items
+            for job in (*item.get("restarts", ()), *item.get("reruns", ()))
+        }
+        self._jobs = JobProgress(session.scope_message)
+        self._topics: list[Topic] = []
+        self._reached: list[Document] = []
+        self._started_at = time.monotonic()
+        self._has_shown_output = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if error is None:
+            self._conclude()
+        elif isinstance(error, Stalled) and not self._has_shown_output:  # it was undone before the wait saw it stall
+            for owner in self._reached:
+                if crashed := next(filter(self._jobs.has_crashed, self._jobs.list_jobs(owner)), None):
+                    self._print_output(crashed, owner)
+
+    def wait(self, targets: Sequence[Target], seconds: float, *, rollouts: bool = False) -> list[Document]:
+        """Wait until the targets are ready, or paused after a canary. Raises the same errors as `await_goal`.
+
+        If `rollouts` is true, also wait until pools have replaced their outdated instances.
+        """
+        self._topics = self._find_job_topics(targets)
+        self._jobs.progress = open_progress(live=not self._session.flags.output)
+        has_pool = any(target.kind.name == "pool" for target in targets)
+        goal = ROLLED_OUT if rollouts and has_pool else READY_OR_PAUSED
+        tracker = _DeployTracker(self._session, targets, goal, self._jobs, self._topics)
+        try:
+            documents = track(self._session, tracker, seconds)
+        except (Stalled, WaitTimedOut) as error:
+            self._explain([tracker.latest[key] for key in tracker.pending if key in tracker.latest], error)
+            raise
+        self._reached += documents
+        return documents
+
+    def _find_job_topics(self, targets: Sequence[Target]) -> list[Topic]:
+        """Return one topic per project, which also covers the bundles that a changed template restarts."""
+        owners: dict[str, list[str]] = {}
+        for target in targets:
+            if target.kind.name in OWNERS:
+                project = (target.project or self._session.project) if target.kind.namespaced else NODE_SERVICE_PROJECT
+                owners.setdefault(project, []).append(target.name)
+        for project, job in sorted(self._restarted):
+            owners.setdefault(project, []).append(job.split("/")[1])
+        return [job_topic(project, list(dict.fromkeys(names))) for project, names in owners.items()]
+
+    def _catch_up(self) -> None:
+        """Jobs have a watch of their own, which may be behind their owner's."""
+        listed = (job for topic in self._topics for job in self._list(JOB, topic.project, topic.query))
+        jobs = [job for job in listed if not metadata(job).get("deletionTimestamp")]
+        for job in jobs:
+            self._jobs.add(job)
+        for job in jobs:
+            self._jobs.observe(job)
+
+    def _list(self, kind: KindName, project: str = "", query: Mapping[str, str] | None = None) -> list[Document]:
+        try:
+            return fetch_all(self._session, kind, query, project).items
+        except CliError:
+            return []
+
+    def _item_of(self, owner: Document) -> Document:
+        return self._items.get((owner.get("kind"), namespace(owner), name(owner)), {})
+
+    def _conclude(self) -> None:
+        self._catch_up()
+        workloads = sorted((each for each in self._reached if each.get("kind") in WORKLOADS), key=title)
+        for owner in workloads:
+            starts_all = self._is_restart or self._item_of(owner).get("outcome") == "created"
+            for job in self._jobs.list_jobs(owner):
+                was_started = starts_all or (namespace(job), title(job)) in self._restarted
+                self._jobs.report_if_missing(job, was_started=was_started and not paused_rollouts(owner))
+        for owner in workloads:
+            if owner.get("kind") in OWNERS and not paused_rollouts(owner):
+                took = format_duration(time.monotonic() - self._started_at)
+                summary = self._session.scope_message(ready(owner).message, namespace(owner))
+                print_info(
+                    f"{title(owner)} is at generation {metadata(owner).get('generation')} after {took}: {summary}"
+                )
+            self._print_addresses(owner)
+            self._print_traffic(owner)
+        report_pauses_and_risks(self._session, self._reached)
+
+    def _print_addresses(self, owner: Document) -> None:
+        """Clients reach an entry through its routes or, if it has none, on the active replica's host ports."""
+        addresses = []
+        if any(entry.get("routes") for entry in spec(owner).get("jobs", ())):
+            edge: Document = next(iter(self._list(EDGE)), {})
+            routes = (each for each in self._list(ROUTE, namespace(owner)) if spec(each).get("bundle") == name(owner))
+            addresses += [route_address(route, edge) for route in routes if not spec(route).get("redirect")]
+        role = (status(owner).get("active") or {}).get("role")
+        for job in () if name(owner) in self._without_ports else self._jobs.list_jobs(owner):
+            if not spec(job).get("routed") and role in (None, spec(job).get("role")):
+                addresses += [f"{address} ({spec(job).get('jobName')})" for address in job_addresses(job)]
+        if len(addresses) > MAX_ADDRESSES + 1:
+            addresses[MAX_ADDRESSES:] = [f"and {len(addresses) - MAX_ADDRESSES} more"]
+        for index, address in enumerate(addresses):
+            print_info(f"{'      ' if index else 'Open: '}{self._session.scope_message(address, namespace(owner))}")
+
+    def _print_traffic(self, owner: Document) -> None:
+        """A verdict stays in the status, so it may belong to an earlier deploy."""
+        has_restarts = any((namespace(job), title(job)) in self._restarted for job in self._jobs.list_jobs(owner))
+        if self._item_of(owner).get("outcome") == "unchanged" and not has_restarts:
+            return
+        for entry, verdict in rollout_of(owner).get("traffic", {}).items():
+            if text := describe_traffic(verdict):
+                print_info(f"Requests to {name(owner)}/{entry}: {text}")
+
+    def _explain(self, unready: Sequence[Document], error: CliError) -> None:
+        """Tell what became of the resource that the error is about."""
+        if not unready:
+            return
+        owner = next((each for each in unready if ready(each).stalled), unready[0])
+        if owner.get("kind") == "template":
+            halted = (bundle for bundle in self._list(BUNDLE, namespace(owner)) if rollout_of(bundle).get("halt"))
+            owner = next((bundle for bundle in halted if title(owner) in undo_targets(bundle)), owner)
+        if not self._is_guarded or not self._jobs.list_jobs(owner):  # an undo may already be restarting them
+            self._catch_up()
+        jobs = self._jobs.list_jobs(owner)
+        culprit = self._find_culprit(owner, jobs)
+        if culprit is not None and status(culprit).get("consecutiveFailures") and not status(culprit).get("kept"):
+            self._jobs.report_crash(culprit)
+        for job in jobs:
+            if spec(job).get("heldGeneration"):
+                self._jobs.report_if_missing(job, was_started=False)
+        if culprit is not None:
+            self._print_output(culprit, owner)
+        if not self._is_guarded and (targets := undo_targets(owner)):
+            undo = self._session.command("undo", *targets, project=namespace(owner))
+            if undo not in error.message:  # a halt names it among the other ways out
+                print_info(f"To undo the change: {undo}")
+
+    def _find_culprit(self, owner: Document, jobs: Sequence[Document]) -> Document | None:
+        halted_by = (rollout_of(owner).get("halt") or {}).get("job")
+        unready = [job for job in jobs if ready(job).status != "True" and not spec(job).get("schedule")]
+        suspects = (
+            *(job for job in jobs if name(job) == halted_by),
+            *(job for job in unready if self._jobs.has_crashed(job) or status(job).get("consecutiveFailures")),
+            *(job for job in unready if status(job).get("phase") == "running"),
+        )
+        return next(iter(suspects), None)
+
+    def _print_output(self, job: Document, owner: Document) -> None:
+        """Print the end of the failed instance's log, in which its node has masked the secrets."""
+        current = status(job)
+        has_ended = self._jobs.has_crashed(job) or current.get("failedReplacement")
+        is_running_it = current.get("phase") == "running" and not current.get("deferred")
+        if not (has_ended or is_running_it or self._is_guarded):
+            return  # the new version never started
+        applied = metadata(self._item_of(owner).get("object") or {}).get("generation")
+        path = f"{paths.item(Target(JOB, name(job)), namespace(job))}/log"
+        for previous in ("true",) if has_ended else ("false", "true"):
+            with suppress(CliError):
+                query = {"previous": previous, "tailBytes": str(OUTPUT_BYTES)}
+                text, headers = self._session.client.text_and_headers(path, query)
+                generation = headers.get("rmctl-log-generation")
+                if self._is_guarded and applied and generation not in (None, str(applied)):
+                    continue  # the undo has already replaced the instance
+                lines = ESCAPE_SEQUENCE.sub("", text).rstrip().splitlines()[-OUTPUT_LINES:]
+                if lines:
+                    print_info(f"Last output of {title(job)}, {shown_attempt(headers)}:")
+                for line in lines:
+                    print_info(f"  | {line.expandtabs()}")
+                self._has_shown_output = True
+            return
+
+
+class _DeployTracker(WaitTracker):
+    """Lets the jobs speak for their owners, and prints a state only if it explains a long wait."""
+
+    def __init__(
+        self, session: Session, targets: Sequence[Target], goal: Goal, jobs: JobProgress, topics: Sequence[Topic]
+    ) -> None:
+        super().__init__(targets, goal, session.project, jobs.progress, session.scope_message)
+        self._jobs, self._topics = jobs, topics
+
+    def _job_topics(self, groups: Mapping[tuple[str, str], Sequence[Target]]) -> list[Topic]:
+        """A second list of jobs would make an awaited job look deleted."""
+        return [] if any(kind == JOB.name for kind, _ in groups) else list(self._topics[:MAX_TOPICS])
+
+    def update(self, update: Update) -> None:
+        if update.is_list and update.topic.optional:  # the lines are aligned to the longest name
+            for job in update.documents:
+                self._jobs.add(job)
+        super().update(update)
+
+    def observe(self, change: WatchChange) -> None:
+        job = change.document
+        if change.kind == JOB.name and (change.type == "DELETED" or metadata(job).get("deletionTimestamp")):
+            self._jobs.remove(job)
+        elif change.kind == JOB.name and self._is_followed(job):
+            self._jobs.observe(job)
+            if _is_long_wait(job):
+                super()._report(job)
+        super().observe(change)
+
+    def _is_followed(self, job: Document) -> bool:
+        """A wait for several jobs watches all the jobs of their project."""
+        owners = (BUNDLE.name, namespace(job), spec(job).get("bundle")), (JOB.name, namespace(job), name(job))
+        return any(key in self.pending for key in owners) or all(kind != JOB.name for kind, _, _ in self.pending)
+
+    def _report(self, document: Document) -> None:
+        kind, state = document.get("kind"), ready(document)
+        if kind == JOB.name:
+            if state.reason == "Deleting":
+                super()._report(document)
+        elif kind not in (*OWNERS, "template"):
+            super()._report(document)
+        elif (rollout_of(document).get("suspended") or {}).get("reason") == "MinReady" and not is_status_stale(
+            document
+        ):
+            self.progress.update(title(document), "checking that the updated jobs stay ready")
+        elif state.status == "True" or state.stalled or state.nature == "changing":
+            self.progress.clear(title(document))
+        elif state.meaning.is_frozen or not self._jobs.list_jobs(document):
+            super()._report(document)
+
+    def _clear(self, job: Document) -> None:
+        """`JobProgress` keeps the job's row until the job is ready."""
+
+    def _finish(self, kind: str, name: str, outcome: str) -> None:
+        if kind in WORKLOADS:
+            self.progress.clear(name)
+        else:
+            super()._finish(kind, name, outcome)
+
+
+def _is_long_wait(job: Document) -> bool:
+    """Crashes and stalls have their own lines, and waiting for another job of the bundle is a normal step."""
+    state, awaited = ready(job), (status(job).get("wait") or {}).get("on") or ()
+    if state.status == "True" or state.stalled or state.meaning.is_collateral or status(job).get("phase") == "backoff":
+        return False
+    if state.reason == "WaitingForJob":
+        return not all(other.startswith(f"job/{spec(job).get('bundle')}/") for other in awaited)
+    if (status(job).get("deferred") or {}).get("reason") == "Pulling":
+        return bool(spec(job).get("image"))
+    return state.reason != "CrashLooping" and (is_blocking(job) or state.nature != "changing")
