@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Self
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.fetching import fetch_all
+from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.job_progress import JobProgress
 from rmctl.cli.client.kinds import BUNDLE, EDGE, JOB, ROUTE, KindName
 from rmctl.cli.client.session import Session
@@ -32,7 +32,18 @@ from rmctl.cli.output.progress import open_progress
 from rmctl.cli.output.terminal import print_info
 from rmctl.cli.views.deploy_lines import job_addresses, rollout_of, route_address, undo_targets
 from rmctl.cli.views.logs import shown_attempt
-from rmctl.cli.views.wire import Document, is_status_stale, metadata, name, namespace, ready, spec, status, title
+from rmctl.cli.views.wire import (
+    Document,
+    is_status_stale,
+    metadata,
+    name,
+    namespace,
+    owner_generation,
+    ready,
+    spec,
+    status,
+    title,
+)
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quoting import ESCAPE_SEQUENCE
 from rmctl.resources.status.traffic_verdict import describe_traffic
@@ -75,6 +86,7 @@ class DeployReport:
         self._jobs = JobProgress(session.scope_message)
         self._topics: list[Topic] = []
         self._reached: list[Document] = []
+        self._unready: list[Target] = []
         self._started_at = time.monotonic()
         self._has_shown_output = False
 
@@ -106,7 +118,9 @@ class DeployReport:
         except (Stalled, WaitTimedOut) as error:
             self._explain([tracker.latest[key] for key in tracker.pending if key in tracker.latest], error)
             raise
-        self._reached += documents
+        finally:
+            self._reached += tracker.reached
+            self._unready = list(tracker.pending.values())
         return documents
 
     def _find_job_topics(self, targets: Sequence[Target]) -> list[Topic]:
@@ -139,13 +153,13 @@ class DeployReport:
         return self._items.get((owner.get("kind"), namespace(owner), name(owner)), {})
 
     def _conclude(self) -> None:
+        with suppress(CliError):  # an undo guard has waited for them, past the client's timeout
+            self._reached += [fetch(self._session, target) for target in self._unready]
         self._catch_up()
         workloads = sorted((each for each in self._reached if each.get("kind") in WORKLOADS), key=title)
         for owner in workloads:
-            starts_all = self._is_restart or self._item_of(owner).get("outcome") == "created"
             for job in self._jobs.list_jobs(owner):
-                was_started = starts_all or (namespace(job), title(job)) in self._restarted
-                self._jobs.report_if_missing(job, was_started=was_started and not paused_rollouts(owner))
+                self._jobs.report_if_missing(job, was_started=self._was_started(job, owner))
         for owner in workloads:
             if owner.get("kind") in OWNERS and not paused_rollouts(owner):
                 took = format_duration(time.monotonic() - self._started_at)
@@ -156,6 +170,14 @@ class DeployReport:
             self._print_addresses(owner)
             self._print_traffic(owner)
         report_pauses_and_risks(self._session, self._reached)
+
+    def _was_started(self, job: Document, owner: Document) -> bool:
+        """Return True if the command has started the job, which may have been ready before the watch began."""
+        outcome = self._item_of(owner).get("outcome")
+        if outcome == "configured" and status(job).get("runGeneration") == metadata(job).get("generation"):
+            return owner_generation(job) == metadata(owner).get("generation")
+        is_included = self._is_restart or outcome == "created" or (namespace(job), title(job)) in self._restarted
+        return is_included and not paused_rollouts(owner)
 
     def _print_addresses(self, owner: Document) -> None:
         """Clients reach an entry through its routes or, if it has none, on the active replica's host ports."""
@@ -194,8 +216,8 @@ class DeployReport:
             self._catch_up()
         jobs = self._jobs.list_jobs(owner)
         culprit = self._find_culprit(owner, jobs)
-        if culprit is not None and status(culprit).get("consecutiveFailures") and not status(culprit).get("kept"):
-            self._jobs.report_crash(culprit)
+        if culprit is not None:
+            self._jobs.report_failure(culprit)
         for job in jobs:
             if spec(job).get("heldGeneration"):
                 self._jobs.report_if_missing(job, was_started=False)
@@ -210,7 +232,7 @@ class DeployReport:
         halted_by = (rollout_of(owner).get("halt") or {}).get("job")
         unready = [job for job in jobs if ready(job).status != "True" and not spec(job).get("schedule")]
         suspects = (
-            *(job for job in jobs if name(job) == halted_by),
+            *(job for job in jobs if name(job) == halted_by and ready(job).reason != "DependencyFailed"),
             *(job for job in unready if self._jobs.has_crashed(job) or status(job).get("consecutiveFailures")),
             *(job for job in unready if status(job).get("phase") == "running"),
         )
@@ -223,15 +245,16 @@ class DeployReport:
         is_running_it = current.get("phase") == "running" and not current.get("deferred")
         if not (has_ended or is_running_it or self._is_guarded):
             return  # the new version never started
-        applied = metadata(self._item_of(owner).get("object") or {}).get("generation")
+        item = self._item_of(owner)
+        applied = metadata(item.get("object") or {}).get("generation") if item.get("outcome") == "configured" else None
         path = f"{paths.item(Target(JOB, name(job)), namespace(job))}/log"
         for previous in ("true",) if has_ended else ("false", "true"):
             with suppress(CliError):
                 query = {"previous": previous, "tailBytes": str(OUTPUT_BYTES)}
                 text, headers = self._session.client.text_and_headers(path, query)
                 generation = headers.get("rmctl-log-generation")
-                if self._is_guarded and applied and generation not in (None, str(applied)):
-                    continue  # the undo has already replaced the instance
+                if applied and generation not in (None, str(applied)):
+                    continue  # it is from an earlier release, or from the undo
                 lines = ESCAPE_SEQUENCE.sub("", text).rstrip().splitlines()[-OUTPUT_LINES:]
                 if lines:
                     print_info(f"Last output of {title(job)}, {shown_attempt(headers)}:")
@@ -249,6 +272,8 @@ class _DeployTracker(WaitTracker):
     ) -> None:
         super().__init__(targets, goal, session.project, jobs.progress, session.scope_message)
         self._jobs, self._topics = jobs, topics
+        self._probations: dict[tuple[str, str, str], Document] = {}
+        """The owners that are waiting for `minReadySeconds`."""
 
     def _job_topics(self, groups: Mapping[tuple[str, str], Sequence[Target]]) -> list[Topic]:
         """A second list of jobs would make an awaited job look deleted."""
@@ -259,6 +284,9 @@ class _DeployTracker(WaitTracker):
             for job in update.documents:
                 self._jobs.add(job)
         super().update(update)
+        for key, owner in self._probations.items():  # after the lines of the jobs, whose watch may be behind
+            if key in self.pending and all(ready(job).status == "True" for job in self._jobs.list_jobs(owner)):
+                self.progress.update(title(owner), "checking that the updated jobs stay ready")
 
     def observe(self, change: WatchChange) -> None:
         job = change.document
@@ -276,20 +304,23 @@ class _DeployTracker(WaitTracker):
         return any(key in self.pending for key in owners) or all(kind != JOB.name for kind, _, _ in self.pending)
 
     def _report(self, document: Document) -> None:
-        kind, state = document.get("kind"), ready(document)
-        if kind == JOB.name:
-            if state.reason == "Deleting":
-                super()._report(document)
-        elif kind not in (*OWNERS, "template"):
+        kind, state = str(document.get("kind")), ready(document)
+        if kind in OWNERS:
+            self._note_probation((kind, namespace(document), name(document)), document)
+            is_told = state.meaning.is_frozen
+        elif kind == "template":
+            is_told = state.nature not in ("healthy", "changing") and not state.stalled
+        else:
+            is_told = kind != JOB.name or state.reason == "Deleting"
+        if is_told:
             super()._report(document)
-        elif (rollout_of(document).get("suspended") or {}).get("reason") == "MinReady" and not is_status_stale(
-            document
-        ):
-            self.progress.update(title(document), "checking that the updated jobs stay ready")
-        elif state.status == "True" or state.stalled or state.nature == "changing":
-            self.progress.clear(title(document))
-        elif state.meaning.is_frozen or not self._jobs.list_jobs(document):
-            super()._report(document)
+
+    def _note_probation(self, key: tuple[str, str, str], owner: Document) -> None:
+        if (rollout_of(owner).get("suspended") or {}).get("reason") == "MinReady" and not is_status_stale(owner):
+            self._probations[key] = owner
+        else:
+            self._probations.pop(key, None)
+            self.progress.clear(title(owner))
 
     def _clear(self, job: Document) -> None:
         """`JobProgress` keeps the job's row until the job is ready."""

@@ -33,16 +33,24 @@ class JobProgress:
         self.progress: Progress = LineProgress()
         self._scope = scope
         self._rows: dict[tuple[str, str], _Row] = {}
+        self._names: dict[tuple[str, str], set[tuple[str, str]]] = {}
+        """The keys of the rows by project and owner. Each job is also listed under its own title."""
+        self._name_width = self._node_width = 0
 
     def list_jobs(self, owner: Document) -> list[Document]:
         """Return the latest state of the jobs of a bundle or node service, or of the job itself."""
-        return [self._rows[key].job for key in sorted(self._rows) if _belongs_to(self._rows[key].job, owner)]
+        keys = self._names.get((namespace(owner), title(owner)), ())
+        return [self._rows[key].job for key in sorted(keys) if key in self._rows]
 
     def add(self, job: Document) -> _Row:
         """Note a job's state, without printing anything."""
         instance = status(job).get("instanceId") if status(job).get("readyAt") else None
         row = self._rows.setdefault(project_and_name(job), _Row(job, instance, last_exit(job).get("at")))
         row.job = job
+        for owner in (_owner_of(job), (namespace(job), title(job))):
+            self._names.setdefault(owner, set()).add(project_and_name(job))
+        self._name_width = max(self._name_width, len(title(job)))
+        self._node_width = max(self._node_width, len(status(job).get("node") or ""))
         return row
 
     def remove(self, job: Document) -> None:
@@ -54,7 +62,7 @@ class JobProgress:
         if is_status_stale(job) or spec(job).get("schedule"):
             return
         if last_exit(job).get("at") != row.earlier_exit:
-            self.report_crash(job)
+            self._report_crash(job)
         if state.status != "True":
             if row.since is None and not (state.meaning.awaits_turn or state.meaning.holds_back):
                 row.since = time.monotonic()
@@ -69,11 +77,19 @@ class JobProgress:
     def has_crashed(self, job: Document) -> bool:
         return self._rows[project_and_name(job)].has_crashed
 
-    def report_crash(self, job: Document) -> None:
+    def _report_crash(self, job: Document) -> None:
         row = self._rows[project_and_name(job)]
         if not row.has_crashed and (crash := describe_crash(job)):
             row.has_crashed = True
             self._print(row, crash, last_exit(job).get("node"), is_failure=True)
+
+    def report_failure(self, job: Document) -> None:
+        """Print the line of the job that has held up the deploy, unless its crash has been reported."""
+        row, deferred = self._rows[project_and_name(job)], status(job).get("deferred")
+        if status(job).get("consecutiveFailures") and not deferred:
+            self._report_crash(job)
+        if not row.has_crashed and ready(job).status != "True":
+            self._print(row, "not updated" if deferred else ready(job).message or "not ready", is_failure=True)
 
     def report_if_missing(self, job: Document, *, was_started: bool) -> None:
         """Print the line of a job that was never seen changing."""
@@ -97,15 +113,12 @@ class JobProgress:
         self.progress.show_step(title(job), f"{status(job).get('node') or '-'}  {self._scope(step, namespace(job))}")
 
     def _print(self, row: _Row, result: str, node: str | None = None, *, is_failure: bool = False) -> None:
-        job, jobs = row.job, [each.job for each in self._rows.values()]
-        name = title(job).ljust(max(len(title(each)) for each in jobs))
+        job, row.is_reported = row.job, True
         node = node or status(job).get("node") or last_exit(job).get("node") or "-"
-        node = node.ljust(max(len(status(each).get("node") or "") for each in jobs))
-        row.is_reported = True
-        self.progress.print_result(f"{name}  {node}", self._scope(result, namespace(job)), is_failure=is_failure)
+        columns = f"{title(job):{self._name_width}}  {node:{self._node_width}}"
+        self.progress.print_result(columns, self._scope(result, namespace(job)), is_failure=is_failure)
 
 
-def _belongs_to(job: Document, owner: Document) -> bool:
-    kind = "node-service" if spec(job).get("nodeService") else "bundle"
-    names = (title(job), f"{kind}/{spec(job).get('bundle')}")
-    return title(owner) in names and namespace(owner) in ("", namespace(job))
+def _owner_of(job: Document) -> tuple[str, str]:
+    name = spec(job).get("bundle")
+    return ("", f"node-service/{name}") if spec(job).get("nodeService") else (namespace(job), f"bundle/{name}")

@@ -92,7 +92,7 @@ def test_logs_warns_how_much_output_was_discarded(fleet: Fleet) -> None:
 def test_output_can_be_filtered_by_time(fleet: Fleet) -> None:
     result = fleet.rmctl("logs", JOB, "--since", "1h")
     assert len(result.out.splitlines()) == LINES + 1
-    assert result.err == "showing only attempt 2 of job generation 1; use --all to include earlier attempts\n"
+    assert result.err == "showing only attempt 2 of generation 1; use --all to include earlier attempts\n"
     result = fleet.rmctl("logs", JOB, "--since", "2099-01-01T00:00:00Z")
     assert (result.code, result.out, result.err) == (0, "", f"job/{JOB} has no output in that period\n")
 
@@ -191,15 +191,15 @@ def test_output_of_a_replaced_generation_is_named_as_such(fleet: Fleet) -> None:
     until(lambda: fleet.rmctl("logs", "versions").out, bool)
     apply(fleet, "versions", "import time; time.sleep(3600)")
     assert fleet.rmctl("wait", "bundle/versions").code == 0
-    note = "this output is from attempt 1 of job generation 1, not from the current attempt 1 of job generation 2"
+    note = "this output is from attempt 1 of generation 1, not from the current attempt 1 of generation 2"
     assert fleet.rmctl("logs", "versions") == (0, "broken\n", f"job/versions/primary/main: {note}\n")
-    heading = "Last output from attempt 1 of job generation 1 (the current one is 2)\n  | broken\n"
+    heading = "Last output from attempt 1 of generation 1 (before the last update or restart)\n  | broken\n"
     until(lambda: fleet.rmctl("why", "versions/main").out, lambda text: heading in text)
 
     apply(fleet, "versions", "print('fixed', flush=True); import time; time.sleep(3600)")
     lines = until(lambda: fleet.rmctl("logs", "versions", "--all").out, lambda text: "fixed" in text).splitlines()
     assert [line.partition(", from ")[0] for line in lines[::2]] == [
-        f"[rmctl: attempt 1 on mybox, job generation {generation}" for generation in (1, 3)
+        f"[rmctl: attempt 1 on mybox, generation {generation}" for generation in (1, 3)
     ]
 
 
