@@ -88,7 +88,6 @@ class DeployReport:
         self._reached: list[Document] = []
         self._unready: list[Target] = []
         self._started_at = time.monotonic()
-        self._has_shown_output = False
 
     def __enter__(self) -> Self:
         return self
@@ -98,10 +97,8 @@ class DeployReport:
     ) -> None:
         if error is None:
             self._conclude()
-        elif isinstance(error, Stalled) and not self._has_shown_output:  # it was undone before the wait saw it stall
-            for owner in self._reached:
-                if crashed := next(filter(self._jobs.has_crashed, self._jobs.list_jobs(owner)), None):
-                    self._print_output(crashed, owner)
+        elif isinstance(error, Stalled) and not self._unready:  # it was undone before the wait saw it stall
+            self._print_undone_output()
 
     def wait(self, targets: Sequence[Target], seconds: float, *, rollouts: bool = False) -> list[Document]:
         """Wait until the targets are ready, or paused after a canary. Raises the same errors as `await_goal`.
@@ -238,13 +235,21 @@ class DeployReport:
         )
         return next(iter(suspects), None)
 
-    def _print_output(self, job: Document, owner: Document) -> None:
-        """Print the end of the failed instance's log, in which its node has masked the secrets."""
+    def _print_undone_output(self) -> None:
+        self._catch_up()
+        changed = (owner for owner in self._reached if self._item_of(owner).get("outcome") == "configured")
+        suspects = [(job, owner) for owner in changed for job in self._jobs.list_jobs(owner)]
+        for job, owner in sorted(suspects, key=lambda suspect: not self._jobs.has_crashed(suspect[0])):
+            if self._print_output(job, owner):
+                return
+
+    def _print_output(self, job: Document, owner: Document) -> bool:
+        """Print the end of the failed instance's log, which its node has masked. Returns False if there is none."""
         current = status(job)
         has_ended = self._jobs.has_crashed(job) or current.get("failedReplacement")
         is_running_it = current.get("phase") == "running" and not current.get("deferred")
         if not (has_ended or is_running_it or self._is_guarded):
-            return  # the new version never started
+            return False  # the new version never started
         item = self._item_of(owner)
         applied = metadata(item.get("object") or {}).get("generation") if item.get("outcome") == "configured" else None
         path = f"{paths.item(Target(JOB, name(job)), namespace(job))}/log"
@@ -253,15 +258,16 @@ class DeployReport:
                 query = {"previous": previous, "tailBytes": str(OUTPUT_BYTES)}
                 text, headers = self._session.client.text_and_headers(path, query)
                 generation = headers.get("rmctl-log-generation")
-                if applied and generation not in (None, str(applied)):
-                    continue  # it is from an earlier release, or from the undo
+                is_certain = generation is not None or not self._is_guarded or has_ended
+                if applied and not (is_certain and generation in (None, str(applied))):
+                    continue  # it may be from an earlier release, or from the undo
                 lines = ESCAPE_SEQUENCE.sub("", text).rstrip().splitlines()[-OUTPUT_LINES:]
                 if lines:
                     print_info(f"Last output of {title(job)}, {shown_attempt(headers)}:")
                 for line in lines:
                     print_info(f"  | {line.expandtabs()}")
-                self._has_shown_output = True
-            return
+                return True
+        return False
 
 
 class _DeployTracker(WaitTracker):

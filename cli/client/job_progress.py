@@ -44,7 +44,8 @@ class JobProgress:
 
     def add(self, job: Document) -> _Row:
         """Note a job's state, without printing anything."""
-        instance = status(job).get("instanceId") if status(job).get("readyAt") else None
+        was_ready = status(job).get("phase") == "running" and status(job).get("readyAt")  # it lingers during a restart
+        instance = status(job).get("instanceId") if was_ready else None
         row = self._rows.setdefault(project_and_name(job), _Row(job, instance, last_exit(job).get("at")))
         row.job = job
         for owner in (_owner_of(job), (namespace(job), title(job))):

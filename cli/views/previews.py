@@ -100,5 +100,5 @@ def _describe_downtime(row: Document) -> str:
         return duration
     if not hold_seconds:
         return f"{duration}, and its route does not hold requests"
-    outcome = "; the rest fail" if seconds > hold_seconds else ""
+    outcome = ", so some will fail" if seconds > hold_seconds else ""
     return f"{duration}, and its route holds requests for {format_duration(hold_seconds)}{outcome}"

@@ -25,6 +25,7 @@ from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.store import resources
+from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED
 from tests.simulation import backup_features, drill_features, features, lab_mix, stories, undoing
@@ -45,6 +46,7 @@ FIRST_SEEDS = {
     "missing_paths": 13_000,
     "stuck_start": 13_000,
     "shared_repository": 14_000,
+    "whole_secret": 8_000_000,
     "short_pause": 14_000,
     "moved_address": 1_000_000,
     "narrowed_protection": 1_000_000,
@@ -167,6 +169,26 @@ def missing_paths(mix: EverythingMix) -> None:
         script = {"exits": 2, "code": 0, "seconds": 2, "fails": -1}
         entry = mix.entry("reader", requiredPaths=["/data/"], requirements=requirements, parameters=script, **shape)
         mix.submit("user--ben", entry)
+
+    mix.openings.append(opening)
+
+
+@register(TRAITS, 0.1)
+def whole_secret(mix: EverythingMix) -> None:
+    """A release adds `secretEnvFrom` before the secret exists. No instance may start without its keys."""
+    world, values = mix.world, {"TOKEN": "value"}
+
+    def opening() -> None:
+        mix.web["secretEnvFrom"] = "app"
+        mix.release()
+        world.scheduler.sleep(mix.pick(0.0, 5.0))
+        world.secrets.put_all(BUNDLE.project, "app", values)
+        stories.write(world, lambda tx: secrets.put(tx, BUNDLE.project, "app", "TOKEN", "digest"))
+        world.scheduler.sleep(15.0)
+        for start in (process.command for process in world.processes() if process.command.spec.secret_env_from):
+            world.counts["starts with a whole secret"] += 1
+            if start.secrets != values:
+                world.fail(f"{start.job} has started without the keys of its secret")
 
     mix.openings.append(opening)
 

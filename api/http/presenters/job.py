@@ -132,6 +132,8 @@ class JobPresenter(Presenter[Job]):
         yield from _history_facts(job, self.now)
         if spec.owner_generation:
             yield Fact("Generation", f"{spec.owner_generation} of {job.belongs_to}", job.belongs_to)
+        else:
+            yield Fact("Generation", self.generation)
 
     def details(self, tx: Tx) -> Iterable[Section]:
         job = self.resource

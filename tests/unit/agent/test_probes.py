@@ -182,8 +182,9 @@ async def test_the_timeout_covers_the_whole_https_response(tmp_path: Path, tls) 
         (b"x" * 300, "x" * 200),
         (b"x" * 195 + b"pass word/1 and more", "x" * 195 + "*** a"),
         (b"cannot GET PATH", "cannot GET /?key=***"),
+        (b"<!DOCTYPE html><style>p {}</style><h1>No database</h1><p cla", "No database"),
     ],
-    ids=["one line", "200 bytes", "a secret on the boundary", "a secret in the URL"],
+    ids=["one line", "200 bytes", "a secret on the boundary", "a secret in the URL", "HTML"],
 )
 async def test_a_failure_shows_the_beginning_of_the_body(tmp_path: Path, body: bytes, shown: str) -> None:
     references = {"node.address": "127.0.0.1", "env.KEY": "pass word/1"}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -474,11 +475,11 @@ def test_apply_waits_for_what_it_applied(api: FakeApi, rmctl: Rmctl, hello: str)
         api,
         "bundles",
         [a_bundle("False", "Starting", "0 of 1 job running")],
-        ("MODIFIED", a_bundle("True", "AllRunning")),
+        ("MODIFIED", a_bundle("True", "AllRunning", "1 of 1 job running")),
     )
     result = rmctl("apply", "-f", hello, "--wait")
-    progress = "bundle/hello  Starting: 0 of 1 job running\nbundle/hello  AllRunning\n"
-    assert result == CliResult(0, "bundle/hello created\n", progress)
+    assert result[:2] == (0, "bundle/hello created\n")
+    assert re.fullmatch(r"bundle/hello is at generation 1 after \S+: 1 of 1 job running\n", result.err)
 
 
 # delete

@@ -167,7 +167,7 @@ def test_a_failed_release_is_handled_on_the_bundles_page(fleet):
         assert versions() == ["current"] * 3
         assert "stops: shop/primary/web-3" in fleet.rmctl("-n", "lab", "scale", "shop/web", "2", "--wait").out
 
-        assert "paused after the canary" in release(fleet, "3", canary=1).err
+        assert "is paused after its canary" in release(fleet, "3", canary=1).err
         page.click('.trail a[href="/ui/bundles"]')
         page.click('main a[href^="/ui/bundle/shop"]')
         page.click('.buttons a[href*="/promote"]')

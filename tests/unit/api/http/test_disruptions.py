@@ -258,6 +258,23 @@ def test_deleting_a_secret_warns_about_its_jobs_and_blocks_their_drain(site: Sit
     assert drain_outcomes(site.drain("a")) == [(None, False, reason)]
 
 
+def test_a_whole_secret_is_set_atomically_and_missed_only_without_any_key(site: Site) -> None:
+    path = f"{PROJECT}/secrets/s"
+    for values in ({"A": "a", "B": ""}, {"A": "a", "../B": "b"}, {"A": 1}, {}, ["A"]):
+        assert site.client.patch(path, json={"values": values}).is_client_error
+    assert site.client.get(f"{PROJECT}/secrets").json()["items"] == []
+    site.client.patch(path, json={"values": {"A": "a", "B": "b"}}).raise_for_status()
+    site.run(a_job_entry(secretEnvFrom="s"), "a", free="b")
+    assert warnings(site.client.delete(f"{path}/A")) == []
+    remedy = "`rmctl secret set s --from-env-file FILE`"
+    assert warnings(site.client.delete(f"{path}/B")) == [
+        f"job/w/primary/web cannot restart or move until you run {remedy}"
+    ]
+    assert drain_outcomes(site.drain("a")) == [
+        (None, False, f"cannot restart: secret s has no keys; set it with {remedy}")
+    ]
+
+
 @pytest.mark.parametrize("entry", [DUMP, a_job_entry("dump", schedule={"cron": "0 3 * * *"})])
 def test_a_run_is_neither_restarted_nor_moved_but_may_be_stopped_or_evicted(site: Site, entry: Any) -> None:
     site.run(entry, "a", free="b")

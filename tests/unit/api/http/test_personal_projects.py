@@ -161,7 +161,7 @@ ROUTES = {
         HEAD,PUT:/namespaces/{project}/blobs/sha256:{hash} PUT:/namespaces/{project}/secrets/{name}/{key}
         POST:/namespaces/{project}/{plural}/{name}/operation POST:/namespaces/{project}/{plural}/{name}/promote
         POST:/namespaces/{project}/{plural}/{name}/scale POST:/namespaces/{project}/{plural}/{name}/switch
-        POST:/namespaces/{project}/{plural}/{name}/renew
+        POST:/namespaces/{project}/{plural}/{name}/renew PATCH:/namespaces/{project}/secrets/{name}
     """,
 }
 """Who gets past each route's guard, given ana's project. What a request's body may change is tested below."""
@@ -255,6 +255,7 @@ def test_nobody_else_can_make_a_personal_project_run_code(lab, who):
         ("POST", f"{API}/undo", undo(leaving)),
         ("POST", f"{API}/undo", undo(gone)),
         ("PUT", f"{ANA}/secrets/s/k", {"value": "v"}),
+        ("PATCH", f"{ANA}/secrets/s", {"values": {"k": "v"}}),
         ("POST", f"{ANA}/volumes/v/operation", {"action": "import"}),
         *[("POST", f"{job}/stream", {"exec": {"command": ["evil"]}})] * (who != "admin"),
     ]
