@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from types import TracebackType
 from typing import Self
@@ -34,11 +34,13 @@ from rmctl.cli.views.deploy_lines import job_addresses, rollout_of, route_addres
 from rmctl.cli.views.logs import shown_attempt
 from rmctl.cli.views.wire import (
     Document,
+    integer,
     is_status_stale,
     metadata,
     name,
     namespace,
     owner_generation,
+    project_and_name,
     ready,
     spec,
     status,
@@ -135,6 +137,11 @@ class DeployReport:
         """Jobs have a watch of their own, which may be behind their owner's."""
         listed = (job for topic in self._topics for job in self._list(JOB, topic.project, topic.query))
         jobs = [job for job in listed if not metadata(job).get("deletionTimestamp")]
+        current = set(map(project_and_name, jobs))
+        for owner in (each for each in self._reached if jobs and each.get("kind") in OWNERS):
+            for job in self._jobs.list_jobs(owner):
+                if project_and_name(job) not in current:
+                    self._jobs.remove(job)
         for job in jobs:
             self._jobs.add(job)
         for job in jobs:
@@ -153,7 +160,8 @@ class DeployReport:
         with suppress(CliError):  # an undo guard has waited for them, past the client's timeout
             self._reached += [fetch(self._session, target) for target in self._unready]
         self._catch_up()
-        workloads = sorted((each for each in self._reached if each.get("kind") in WORKLOADS), key=title)
+        workloads = [each for each in self._reached if each.get("kind") in WORKLOADS]
+        workloads = sorted((*workloads, *self._fetch_template_users()), key=title)
         for owner in workloads:
             for job in self._jobs.list_jobs(owner):
                 self._jobs.report_if_missing(job, was_started=self._was_started(job, owner))
@@ -167,6 +175,13 @@ class DeployReport:
             self._print_addresses(owner)
             self._print_traffic(owner)
         report_pauses_and_risks(self._session, self._reached)
+
+    def _fetch_template_users(self) -> Iterator[Document]:
+        """Yield the bundles that the command has restarted without naming them."""
+        named = {(namespace(each), name(each)) for each in self._reached if each.get("kind") == BUNDLE.name}
+        for project, bundle in {(project, job.split("/")[1]) for project, job in self._restarted} - named:
+            with suppress(CliError):
+                yield fetch(self._session, Target(BUNDLE, bundle, project))
 
     def _was_started(self, job: Document, owner: Document) -> bool:
         """Return True if the command has started the job, which may have been ready before the watch began."""
@@ -209,11 +224,10 @@ class DeployReport:
         if owner.get("kind") == "template":
             halted = (bundle for bundle in self._list(BUNDLE, namespace(owner)) if rollout_of(bundle).get("halt"))
             owner = next((bundle for bundle in halted if title(owner) in undo_targets(bundle)), owner)
-        if not self._is_guarded or not self._jobs.list_jobs(owner):  # an undo may already be restarting them
-            self._catch_up()
+        self._catch_up()
         jobs = self._jobs.list_jobs(owner)
         culprit = self._find_culprit(owner, jobs)
-        if culprit is not None:
+        if culprit is not None and not _is_undone(culprit, owner):
             self._jobs.report_failure(culprit)
         for job in jobs:
             if spec(job).get("heldGeneration"):
@@ -258,9 +272,10 @@ class DeployReport:
                 query = {"previous": previous, "tailBytes": str(OUTPUT_BYTES)}
                 text, headers = self._session.client.text_and_headers(path, query)
                 generation = headers.get("rmctl-log-generation")
-                is_certain = generation is not None or not self._is_guarded or has_ended
-                if applied and not (is_certain and generation in (None, str(applied))):
-                    continue  # it may be from an earlier release, or from the undo
+                if applied and generation not in (None, str(applied)):
+                    continue  # it is from an earlier release, or from the undo
+                if generation is None and self._is_guarded and not has_ended:
+                    continue  # an older server cannot rule that out
                 lines = ESCAPE_SEQUENCE.sub("", text).rstrip().splitlines()[-OUTPUT_LINES:]
                 if lines:
                     print_info(f"Last output of {title(job)}, {shown_attempt(headers)}:")
@@ -268,6 +283,11 @@ class DeployReport:
                     print_info(f"  | {line.expandtabs()}")
                 return True
         return False
+
+
+def _is_undone(job: Document, owner: Document) -> bool:
+    """Return True if the job already has a later spec than the one with which its owner has failed."""
+    return owner.get("kind") in OWNERS and owner_generation(job) > integer(metadata(owner).get("generation"))
 
 
 class _DeployTracker(WaitTracker):
