@@ -114,8 +114,8 @@ class DeployReport:
         tracker = _DeployTracker(self._session, targets, goal, self._jobs, self._topics)
         try:
             documents = track(self._session, tracker, seconds)
-        except (Stalled, WaitTimedOut) as error:
-            self._explain([tracker.latest[key] for key in tracker.pending if key in tracker.latest], error)
+        except (Stalled, WaitTimedOut):
+            self._explain([tracker.latest[key] for key in tracker.pending if key in tracker.latest])
             raise
         finally:
             self._reached += tracker.reached
@@ -216,8 +216,8 @@ class DeployReport:
             if text := describe_traffic(verdict):
                 print_info(f"Requests to {name(owner)}/{entry}: {text}")
 
-    def _explain(self, unready: Sequence[Document], error: CliError) -> None:
-        """Tell what became of the resource that the error is about."""
+    def _explain(self, unready: Sequence[Document]) -> None:
+        """Tell what became of the resource that has ended the wait."""
         if not unready:
             return
         owner = next((each for each in unready if ready(each).stalled), unready[0])
@@ -236,8 +236,7 @@ class DeployReport:
             self._print_output(culprit, owner)
         if not self._is_guarded and (targets := undo_targets(owner)):
             undo = self._session.command("undo", *targets, project=namespace(owner))
-            if undo not in error.message:  # a halt names it among the other ways out
-                print_info(f"To undo the change: {undo}")
+            print_info(f"To undo the change: {undo}")
 
     def _find_culprit(self, owner: Document, jobs: Sequence[Document]) -> Document | None:
         halted_by = (rollout_of(owner).get("halt") or {}).get("job")

@@ -121,8 +121,8 @@ def _wide_cells(document: Document) -> tuple[str, ...]:
         pair for pair in sorted((metadata(document).get("labels") or {}).items()) if not pair[0].startswith(SYSTEM)
     )
     labels = ",".join(f"{key}={value}" for key, value in user_labels)
-    of_owner = owner_generation(document) if document.get("kind") == "job" else 0
-    return (str(of_owner or f"{observed}/{generation}"), str(status(document).get("address") or "-"), labels or "-")
+    shown = owner_generation(document) or f"{observed}/{generation}"
+    return (str(shown), str(status(document).get("address") or "-"), labels or "-")
 
 
 def not_ready(summaries: Sequence[Summary]) -> list[Document]:

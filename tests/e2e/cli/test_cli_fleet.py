@@ -132,13 +132,15 @@ def test_a_plan_shows_unchanged_restarted_and_unschedulable_jobs(fleet: Fleet, t
     assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=done).code == 0
     assert fleet.rmctl("wait", "job/tick/primary/spare", "--for=jsonpath={.status.phase}=completed").code == 0
 
-    def planned(manifest: str) -> list[list[str]]:
-        return [line.split() for line in fleet.rmctl("plan", "-f", "-", stdin=manifest).out.splitlines()[-2:]]
+    def planned(manifest: str, count: int = 2) -> list[list[str]]:
+        return [line.split() for line in fleet.rmctl("plan", "-f", "-", stdin=manifest).out.splitlines()[-count:]]
 
     completed = ["job/tick/primary/spare", "completed", "unchanged"]
     assert planned(done) == [[CLOCK, "on", "mybox", "unchanged"], completed]
     larger = done.replace("requiredCapacity: 0.5", "requiredCapacity: 3.9")
-    assert planned(larger) == [[CLOCK, "→", "mybox", "restarts,", "tier", "local"], completed]
+    *jobs, downtime = planned(larger, 3)
+    assert jobs == [[CLOCK, "→", "mybox", "restarts,", "tier", "local"], completed]
+    assert " ".join(downtime).startswith("downtime: tick/clock has no ready job for about ")
     assert fleet.rmctl("plan", "-f", "-", stdin=larger.replace("3.9", "4.5")).code == 6
 
 
