@@ -20,6 +20,7 @@ from rmctl.cli.client.compose_bundles import (
     load_manifests,
     refuse_data_loss,
 )
+from rmctl.cli.client.deploy_report import DeployReport
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.ignored_limits import recording
 from rmctl.cli.client.kinds import POOL
@@ -37,7 +38,7 @@ from rmctl.cli.client.targets import Target, jobs
 from rmctl.cli.client.transport.http import RESPONSE_TIMEOUT_SECONDS
 from rmctl.cli.client.undoing import await_guards, created_lines, item_name
 from rmctl.cli.client.uploads import declare_pending, upload_missing
-from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal, await_ready
+from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal
 from rmctl.cli.errors import (
     FOUND_DIFFERENCES,
     UNSCHEDULABLE,
@@ -69,7 +70,7 @@ from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_li
 from rmctl.cli.views.editable import as_yaml, editable
 from rmctl.cli.views.improvements import improvement_lines, replacement_lines
 from rmctl.cli.views.losses import loss_lines
-from rmctl.cli.views.previews import launch_lines, preview_lines, refuse_incomplete
+from rmctl.cli.views.previews import disruption_lines, launch_lines, preview_lines, refuse_incomplete
 from rmctl.cli.views.wire import Document, ready, spec, title
 from rmctl.resources.names import display_ref
 from rmctl.resources.records.images import LOCAL_BUILDS, MAX_PULL_SECONDS, SHORT_DIGEST, digest_of
@@ -173,7 +174,7 @@ def apply(
         with suppress(CliError):  # the change has been applied, and the response carries only warnings
             session.client.send("GET", paths.SURVIVAL, query={"since": since})
     if wait and not dry_run:
-        _await_apply(session, response, timeout_seconds, undo_on_failure=undo_on_failure)
+        _await_apply(session, response, timeout_seconds, compose, undo_on_failure=undo_on_failure)
     if output_format or dry_run:
         return 0
     if compose is not None:
@@ -230,7 +231,9 @@ def _print_compose_summary(session: Session, item: Item, *, is_ready: bool) -> N
         print_info(f"`{session.command('delete', item_name(item))}` keeps the data, unless you add --delete-volumes")
 
 
-def _await_apply(session: Session, response: Document, timeout_seconds: float, *, undo_on_failure: bool) -> None:
+def _await_apply(
+    session: Session, response: Document, timeout_seconds: float, compose: Manifest | None, *, undo_on_failure: bool
+) -> None:
     """Wait until the applied resources are ready and the pruned ones are gone, and report the outcome.
 
     The server undoes a failed change whether or not this command is still running.
@@ -238,11 +241,14 @@ def _await_apply(session: Session, response: Document, timeout_seconds: float, *
     items, guards, deadline = response.get("items", []), response.get("undoGuards", []), session.now() + timeout_seconds
     failure: Stalled | WaitTimedOut | None = None
     try:
-        await_ready(session, [_target(session, item) for item in items], timeout_seconds)
-    except (Stalled, WaitTimedOut) as error:
-        failure = error
-    try:
-        await_guards(session, guards, failure, whole_apply=undo_on_failure)
+        with DeployReport(
+            session, items, is_guarded=bool(guards), without_ports=[compose.name] if compose else ()
+        ) as report:
+            try:
+                report.wait([_target(session, item) for item in items], timeout_seconds)
+            except (Stalled, WaitTimedOut) as error:
+                failure = error
+            await_guards(session, guards, failure, whole_apply=undo_on_failure)
     except (Stalled, WaitTimedOut) as error:
         if not undo_on_failure:
             raise
@@ -575,16 +581,25 @@ def _plan(
     items, admission, pruned = response.get("items", []), _admission(response), pruned_items(response)
     cloud_fields = ("catalogs", "machines", "spend", "replacements")
     provisioning: Document = {name: response[name] for name in cloud_fields if name in response}
+    disruptions: Document = {name: response[name] for name in ("downtime", "alsoRestarts") if name in response}
     if only:
-        items, admission = _filter_jobs(items, only), {}
+        items, admission, disruptions = _filter_jobs(items, only), {}, {}
     if output_format:
         emit(
-            {"items": items, **provisioning, **admission, **pruned_field(response), **({"loss": loss} if loss else {})},
+            {
+                "items": items,
+                **provisioning,
+                **disruptions,
+                **admission,
+                **pruned_field(response),
+                **({"loss": loss} if loss else {}),
+            },
             output_format,
         )
     else:
         print_plan(items)
         out_lines(pruned_lines(response, "would be pruned"))
+        out_lines(disruption_lines(disruptions, session.project))
         out_lines(launch_lines(provisioning))
         out_lines(line for pool in provisioning.get("replacements", ()) for line in replacement_lines(pool))
         separator = [""] if files else []
