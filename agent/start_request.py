@@ -297,8 +297,8 @@ def from_wire(start: wire.Start) -> StartRequest:
         ports=tuple(start.ports),
         devices=tuple(start.devices),
         gpu_index=start.gpu_index if start.HasField("gpu_index") else None,
-        readiness=_probe(start.readiness) if start.HasField("readiness") else None,
-        liveness=_probe(start.liveness) if start.HasField("liveness") else None,
+        readiness=probe_from_wire(start.readiness) if start.HasField("readiness") else None,
+        liveness=probe_from_wire(start.liveness) if start.HasField("liveness") else None,
         stop_grace_seconds=start.stop_grace_seconds,
         after=tuple(start.after),
         on_disconnect=start.on_disconnect or "replace",
@@ -429,7 +429,7 @@ def _is_valid_duration(value: float) -> bool:
     return math.isfinite(value) and 0 <= value <= 86400
 
 
-def _probe(message: wire.Probe) -> ProbeRequest:
+def probe_from_wire(message: wire.Probe) -> ProbeRequest:
     probe = ProbeRequest(
         period_seconds=message.period_seconds or ProbeRequest.period_seconds,
         grace_seconds=message.grace_seconds or ProbeRequest.grace_seconds,

@@ -265,7 +265,7 @@ SurvivalReason = Literal[
 ]
 # fmt: off
 DetailType = Literal[
-    "Stalled", "Complete", "Available", "CrashLooping", "Unschedulable", "Moving", "RunOverdue",
+    "Stalled", "Complete", "Available", "CrashLooping", "Unschedulable", "Moving", "RunOverdue", "ProbeFailing",
     "ResilienceDegraded", "NoStandby", "BackupOverdue", "WritesLost", "Contested", "CertificateFailed", "NoHolder",
     "Schedulable", "Unhealthy", "DevicesUnhealthy", "Interrupted", "ImagesPrefetched", "Retained",
     "CapacityShort", "CatalogDegraded", "ProviderDegraded", "RemediationHeld", "Survives", "Churn",
@@ -275,7 +275,7 @@ DetailReason = Literal[
     # jobs and bundles
     "RestartCeiling", "TasksFailed", "TimeLimit", "GangFailed", "NoPath", "DependencyBlocked", "VolumeUnavailable",
     "Placed", "NoPool", "ProjectLimit", "SpendCeiling", "ProvisionedTooOften",
-    "RepeatedExit", "Interrupted", "NotStarted", "NotFinished",
+    "RepeatedExit", "Interrupted", "NotStarted", "NotFinished", "Trying",
     "PrimaryRunning", "BackupRunning", "NoCopyRunning", "NoStandby", "Ready",
     "SameNode", "SameAz", "SameCloud", "ZoneUnknown", "InterruptiblePrimary", "BackupNotRunning", "Compliant",
     # volumes

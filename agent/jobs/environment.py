@@ -94,6 +94,15 @@ def deferred_values(request: StartRequest, secrets: Mapping[str, str], address: 
     return {**reference_values(request, address), **values}
 
 
+def probe_references(
+    probe: ProbeRequest, request: StartRequest, secrets: Mapping[str, str], address: str
+) -> Mapping[str, str]:
+    """Return the values for a probe that the instance was not started with."""
+    names = referenced_variables([*probe.exec, probe.http, *probe.headers.values()])
+    values = deferred_values(replace(request, referenced_secrets=names), secrets, address)
+    return values or reference_values(request, address)
+
+
 def _resolve_commands(request: StartRequest, values: Mapping[str, str]) -> StartRequest:
     return replace(
         request,

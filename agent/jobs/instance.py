@@ -349,7 +349,7 @@ class JobInstance:
         probe = self.request.readiness
         while True:
             if probe is not None:
-                problem = await self._probe(probe)
+                problem = await self.check(probe, self.target)
                 self._health = probes.after_readiness_probe(self._health, probe, problem)
             age = self._age()
             self._health = probes.after_time(self._health, probe, age)
@@ -360,9 +360,10 @@ class JobInstance:
                 return
             await anyio.sleep(self._next_probe_delay(probe, age))
 
-    async def _probe(self, probe: ProbeRequest) -> ProbeResult:
+    async def check(self, probe: ProbeRequest, target: ProbeTarget) -> ProbeResult:
+        """Run a probe once, without applying its result."""
         has_started = self.target.private_address is None or self._age() > 0
-        result = await run_probe(probe, self.target)
+        result = await run_probe(probe, target)
         if result is None and self.request.proxy:
             responds = await wait_in_thread(proxies.is_responding, self.target.directory, probe.timeout_seconds)
             result = None if responds else f"{self.request.proxy} accepts connections, but does not respond"
@@ -402,7 +403,7 @@ class JobInstance:
         """Run liveness probes, starting as soon as the instance is ready."""
         await self._ready.wait()
         while self.facts.state != "stopping":
-            problem = await self._probe(probe)
+            problem = await self.check(probe, self.target)
             self._health = probes.after_liveness_probe(self._health, probe, problem, boottime() - self.started)
             await self._try_apply_health()
             await anyio.sleep(probe.period_seconds)

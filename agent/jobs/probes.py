@@ -101,6 +101,9 @@ class ProbeTarget:
     loopback_ports: tuple[str, ...] = ()
     entry: tuple[str, ...] = ()
     mask: Mask = EMPTY_MASK
+    quotes_body: bool = True
+    variables: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """The job's own environment, for the secrets that a changed probe references."""
 
     @property
     def cwd(self) -> Path:
@@ -174,7 +177,8 @@ def _http(probe: ProbeRequest, shown_url: str, target: ProbeTarget) -> ProbeResu
             with connection.getresponse() as response:
                 if 200 <= response.status < 400:
                     return None
-                body = _excerpt(response, target) if _may_show_body(parts, connection.port, target) else ""
+                is_quoted = target.quotes_body and _may_show_body(parts, connection.port, target)
+                body = _excerpt(response, target) if is_quoted else ""
                 return f"{shown_url} returned HTTP {response.status}" + (f': "{body}"' if body else "")
     except NoRoute:
         return NO_ROUTE

@@ -804,7 +804,7 @@ class Supervisor:
         else:
             target = ProbeTarget(job_directory, context.env, address, tcp, missing=context.missing)
         references = environment.deferred_values(request, context.env, address)
-        target = replace(target, references=references, mask=context.mask)
+        target = replace(target, references=references, mask=context.mask, variables=context.env)
         engine = self._images if request.image else None
         slot = partial(
             SlotInstance, log_directory=self.logs / request.directory_name, send=self._send, list_gpus=self._list_gpus

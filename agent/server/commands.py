@@ -19,6 +19,7 @@ from rmctl.agent.containers.images import ImageManager, ImageRequest
 from rmctl.agent.edge.request_log import read_route
 from rmctl.agent.errors import AGENT_FAULT, FINGERPRINT_MISMATCH, NOT_RUNNING, JobRejected
 from rmctl.agent.jobs import control
+from rmctl.agent.jobs.probe_trial import try_probes
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
 from rmctl.agent.logs import reading as logs
@@ -85,7 +86,8 @@ class CommandExecutor:
         """Execute a command after all earlier commands for the same instance have finished.
 
         Exec and Handover are not serialized, because they wait for the job and must not delay a stop. Handovers are
-        numbered, so their order does not matter. Pull, Check, ReadOutput, copy and stream commands are not journaled.
+        numbered, so their order does not matter. Pull, Check, TryProbes, ReadOutput, copy and stream commands are not
+        journaled.
 
         `is_connected` returns True if the command's stream is still open. Once it has closed, no instance is started,
         because a newer Hello may already have reported the instance as missing.
@@ -108,6 +110,9 @@ class CommandExecutor:
             return result
         if command.WhichOneof("action") == "check":
             return _result(command.effect_id, await self._check(command.check))
+        if command.WhichOneof("action") == "try_probes":
+            instance = self._supervisor.find(command.try_probes.instance_id)
+            return _result(command.effect_id, await try_probes(instance, command.try_probes))
         if command.WhichOneof("action") == "read_output":
             return await to_thread.run_sync(self._read_output, command)
         if not self._in_flight:

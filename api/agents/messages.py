@@ -41,6 +41,7 @@ from rmctl.controllers.providers.agent_commands import (
     StartPrepared,
     StartSlots,
     StopJob,
+    TryProbes,
     WriteFiles,
 )
 from rmctl.controllers.providers.slot_commands import SlotCommand
@@ -334,6 +335,9 @@ def command_to_wire(command: Command) -> wire.Command:  # noqa: C901 - one case 
             message.signal.CopyFrom(wire.Signal(instance_id=instance, signal=signal, task=task))
         case SetTimeLimit(instance=instance, seconds=seconds):
             message.set_time_limit.CopyFrom(wire.SetTimeLimit(instance_id=instance, seconds=seconds))
+        case TryProbes(instance=instance):
+            readiness, liveness = (None if p is None else _probe(p) for p in (command.readiness, command.liveness))
+            message.try_probes.CopyFrom(wire.TryProbes(instance_id=instance, readiness=readiness, liveness=liveness))
         case ForgetJob(project=project, job=job, job_uid=uid):
             message.forget.folder.CopyFrom(wire.JobFolder(project=project, job=job, job_uid=uid))
         case CopyCommand():

@@ -1256,6 +1256,7 @@ class Command(_message.Message):
     COPY_FIELD_NUMBER: _builtins.int
     SET_RANK_FIELD_NUMBER: _builtins.int
     SET_TIME_LIMIT_FIELD_NUMBER: _builtins.int
+    TRY_PROBES_FIELD_NUMBER: _builtins.int
     effect_id: _builtins.str
     fingerprint: _builtins.str
     """The agent rejects a repeated effect ID with a different fingerprint."""
@@ -1305,6 +1306,8 @@ class Command(_message.Message):
 
     @_builtins.property
     def set_time_limit(self) -> Global___SetTimeLimit: ...
+    @_builtins.property
+    def try_probes(self) -> Global___TryProbes: ...
     def __init__(
         self,
         *,
@@ -1329,12 +1332,13 @@ class Command(_message.Message):
         copy: _builtins.str = ...,
         set_rank: Global___Rank | None = ...,
         set_time_limit: Global___SetTimeLimit | None = ...,
+        try_probes: Global___TryProbes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "exec", b"exec", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_rank", b"set_rank", "set_time_limit", b"set_time_limit", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "exec", b"exec", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_rank", b"set_rank", "set_time_limit", b"set_time_limit", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "try_probes", b"try_probes", "write_files", b"write_files"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_rank", b"set_rank", "set_time_limit", b"set_time_limit", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_rank", b"set_rank", "set_time_limit", b"set_time_limit", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "try_probes", b"try_probes", "write_files", b"write_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks", "check", "open_stream", "close_stream", "copy", "set_rank", "set_time_limit"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks", "check", "open_stream", "close_stream", "copy", "set_rank", "set_time_limit", "try_probes"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -2275,6 +2279,37 @@ class SetTimeLimit(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetTimeLimit: _TypeAlias = SetTimeLimit  # noqa: Y015
+
+@_typing.final
+class TryProbes(_message.Message):
+    """Run changed probes against a ready instance, which keeps its own. The result is APPLIED if they pass, or DEFERRED with
+    the code PROBE_FAILED or PROBE_INCONCLUSIVE. Not journaled. Sent only to agents of version 0.5 or later.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    READINESS_FIELD_NUMBER: _builtins.int
+    LIVENESS_FIELD_NUMBER: _builtins.int
+    instance_id: _builtins.str
+    @_builtins.property
+    def readiness(self) -> Global___Probe: ...
+    @_builtins.property
+    def liveness(self) -> Global___Probe: ...
+    def __init__(
+        self,
+        *,
+        instance_id: _builtins.str = ...,
+        readiness: Global___Probe | None = ...,
+        liveness: Global___Probe | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["liveness", b"liveness", "readiness", b"readiness"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance_id", b"instance_id", "liveness", b"liveness", "readiness", b"readiness"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TryProbes: _TypeAlias = TryProbes  # noqa: Y015
 
 @_typing.final
 class ReadLog(_message.Message):

@@ -57,8 +57,9 @@ def await_ready(
     for owner, project in dict.fromkeys((owner, namespace(doc)) for doc in documents for owner in paused_rollouts(doc)):
         print_info(f"{owner} is paused after its canary. Next: {session.command('promote', owner, project=project)}")
     for document in documents:
-        if (degraded := condition(document, "ResilienceDegraded")).get("status") == "True":
-            warn(f"{title(document)}: {degraded.get('message', 'degraded')}")
+        for type_ in ("ResilienceDegraded", "ProbeFailing"):
+            if (degraded := condition(document, type_)).get("status") == "True":
+                warn(f"{title(document)}: {degraded.get('message', 'degraded')}")
     return documents
 
 

@@ -65,7 +65,14 @@ from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import colorize, out, out_lines, print_info, safe, warn
 from rmctl.cli.reporting import restore_keys
-from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_lines, restart_lines, volume_name
+from rmctl.cli.views.changes import (
+    change_lines,
+    conflict_lines,
+    interrupted_lines,
+    next_start_lines,
+    restart_lines,
+    volume_name,
+)
 from rmctl.cli.views.editable import as_yaml, editable
 from rmctl.cli.views.improvements import improvement_lines, replacement_lines
 from rmctl.cli.views.losses import loss_lines
@@ -331,7 +338,7 @@ def _print_changes(response: Document, output_format: str, suffix: str) -> None:
         out(f"{name} {item.get('outcome')}{suffix}")
         out_lines(f"  {safe(line)}" for line in change_lines(item))
         out_lines(interrupted_lines(item))
-        for text in _retained_field_lines(item):
+        for text in (*next_start_lines(item), *_retained_field_lines(item)):
             print_info(text)
         if item.get("hint"):
             print_info(f"hint: {item['hint']}")
@@ -628,7 +635,7 @@ def print_plan(items: Sequence[Item]) -> None:
         out(safe(f"{item_name(item)} {PLANNED_OUTCOMES.get(str(item.get('outcome')), 'is valid')}"))
         out_lines(f"  {safe(line)}" for line in change_lines(item))
         out_lines(restart_lines(item))
-        for text in _retained_field_lines(item):
+        for text in (*next_start_lines(item), *_retained_field_lines(item)):
             print_info(text)
         out_lines(f"  {line}" for line in preview_lines(item.get("preview") or {"fits": True}))
         if "placements" not in item:  # a bundle's problems are printed next to its placements

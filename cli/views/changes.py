@@ -8,7 +8,9 @@ from typing import Any
 
 from rmctl.cli.output.terminal import safe
 from rmctl.resources.documents.differences import differences
+from rmctl.resources.records.messages import abridged
 
+MAX_NAMED_JOBS = 5
 FORCE_CONFLICTS_HINT = "use --force-conflicts to apply the values in the file"
 
 
@@ -69,6 +71,15 @@ def restart_lines(item: dict[str, Any]) -> Iterator[str]:
     for action in ("restarts", "reruns"):
         if item.get(action):
             yield safe(f"{action}: {', '.join(map(str, item[action]))}")
+
+
+def next_start_lines(item: Mapping[str, Any]) -> Iterator[str]:
+    """List the fields that running jobs do not have yet."""
+    jobs: dict[str, list[str]] = {}
+    for pending in item.get("nextStart") or ():
+        jobs.setdefault(", ".join(pending["fields"]), []).append(pending["job"])
+    for fields, names in jobs.items():
+        yield safe(f"waiting for the next start of {abridged(names, MAX_NAMED_JOBS)}: {fields}")
 
 
 def interrupted_lines(item: dict[str, Any]) -> Iterator[str]:

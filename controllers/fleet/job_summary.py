@@ -24,6 +24,7 @@ from rmctl.resources.kinds.job import (
     Verdict,
 )
 from rmctl.resources.kinds.job_fields.control import Cancellation, Control
+from rmctl.resources.kinds.job_fields.probe_trial import ProbeTrial
 from rmctl.resources.kinds.job_fields.protection import Protection
 from rmctl.resources.values import changed
 
@@ -55,6 +56,8 @@ class JobSummary(NamedTuple):
     consecutive_failures: int
     verdict: Verdict | None
     retry: Retry | None
+    proven_version: str | None
+    probe_trial: ProbeTrial | None
     terminal: str | None
     cancellation: Cancellation | None
     requests: tuple[Control, ...]

@@ -31,6 +31,7 @@ from rmctl.controllers.workloads.expansion.service_jobs import (
 from rmctl.controllers.workloads.job_troubles import Trouble, find_stall, is_held_by_protection, list_troubles
 from rmctl.controllers.workloads.rollout.batches import RolloutMember, Version, next_batch
 from rmctl.controllers.workloads.rollout.cause import cause_of
+from rmctl.controllers.workloads.rollout.changed_probes import with_probe_trials
 from rmctl.controllers.workloads.rollout.image_pins import pin_service, with_digest
 from rmctl.controllers.workloads.rollout.inputs import (
     RolloutOrigin,
@@ -45,11 +46,12 @@ from rmctl.controllers.workloads.rollout.inputs import (
 from rmctl.controllers.workloads.rollout.last_good import GoodVersion, expand_good_service, find_good_version
 from rmctl.controllers.workloads.rollout.template_progress import templates_to_enqueue
 from rmctl.controllers.workloads.rollout.undone_restart import rewound_jobs, with_restart_time
+from rmctl.controllers.workloads.rollout.version_records import track_versions
 from rmctl.placement import FleetView
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import Document, fingerprint, without
 from rmctl.resources.conditions import Cause, Condition, condition
-from rmctl.resources.instants import latest, whole_milliseconds
+from rmctl.resources.instants import earliest, latest, whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import (
@@ -255,12 +257,20 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
     written += tuple(job.name for job in current for pin in images if job.spec.image_digest != pin.digest)
     applied = (_job_on(service, nodes[name], jobs.get(name), expected, version, images) for name in written)
     children: tuple[Apply | Delete, ...] = (*applied, *copies, *_leaving(view, nodes))
+    owned = view.jobs.values()
+    versions = track_versions(
+        service, [expected], owned, status.templates, now, is_undo=view.change.undo, writes_jobs=bool(children)
+    )
+    status = updated(
+        status, versions=versions.records, conditions=with_probe_trials(status.conditions, service, owned, children)
+    )
+    next_check = earliest((batch.next_check, versions.next_check))
     return Decision(
         status,
         children=children,
         texts=texts if children else {},
-        events=_events(service, status, view),
-        requeue_after=None if batch.next_check is None else max(batch.next_check - now, 0.0),
+        events=(*_events(service, status, view), *versions.events),
+        requeue_after=None if next_check is None else max(next_check - now, 0.0),
     )
 
 

@@ -13,7 +13,8 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.workloads.expansion.bundle_jobs import TEMPLATE_LABEL
 from rmctl.controllers.workloads.rollout.inputs import describe_halt
-from rmctl.controllers.workloads.rollout.template_progress import protection_wait, stage_of
+from rmctl.controllers.workloads.rollout.template_progress import find_failing_probe, protection_wait, stage_of
+from rmctl.controllers.workloads.rollout.version_records import source_of
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
@@ -31,9 +32,10 @@ class TemplateController:
     kind = "template"
 
     def observe(self, resource: Template, reader: FleetReader) -> Users:
-        """Return the bundles and node services that use the template. Empty once the template is ready."""
+        """Return the bundles and node services that use the template. Empty once nothing is left to report."""
         ready = conditions.find(resource.status.conditions, "Ready")
-        if ready is not None and (ready.status, ready.observed_generation) == ("True", resource.generation):
+        is_ready = ready is not None and (ready.status, ready.observed_generation) == ("True", resource.generation)
+        if is_ready and find_failing_probe(resource.status) is None:
             return ()
         jobs = reader.by_label(Job, TEMPLATE_LABEL, resource.name, resource.project)
         owners = (reader.find(ref) for ref in sorted({_owner(job) for job in jobs}))
@@ -46,7 +48,7 @@ class TemplateController:
         paused = () if unpaused else tuple(str(user.ref) for user in unfinished)
         status = TemplateStatus(
             observed_generation=resource.generation,
-            conditions=_conditions(resource, unfinished, paused),
+            conditions=(*_conditions(resource, unfinished, paused), *_probe_conditions(resource, view)),
             images=resource.spec.images,
             awaited=str(rolling[-1].ref) if rolling else "",
             paused=paused,
@@ -78,3 +80,13 @@ def _conditions(template: Template, unfinished: Users, paused: Sequence[str]) ->
     pause = f"; paused after the canary: run {promote} to continue" if paused else ""
     message = f"is being rolled out to {unfinished[0].ref}{more}{pause}"
     return (condition("Ready", False, "RollingOut", message).because_of(unfinished[0].ref),)
+
+
+def _probe_conditions(template: Template, users: Users) -> tuple[Condition, ...]:
+    """Repeat a user's warning if this template has changed the failing probe."""
+    for user in users:
+        failing = (record for record in user.status.versions or () if record.current and record.probe_failure)
+        message = find_failing_probe(user.status)
+        if message is not None and any(source_of(template.ref) in record.deployed_by for record in failing):
+            return (condition("ProbeFailing", True, "Failed", message),)
+    return ()

@@ -4,6 +4,7 @@ StartJob, PrepareJob and CheckProgram requests are a `StartRequest`. A StartPrep
 StopJob request contains `instance`, plus `graceSeconds` if it overrides the job's grace period, or `warn`, or
 `drainSeconds` and `drainPorts`.
 A SignalJob request contains `instance`, the `signal` name and `task`. A SetTimeLimit request has `seconds` instead.
+A TryProbes request contains `instance`, and `readiness`, `liveness` or both.
 
 PauseOutput, ApplyPosition and ResumeOutput requests contain `instance` and `move`, the migration's sequence number. In
 PauseOutput, `payload` is a message from the new instance. In ApplyPosition, it is the old instance's output position.
@@ -27,7 +28,7 @@ from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.controllers.providers.volume_commands import CopyCommand
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.kinds.job_entry import Container
+from rmctl.resources.kinds.job_entry import Container, Probe
 from rmctl.resources.kinds.job_fields.parameters import parameter_text
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.container_options import SIGNALS
@@ -205,6 +206,17 @@ class SetTimeLimit:
 
 
 @dataclass(frozen=True)
+class TryProbes:
+    """Run changed probes against a running instance, which keeps its own."""
+
+    effect: str
+    fingerprint: str
+    instance: str
+    readiness: Probe | None
+    liveness: Probe | None
+
+
+@dataclass(frozen=True)
 class ForgetJob:
     """Remove a deleted job's directory from the node."""
 
@@ -342,6 +354,7 @@ Command = (
     | StopJob
     | SignalJob
     | SetTimeLimit
+    | TryProbes
     | ForgetJob
     | ExecJob
     | OpenStream
@@ -407,6 +420,12 @@ def control_command(effect: EffectRecord) -> SignalJob | SetTimeLimit:
     if effect.kind == "SetTimeLimit":
         return SetTimeLimit(effect.id, effect.fingerprint, request["instance"], request["seconds"])
     return SignalJob(effect.id, effect.fingerprint, request["instance"], SIGNALS[request["signal"]], request["task"])
+
+
+def try_probes_command(effect: EffectRecord) -> TryProbes:
+    request = effect.request
+    probes = (Probe.model_validate(request[name]) if name in request else None for name in ("readiness", "liveness"))
+    return TryProbes(effect.id, effect.fingerprint, request["instance"], *probes)
 
 
 def write_files_command(effect: EffectRecord, files: tuple[File, ...]) -> WriteFiles:

@@ -25,6 +25,7 @@ from rmctl.controllers.providers.agent_commands import (
     start_command,
     start_prepared_command,
     stop_command,
+    try_probes_command,
     write_files_command,
 )
 from rmctl.controllers.providers.job_files import Texts, files_of
@@ -68,6 +69,8 @@ PULL = "PullImage"
 """An image pull. The agent does not block on it, but responds with `Deferred` and its progress until it completes."""
 CHECK = "CheckProgram"
 """The agent responds with `Deferred` for as long as it could not execute the program."""
+TRY_PROBES = "TryProbes"
+"""The agent responds with `Deferred` until the probes pass."""
 RESPONSE_TIMEOUT_SECONDS = 20.0
 DISCONNECTED_RETRY_SECONDS = 5.0
 """The retry delay for a disconnected node. Pending effects are retried immediately when it reconnects."""
@@ -235,7 +238,7 @@ class AgentDriver:
     """Starts and stops jobs through agents, and observes them through the agent reports in the store."""
 
     provider = "agents"
-    creates = frozenset({START, PREPARE, BEGIN, PULL, CHECK, START_SLOTS})
+    creates = frozenset({START, PREPARE, BEGIN, PULL, CHECK, TRY_PROBES, START_SLOTS})
     safe: Mapping[str, Safety] = MappingProxyType(
         {
             **dict.fromkeys(
@@ -245,6 +248,7 @@ class AgentDriver:
             **dict.fromkeys(CONTROLS, "token"),
             PULL: "condition",
             CHECK: "condition",
+            TRY_PROBES: "condition",
             SET_RANK: "condition",
         }
     )
@@ -272,7 +276,7 @@ class AgentDriver:
 
         While the node is not responding, the result is Unknown, until the effect can safely be abandoned.
         """
-        if effect.kind in (PULL, CHECK):
+        if effect.kind in (PULL, CHECK, TRY_PROBES):
             return Absent()  # resending is harmless, and reports the progress
         if effect.kind in (START_SLOTS, RUN_TASKS):
             return self._observe_slots(effect, reader)
@@ -344,7 +348,7 @@ class AgentDriver:
     def time_out(self, effect: EffectRecord) -> ApplyResult | None:
         return self._connections.time_out(effect.target, effect.id, self.timeout_seconds)
 
-    def _command(self, effect: EffectRecord) -> Command | Deferred | Rejected:
+    def _command(self, effect: EffectRecord) -> Command | Deferred | Rejected:  # noqa: C901 - one case per command
         try:
             match effect.kind:
                 case "StartJob" | "PrepareJob" | "StartSlots" | "CheckProgram":
@@ -360,6 +364,8 @@ class AgentDriver:
                 case "WriteFiles":
                     files = self._files(effect)
                     return files if isinstance(files, Deferred | Rejected) else write_files_command(effect, files)
+                case "TryProbes":
+                    return try_probes_command(effect)
                 case "SetRank":
                     return set_rank_command(effect)
                 case "PullImage":

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Literal
 
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import list_dependents
+from rmctl.controllers.workloads.rollout.proof import has_proven, job_version
 from rmctl.controllers.workloads.rollout.spec_fields import entries
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
@@ -15,6 +17,22 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.template import Template
 
 POLICY_FIELDS = frozenset({"onRuntimeFailure", "maxRestartsPerHour", "failurePolicies"})
+Proof = Literal["thisVersion", "otherVersion"]
+
+
+def find_proof(job: Job, reader: Reader) -> Proof | None:
+    """Return which version of the job's entry has been ready for a minute, in any of its jobs."""
+    bundle = None if job.spec.node_service else reader.by_name(Bundle, job.spec.bundle, job.project)
+    if bundle is None:
+        return None
+    entry, version = job.spec.entry, job_version(job.spec)
+    records = [record for record in bundle.status.versions or () if (record.entry, record.state) == (entry, "proven")]
+    if has_proven(job, reader.now) or any(version in record.job_versions for record in records):
+        return "thisVersion"
+    members = (member for member in reader.owned(Job, bundle.uid) if member.spec.entry == entry)
+    if records or any(member.status.proven_version or has_proven(member, reader.now) for member in members):
+        return "otherVersion"
+    return None
 
 
 def keeps_trying(job: Job, reader: Reader) -> bool:

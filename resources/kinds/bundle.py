@@ -24,6 +24,7 @@ from rmctl.resources.kinds.job_fields.files import MAX_BUNDLE_BYTES, size_proble
 from rmctl.resources.kinds.replica_data import ReplicaData
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
 from rmctl.resources.kinds.route import RouteEntry
+from rmctl.resources.kinds.version_record import VersionRecord
 from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, duplicates, merged_by
 from rmctl.resources.names import VOLUME_RULE, volume_name
 from rmctl.resources.quoting import quoted
@@ -330,6 +331,8 @@ class BundleStatus(Status):
     """The jobs that the spec no longer has, as BUNDLE/ROLE/JOB. They keep running until the others have passed."""
     images: tuple[ImagePin, ...] = ()
     """The resolved image digest for each entry that refers to its image by tag, except cron jobs."""
+    versions: tuple[VersionRecord, ...] | None = None
+    """The recent versions of each service, newest first. Empty or unset until the first change or crash loop."""
     data: dict[Text, ReplicaData] = Field(default_factory=dict)
     """The bundle volumes of each replica and the node that it is bound to, by role."""
     templates: dict[Text, Int] = Field(default_factory=dict)

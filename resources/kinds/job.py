@@ -26,6 +26,7 @@ from rmctl.resources.kinds.job_fields.control import Cancellation, Control
 from rmctl.resources.kinds.job_fields.files import JobFile
 from rmctl.resources.kinds.job_fields.gang import GangProgress
 from rmctl.resources.kinds.job_fields.preemption import PreemptionStatus
+from rmctl.resources.kinds.job_fields.probe_trial import ProbeTrial
 from rmctl.resources.kinds.job_fields.protection import Protection
 from rmctl.resources.kinds.job_fields.references import READY, Place
 from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS, TaskProgress, Tasks
@@ -381,6 +382,8 @@ class Retry(Frozen):
     """How long the try must stay ready to succeed. It has to outlive an earlier instance that was ready and failed."""
     ready_since: Instant | None = None
     """When the try became ready."""
+    unproven: bool = False
+    """Whether only another version of the entry was ready for a minute. Such a try launches no instance."""
 
 
 class Blocker(Frozen):
@@ -890,6 +893,10 @@ class JobStatus(Status):
     """Set while a failed service is tried again every five minutes."""
     proven_version: str | None = None
     """A digest of the latest version that was ready for a minute, recorded when it stopped being ready."""
+    probe_trial: ProbeTrial | None = None
+    """Set while the instance lacks a probe of the spec, and after a failed trial until an instance is ready with it."""
+    placed_with: dict[Text, Text] | None = None
+    """A digest of each placement field that was set when the latest instance began to run."""
     terminal: str | None = None
     """The verdict as a single string, `REASON: MESSAGE`."""
     cancellation: Cancellation | None = None

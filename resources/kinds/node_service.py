@@ -12,6 +12,7 @@ from rmctl.resources.errors import InvalidField
 from rmctl.resources.field_uses import Declared, Use
 from rmctl.resources.kinds.job_entry import REFUSED_FIELDS, JobEntry, PartialRequirements, Work
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
+from rmctl.resources.kinds.version_record import VersionRecord
 from rmctl.resources.model import Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.resource import ManagedResource, Spec, Status
@@ -166,6 +167,8 @@ class NodeServiceStatus(Status):
     """The progress of the latest change."""
     images: tuple[ImagePin, ...] = ()
     """The resolved image digest for the current version, if the job refers to its image by tag."""
+    versions: tuple[VersionRecord, ...] | None = None
+    """The recent versions of the job, newest first. Empty or unset until the first change or crash loop."""
     templates: dict[Text, Int] = Field(default_factory=dict)
     """The generation of the template that this status is based on, by name."""
     restarted_at: Instant | None = None

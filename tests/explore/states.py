@@ -10,7 +10,16 @@ from tests.explore.attempts import Attempt
 from tests.explore.scene import Scene
 from tests.simulation.failover_laws import active_role
 
-HISTORY_FIELDS = {"last_exit", "migration", "moves_made", "planned_at", "plans", "proven_version", "restarted_at"}
+HISTORY_FIELDS = {
+    "last_exit",
+    "migration",
+    "moves_made",
+    "placed_with",
+    "planned_at",
+    "plans",
+    "proven_version",
+    "restarted_at",
+}
 """For every other field of a job's status, the state includes whether it is set."""
 
 

@@ -25,6 +25,7 @@ from rmctl.controllers.providers.agent_commands import (
     StartPrepared,
     StartSlots,
     StopJob,
+    TryProbes,
     WriteFiles,
 )
 from rmctl.controllers.providers.volume_commands import CopyCommand
@@ -35,6 +36,7 @@ from rmctl.resources.records.effect import (
     NO_CAPACITY,
     NO_IMAGE,
     NO_PATH,
+    PROBE_FAILED,
     STOPPED_FIRST,
     UNSUPPORTED,
     Applied,
@@ -78,7 +80,7 @@ class SimAgent:
         self.world = world
         self.name = name
         address = address or f"10.0.0.{ord(name[-1])}"
-        drivers = (Driver("process", VERSION), Driver("batch"), Driver("container"), *COPY_DRIVERS)
+        drivers = (Driver("process", VERSION), Driver("batch", VERSION), Driver("container"), *COPY_DRIVERS)
         self.inventory = Inventory(world.profile.capacity_milli, 4, 1024, address=address, zone=zone, drivers=drivers)
         if world.profile.lab:
             drivers = (*world.mix.drivers_of(name), *(COPY_DRIVERS if world.groups else ()))
@@ -360,6 +362,9 @@ class SimAgent:
             case CheckProgram() as check:
                 self.world.watcher.sent(check)
                 self._results.append(Result(check.effect, Applied("")))
+            case TryProbes() as trial:
+                self.world.watcher.sent(trial)
+                self._results.append(Result(trial.effect, self._try_probes(trial)))
             case Handover() as step:
                 self.world.watcher.sent(step)
                 self.environment.spawn(f"step-{step.effect[-9:]}", lambda: self._hand_over(session, step))
@@ -568,6 +573,12 @@ class SimAgent:
             process.limit = command.seconds or None
             self.machine.watch_time_limit(process)
         return Applied(command.instance)
+
+    def _try_probes(self, trial: TryProbes) -> ApplyResult:
+        if trial.readiness is None or trial.readiness.exec != ("false",):
+            return Applied("")
+        self.world.counts["failed probe trials"] += 1
+        return Deferred("the new readiness probe fails: false exited with code 1", 60.0, PROBE_FAILED)
 
     def _handle_stop(self, command: Command) -> ApplyResult:
         assert isinstance(command, StopJob)

@@ -55,6 +55,9 @@ FIRST_SEEDS = {
     "restart_after_stop": 15_000,
     "unmounted_backups": 15_000,
     "failed_migration": 16_000,
+    "late_crash": 2_000_000,
+    "changed_probe": 2_000_000,
+    "release_in_outage": 2_000_000,
     "lost_instance": 16_000,
     "superseded_update": 16_000,
     "halted_update": 17_000,
@@ -184,9 +187,64 @@ def dependency_outage(mix: EverythingMix) -> None:
         for node in world.nodes:
             for process in [each for each in node.machine.alive() if each.command.spec.entry == "web"]:
                 node.machine.end(process, "exited", code=1)
+        if "release_in_outage" in mix.traits:
+            mix.release()
         world.scheduler.sleep(RESTART_LIMIT_SECONDS + mix.pick(0.0, RETRY_SECONDS))
         world.outages.clear()
         world.scheduler.sleep(RETRY_SECONDS + mix.pick(-30.0, -10.0, 20.0))  # the next apply clears the failure
+
+    mix.openings.append(opening)
+
+
+@register(TRAITS, 0.6, requires=("dependency_outage",))
+def release_in_outage(_mix: EverythingMix) -> None:
+    """A new version is applied when that outage begins."""
+
+
+@register(TRAITS, 0.1, excludes=("node_selector",))
+def late_crash(mix: EverythingMix) -> None:
+    """A second bundle's release crashes after its rollout. The undo of the next release must not return to it."""
+    world, blog = mix.world, Ref("bundle", "blog", "default")
+
+    def release(seconds: float, **script: float) -> list[Process]:
+        """Return the release's processes that have been ready."""
+        requirements = {"requiredCapacity": 0.05, "essential": False}
+        mix.apply_manifest(blog, a_bundle(a_job_entry("posts", parameters=script, requirements=requirements)))
+        ready = {}
+        for _ in range(int(seconds)):
+            world.scheduler.sleep(1.0)
+            own = (each for each in world.processes() if each.command.spec.bundle == blog.name)
+            ready |= {p.facts.id: p for p in own if p.is_known_ready and p.command.spec.parameters == script}
+        return list(ready.values())
+
+    def undo(tx: Tx) -> None:
+        undoing.undo(blog, tx)
+        if resources.get(tx, blog).spec.jobs[0].parameters["version"] == 2:
+            world.fail(f"the undo of {blog} has returned to a release that kept crashing")
+
+    def opening() -> None:
+        was_good = any(process.is_known_ready for process in release(10, version=1))
+        crashes = [process for process in release(45, version=2, exits=6.0) if process.facts.cause == "exited"]
+        release(mix.pick(1, 8), version=3)
+        if was_good and len(crashes) > 2:
+            world.counts["undos past a late crash"] += 1
+            world.client.write(undo)
+        stories.write(world, partial(stories.delete, blog))
+
+    mix.openings.append(opening)
+
+
+@register(TRAITS, 0.2)
+def changed_probe(mix: EverythingMix) -> None:
+    """`web` gets a probe that fails on its running instances, and then a working one as the actions begin."""
+    world = mix.world
+
+    def opening() -> None:
+        mix.web["readiness"] = {"exec": ["false"]}
+        mix.apply()
+        world.scheduler.sleep(mix.pick(0.5, 10.0))
+        mix.web["readiness"] = {"exec": ["true"]}
+        mix.apply()
 
     mix.openings.append(opening)
 

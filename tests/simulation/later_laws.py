@@ -48,14 +48,14 @@ class SelectorLaws(Laws):
 
 
 class RetryLaws(Laws):
-    """A version that a machine has kept ready for a minute is not left down, unless the job sets a limit."""
+    """A job that a machine has kept ready for a minute, in any version, is not left down unless it sets a limit."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._down = Grace(world, RETRY_SECONDS + 5)
         self._ready_since: dict[str, float] = {}
-        self._proven: dict[str, str] = {}
-        """The run fingerprint with which each job has been ready for a minute, by UID."""
+        self._proven: set[str] = set()
+        """The UIDs of the jobs that have been ready for a minute."""
 
     def check(self) -> None:
         if "dependency_outage" not in self.world.mix.traits:
@@ -67,7 +67,7 @@ class RetryLaws(Laws):
         for process in ready:
             job = self.world.watcher.jobs.get(process.facts.uid)
             if job is not None and now - self._ready_since[process.facts.id] > PROOF_SECONDS:
-                self._proven[job.uid] = job.status.run_fingerprint
+                self._proven.add(job.uid)
 
     def _is_heard(self, process: Process) -> bool:
         node = self.world.node(process.facts.node)
@@ -90,7 +90,7 @@ class RetryLaws(Laws):
             is_at_limit = status.verdict is not None and status.verdict.reason == "RestartCeiling"
             if not (is_at_limit and self._sets_no_limit(job) and job.spec.active) or status.ended:
                 continue
-            is_proven = self._proven.get(job.uid) == status.run_fingerprint and not always_exits(job.spec)
+            is_proven = job.uid in self._proven and not always_exits(job.spec)
             has_process = any(process.facts.uid == job.uid for process in self.world.processes())
             if is_proven and has_process:
                 yield f"{job.ref} runs, but is still marked as failed"

@@ -15,11 +15,13 @@ from rmctl.api.http.operations.undo import UndoRequest, result_of, undo_all
 from rmctl.api.http.operations.undo_watcher import settle
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch
-from rmctl.api.http.resources.references import References
+from rmctl.api.http.resources.references import EXPERIMENTS, References
 from rmctl.api.http.resources.writes import WriteResult, delete
 from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import guard_batch
+from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.resources.canonical_json import Document
+from rmctl.store.db import meta
 from rmctl.store.specs import undo_guards
 from tests.support.elastic_fleet import ElasticFleet, ref_of
 
@@ -41,6 +43,9 @@ class ApiUser:
             return result
 
         return self._write(apply)
+
+    def enable_node_services(self) -> None:
+        self._write(lambda tx: meta.put(tx, EXPERIMENTS, [NODE_SERVICES]))
 
     def scale(self, name: str, entry: str, count: int) -> WriteResult:
         request, options = ScaleRequest(entry, count, delete_volumes=False), WriteOptions("rmctl")

@@ -24,7 +24,7 @@ from rmctl.controllers.planning import drain_preview
 from rmctl.controllers.planning.explanation import explain
 from rmctl.controllers.planning.loss_preview import Loss, preview_loss
 from rmctl.controllers.planning.preview import Preview
-from rmctl.controllers.providers.agent_commands import Command, PullImage, StartJob, StartPrepared, StopJob
+from rmctl.controllers.providers.agent_commands import Command, PullImage, StartJob, StartPrepared, StopJob, TryProbes
 from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.booting import BootWatch
@@ -139,6 +139,8 @@ class Agent:
                 result = self.fleet.copy_result(self, command) or self.copies.execute(command.request)
                 self.report_copies()
                 return result
+            case TryProbes():
+                return self.fleet.probe_result or Applied(command.instance)
             case PullImage():
                 return self.fleet.pull_result or Applied(command.image)
         return Applied(command.instance)
@@ -187,6 +189,7 @@ class ElasticFleet:
         self.copy_result: Callable[[Agent, CopyCommand], ApplyResult | None] = lambda _agent, _command: None
         """Returns the response to a command that must fail or take longer."""
         self.pull_result: ApplyResult | None = None
+        self.probe_result: ApplyResult | None = None
         self.image_volumes: dict[str, tuple[str, ...]] = {}
         """The `VOLUME` paths of each image."""
         self.storage = Storage(lambda name: self.agents[name].copies if name in self.agents else None)

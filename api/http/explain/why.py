@@ -19,6 +19,7 @@ from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.node_selectors import mismatch_section
 from rmctl.api.http.presenters.registry import present
 from rmctl.api.http.presenters.report import Report, Section
+from rmctl.api.http.presenters.versions import pending_section, with_failed_deploys
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.sandboxes import copy_fleet, explain_instance, preview_drain
 from rmctl.api.http.secret_holders import old_secrets_section
@@ -68,7 +69,7 @@ def build_report(tx: Tx, resource: ManagedResource[Any, Any], sources: Sources =
     """Combine the presenter's findings with the sections common to all kinds: children, conditions, effects, events."""
     resource, owned = with_live_status(tx, resource), as_shown(tx, resources.children(tx, resource.uid))
     presenter = present(resource, tx.now)
-    findings = presenter.explain(tx, sources)
+    findings = with_failed_deploys(tx, resource, presenter.explain(tx, sources))
     headline, steps = findings.headline or presenter.headline(), findings.steps or (presenter.command("describe"),)
     jobs = [job for job in (resource, *owned) if isinstance(job, Job)]
     sections = (
@@ -80,7 +81,7 @@ def build_report(tx: Tx, resource: ManagedResource[Any, Any], sources: Sources =
         _recent_events(tx, resource.uid),
     )
     children = tuple(present(child, tx.now).status_row() for child in owned)
-    details = (*presenter.details(tx), Section("children", "Children", children))
+    details = (*presenter.details(tx), pending_section(tx, jobs), Section("children", "Children", children))
     if turn_message := bulk_apply_notice(tx, resource.ref):
         headline, steps = f"{turn_message}.", (command("reconcile", resource.ref),)
     if wait := worker_notice(tx, resource.ref):

@@ -15,6 +15,7 @@ from rmctl.api.http import messages
 from rmctl.api.http.access import audit, personal, projects
 from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.envelope import printable
+from rmctl.api.http.failed_versions import VersionHistory
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.operations.undo_cause import (
     Reversal,
@@ -52,6 +53,7 @@ from rmctl.controllers.workloads.rollout.spec_fields import (
     with_current_values,
 )
 from rmctl.controllers.workloads.rollout.undone_restart import with_restart_time
+from rmctl.controllers.workloads.rollout.version_records import describe_failure
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.documents.differences import differences
@@ -104,6 +106,7 @@ class UndoStep:
     keeps_fields: bool = True
     """False to revert even the fields that an undo otherwise always keeps."""
     kept_rules: tuple[KeptRule, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @property
     def document(self) -> Document:
@@ -285,7 +288,7 @@ def _choose_steps(tx: Tx, request: UndoRequest, named: Collection[Ref]) -> list[
     history = generations.of(tx, subject.uid)
     if request.to is not None:
         target = _generation_by_number(ref, history, request.to, current if live is not None else None)
-        return [UndoStep(ref, live, deleted, target, restart=_restart_after(tx, live, target))]
+        return [_warning_of_failure(tx, UndoStep(ref, live, deleted, target, restart=_restart_after(tx, live, target)))]
     if live is None:
         return [UndoStep(ref, live, deleted, history[0])]
     if live.deletion_timestamp is not None:
@@ -296,8 +299,33 @@ def _choose_steps(tx: Tx, request: UndoRequest, named: Collection[Ref]) -> list[
         return [UndoStep(ref, live, None, replace(good, owners=managed_fields.everything(tx, live.uid)))]
     reversals = find_reversals(tx, live, named, automatic=request.automatic)
     if reversals is None:
-        return [_step_to_newest_ready(live, history, automatic=request.automatic)]
-    return [_step_of(tx, reversal) for reversal in reversals]
+        return [_skipping_failure(tx, _step_to_newest_ready(live, history, automatic=request.automatic))]
+    return [_skipping_failure(tx, _step_of(tx, reversal)) for reversal in reversals]
+
+
+def _skipping_failure(tx: Tx, step: UndoStep) -> UndoStep:
+    """Go further back if the step's target is marked as failed, provided that there is an unmarked generation."""
+    if step.live is None or step.live.deleting:
+        return step
+    versions, skipped = VersionHistory.read(tx, step.live), step.target
+    if not (obstacles := versions.list_obstacles(skipped)):
+        return step
+    target = versions.find_fallback(generations.of(tx, step.live.uid), skipped.number, obstacles)
+    if target is None:
+        return _warning_of_failure(tx, step)
+    fields = step.fields
+    if fields is not None:
+        further = (field for field in changed_fields(target.document, skipped.document) if not field.is_separable)
+        fields = tuple(sorted({*fields, *map(str, further)}))
+    warning = f"skipping generation {skipped.number}, which is marked as failed: {describe_failure(obstacles[0])}"
+    return replace(step, target=target, fields=fields, warnings=(warning,))
+
+
+def _warning_of_failure(tx: Tx, step: UndoStep) -> UndoStep:
+    failure = None if step.live is None else VersionHistory.read(tx, step.live).find_failure(step.target.number)
+    if failure is None:
+        return step
+    return replace(step, warnings=(f"generation {step.target.number} is marked as failed: {failure}",))
 
 
 def _restart_after(tx: Tx, live: AnyResource | None, target: Generation) -> Restart | None:
@@ -409,7 +437,7 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
         events.add(tx, resource.ref, resource.uid, Event("Undone", message))
     if step.restart is not None:
         written = with_undone_restart(tx, written, lookups)
-    return written.with_warnings([*secret_warnings, *(rule.warning for rule in step.kept_rules)])
+    return written.with_warnings([*step.warnings, *secret_warnings, *(rule.warning for rule in step.kept_rules)])
 
 
 def _restore(
@@ -490,6 +518,9 @@ def history_document(tx: Tx, ref: Ref) -> Document:
         _generation_document(generation, older, live)
         for generation, older in zip(history, [*history[1:], None], strict=True)
     ]
+    if live is not None:
+        versions = VersionHistory.read(tx, live)
+        items = [item | versions.history_fields(item["generation"]) for item in items]
     document: Document = {"kind": "History", "apiVersion": "rmctl/v1", "for": str(ref), "items": items}
     if deleted is not None:
         document |= {

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import get_args
 
+from rmctl.api.http.failed_versions import VersionHistory
 from rmctl.controllers.workloads.rollout.template_progress import stage_of
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition
@@ -30,6 +31,8 @@ class Observed:
     stale: bool = False
     """True if the resource's conditions refer to an earlier generation of its template."""
     suspension: SuspensionReason | None = None
+    probe_failure: str | None = None
+    """Set if the guarded change has altered a probe, which fails on a running instance."""
 
 
 @dataclass(frozen=True)
@@ -67,7 +70,8 @@ def _observe(tx: Tx, member: GuardedResource) -> Observed:
     live = resources.find(tx, member.ref)
     if live is None or live.uid != member.uid or live.deleting:
         return Observed(member, None)
-    return Observed(member, live, _is_stale(tx, live), _suspension(tx, live))
+    probe_failure = VersionHistory.read(tx, live).find_new_probe_failure(member.generation) if member.changed else None
+    return Observed(member, live, _is_stale(tx, live), _suspension(tx, live), probe_failure)
 
 
 def _is_stale(tx: Tx, resource: AnyResource) -> bool:
@@ -104,7 +108,7 @@ def _common_suspension(suspensions: Iterable[SuspensionReason | None]) -> Suspen
 def judge(guard: Guard, observed: Sequence[Observed], now: float) -> Verdict:
     """Return the verdict for a guard.
 
-    The checks run in this order: superseded by a later change, stalled, ready, suspended, timed out.
+    The checks run in this order: superseded by a later change, stalled, a failing probe, ready, suspended, timed out.
     """
     refusal = next(filter(None, map(_superseded, observed)), None)
     if refusal is not None:
@@ -114,6 +118,8 @@ def judge(guard: Guard, observed: Sequence[Observed], now: float) -> Verdict:
         stall = None if state.stale else _current_condition(live, "Stalled")
         if stall is not None and stall.status == "True" and (guard.deadline is not None or _is_halted(live)):
             return Undo(_describe_stall(live, stall), _name(live))
+        if state.probe_failure is not None:
+            return Undo(f"rollout of {_name(live)} failed: {state.probe_failure}", _name(live))
     unready = [(live, state.suspension) for live, state in existing if state.stale or not _is_ready(live)]
     if not unready:
         return GuardOutcome(state="ready")

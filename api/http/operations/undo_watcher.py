@@ -147,7 +147,7 @@ def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Seq
     _add_events(tx, guard, Event("UndoTriggered", undo.failure, "Warning"))
     reverted = undo_all(tx, requests, replace(options, caller=caller), caller, criteria)
     for step, written in reverted:  # no client may be waiting for the result
-        for warning in (*(rule.warning for rule in step.kept_rules), *written.interrupted.job_warnings):
+        for warning in (*step.warnings, *(rule.warning for rule in step.kept_rules), *written.interrupted.job_warnings):
             events.add(tx, step.ref, written.resource.uid, Event("Undone", str(warning), "Warning"))
     items = tuple(without(result_of(step, written), "object") for step, written in reverted)
     return GuardOutcome(state="undone", failure=undo.failure, culprit=undo.culprit, items=items)

@@ -20,12 +20,11 @@ from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
 from rmctl.api.http.presenters.usage import usage_section
 from rmctl.api.http.services import Explanation
 from rmctl.controllers.fleet.volumes import image_volumes
-from rmctl.controllers.kinds.job.core.retries import is_proven
 from rmctl.controllers.messages import despite_protection, retry_command
 from rmctl.controllers.planning.improvement.survey import needs_gpus
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.disruption.policy import Subject
-from rmctl.controllers.workloads.retry_rules import explain_final_limit
+from rmctl.controllers.workloads.retry_rules import explain_final_limit, find_proof
 from rmctl.controllers.workloads.rollout.cause import helpful_undo
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, command, quoted
@@ -57,6 +56,10 @@ from rmctl.store.db.transaction import Tx
 
 OUTPUT_LINES = 5
 MAX_RUNS = 5
+UNPROVEN = {
+    None: "no version of it was ever ready for a minute",
+    "otherVersion": "this version had not been ready for a minute when the job was dropped",
+}
 RUN_PROBLEMS = ("RunFailed", "RunMissed")
 
 
@@ -419,7 +422,7 @@ def _final_limit(tx: Tx, job: Job) -> Section:
     """Say why a service that has reached its restart limit is not tried again."""
     verdict, cause = job.status.verdict, ""
     if verdict is not None and verdict.reason == "RestartCeiling" and job.status.retry is None:
-        unproven = "" if is_proven(job) else "this version was never ready for a minute"
+        unproven = UNPROVEN.get(find_proof(job, Reader(tx, 0.0)), "")
         cause = "" if job.spec.runs_to_completion else explain_final_limit(job, Reader(tx, 0.0)) or unproven
     text = f"final, because {cause}. Otherwise, a service is tried again every {RETRY_INTERVAL_SECONDS / 60:g} minutes"
     return Section("final-limit", "Restart limit", (text,) if cause else ())

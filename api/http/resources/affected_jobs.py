@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from rmctl.api.http.resources.pending_starts import PendingFields, list_pending_jobs
 from rmctl.api.http.resources.volumes import (
     MAX_NAMED,
     RUNNING_PHASES,
@@ -24,7 +25,7 @@ from rmctl.controllers.planning.change_warnings import JobWarning, change_warnin
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import list_dependents
 from rmctl.controllers.workloads.expansion.bundle_jobs import interruptions, template_names
-from rmctl.controllers.workloads.expansion.service_jobs import selects
+from rmctl.controllers.workloads.expansion.service_jobs import expand_service, selects, template_name
 from rmctl.controllers.workloads.peers import restarts_for_peers
 from rmctl.controllers.workloads.rollout.last_good import read_good_version
 from rmctl.resources.canonical_json import Document
@@ -33,10 +34,13 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.template import TemplateSpec
+from rmctl.resources.model import updated
 from rmctl.resources.names import JobKey, job_display_name
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.validation import Invalid
+from rmctl.resources.validation import Invalid, parse
 from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -67,6 +71,8 @@ class Interrupted(NamedTuple):
     reruns: tuple[AffectedJob, ...] = ()
     """The completed jobs that will run again."""
     job_warnings: tuple[JobWarning, ...] = ()
+    pending: tuple[PendingFields, ...] = ()
+    """The jobs that keep running, and get some fields only at their next start."""
 
     @property
     def volumes(self) -> tuple[LostVolume, ...]:
@@ -125,7 +131,15 @@ def interrupted_by_bundle(tx: Tx, bundle: Bundle, lookups: Lookups, find_crowded
     restarts = {*interrupted.restarts, *dependents}
     texts = ((job, describe_update(job, specs.get(key), restarts=key in restarts)) for key, job in jobs.items())
     warnings += tuple(JobWarning.of(job, text) for job, text in texts if text)[:MAX_NAMED]
-    return Interrupted(restarted, affected(interrupted.ends), affected(deleted), volumes, reruns, warnings)
+    pending = list_pending_jobs(tx, ((jobs[key], specs[key]) for key in others if key in specs and key not in restarts))
+    return Interrupted(restarted, affected(interrupted.ends), affected(deleted), volumes, reruns, warnings, pending)
+
+
+def pending_without_change(tx: Tx, resource: AnyResource) -> Interrupted:
+    """Return the jobs that are still waiting for the fields of an earlier write."""
+    if not isinstance(resource, Bundle | NodeService) or (resource.generation == 1 and not resource.status.templates):
+        return UNINTERRUPTED
+    return Interrupted(pending=list_pending_jobs(tx, ((job, job.spec) for job in list_jobs(tx, resource.uid))))
 
 
 def _protection_warnings(removed: Iterable[Job]) -> tuple[JobWarning, ...]:
@@ -154,6 +168,7 @@ def interrupted_by_template(
         tuple(job for _, interrupted in bundles for job in interrupted.ends),
         tuple(job for _, interrupted in bundles for job in interrupted.deletes),
         reruns=tuple(job for _, interrupted in bundles for job in interrupted.reruns),
+        pending=tuple(job for _, interrupted in bundles for job in interrupted.pending),
         job_warnings=tuple(
             warning
             for bundle, interrupted in bundles
@@ -169,15 +184,25 @@ def _is_changed_too(bundle: Bundle, lookups: Lookups) -> bool:
     return bundle.status.observed_generation != bundle.generation or submitted.get("jobs") != bundle.document["jobs"]
 
 
-def interrupted_by_node_service(tx: Tx, service: AnyResource, *_: object) -> Interrupted:
+def interrupted_by_node_service(tx: Tx, service: AnyResource, lookups: Lookups, *_: object) -> Interrupted:
     """A node service's jobs end on the nodes that it no longer selects."""
-    ends = []
+    ends, staying = [], []
     for job in list_jobs(tx, service.uid):
         node = resources.by_name(tx, Node, job.spec.node or "")
         pool = resources.by_name(tx, Pool, job.spec.pool)
         if node and not selects(service.spec, node, pool):
             ends.append(AffectedJob(job_display_name(job.name), node.name, volumes_of_job(tx, job)))
-    return Interrupted(ends=tuple(ends))
+        else:
+            staying.append(job)
+    name = template_name(service.name, service.spec)
+    template = lookups.template(PROJECT, name)
+    try:
+        templates = {} if template is None else {name: parse(TemplateSpec, template)}
+        spec = expand_service(service.name, service.spec, templates).spec
+    except Invalid:
+        return Interrupted(ends=tuple(ends))
+    desired = ((job, updated(spec, node=job.spec.node, pool=job.spec.pool)) for job in staying)
+    return Interrupted(ends=tuple(ends), pending=list_pending_jobs(tx, desired))
 
 
 def warn_of_stopped_jobs(tx: Tx, live: Bundle, written: Bundle) -> list[str]:

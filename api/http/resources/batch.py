@@ -329,6 +329,8 @@ def result_document(written: writes.WriteResult) -> Document:
         result["restarts"] = [running.job for running in written.interrupted.restarts]
     if written.interrupted.reruns:
         result["reruns"] = [completed.job for completed in written.interrupted.reruns]
+    if written.interrupted.pending:
+        result["nextStart"] = [running._asdict() for running in written.interrupted.pending]
     if written.interrupted.ends:
         result["ends"] = [running.to_document() for running in written.interrupted.ends]
     if written.interrupted.deletes:

@@ -31,7 +31,7 @@ from rmctl.api.http.resources import (
     scaled_counts,
     validation,
 )
-from rmctl.api.http.resources.affected_jobs import UNINTERRUPTED, Interrupted
+from rmctl.api.http.resources.affected_jobs import UNINTERRUPTED, Interrupted, pending_without_change
 from rmctl.api.http.resources.attached_secrets import SecretChange
 from rmctl.api.http.resources.extensions import check_extension, record_adjustment
 from rmctl.api.http.resources.hooks import admit, hooks_of
@@ -477,7 +477,9 @@ def _result(
 
     def report(lookups: Lookups) -> tuple[list[str], Interrupted]:
         consequences = list(hooks.warnings(tx, live, written))
-        interrupted = hooks.interrupted(tx, written, lookups, options.find_crowded) if spec_changed else UNINTERRUPTED
+        if not spec_changed:
+            return consequences, pending_without_change(tx, written)
+        interrupted = hooks.interrupted(tx, written, lookups, options.find_crowded)
         return [*consequences, *map(str, interrupted.job_warnings)], interrupted
 
     # The report reads every affected job. It is only informational, so the rehearsal's result is recent enough.
@@ -486,7 +488,7 @@ def _result(
     all_warnings = (*warnings, *consequences)
     if written is live:
         return WriteResult(
-            live, "unchanged", all_warnings, hint=hooks.retry_hint(tx, live) or _hint_for_unchanged(live)
+            live, "unchanged", all_warnings, interrupted, hint=hooks.retry_hint(tx, live) or _hint_for_unchanged(live)
         )
     changes = tuple(hooks.changes(live, written))
     before = None if spec_changed else live

@@ -99,6 +99,10 @@ def _result(item: Item) -> str:
     parts = [shortened(str(item["problem"])).partition(". ")[0]] if item.get("problem") else []
     if ready is not None and not (item.get("present") and parts):
         parts = [f"ready after {format_duration(ready - written)}" if written is not None else "ready"]
+    if item.get("failure"):
+        parts = [f"failed: {shortened(str(item['failure']))}"]
+    elif item.get("probeFailure"):
+        parts = [shortened(str(item["probeFailure"]))]
     if item.get("undoneBy"):
         parts.append(f"undone by {item['undoneBy']}")
     return "; ".join(parts) or "-"

@@ -34,10 +34,12 @@ from rmctl.controllers.workloads.causes import find_culprit
 from rmctl.controllers.workloads.expansion.bundle_jobs import JOBS_FINALIZER, ExpectedJob, KeptJob
 from rmctl.controllers.workloads.one_offs import jobs_in_force
 from rmctl.controllers.workloads.rollout.cause import cause_of
+from rmctl.controllers.workloads.rollout.changed_probes import with_probe_trials
 from rmctl.controllers.workloads.rollout.image_pins import pin_bundle
 from rmctl.controllers.workloads.rollout.inputs import describe_halt, latest_restart, rollout_events
 from rmctl.controllers.workloads.rollout.template_progress import templates_to_enqueue
 from rmctl.controllers.workloads.rollout.undone_restart import rewound_jobs, with_rewound_jobs
+from rmctl.controllers.workloads.rollout.version_records import track_versions
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Cause, Condition, condition
@@ -106,7 +108,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         update = _hold_jobs(bundle, view, expected)
     else:
         update = _roll_out(bundle, view, expected, failover, now, broken=stops_placing)
-    plan = update.plan
+    plan, requested = update.plan, expected
     if plan.added:
         expected = tuple(plan.added.get(job.key.wire, job) for job in expected)
     current_document = partial(held_document, bundle, broken=stops_placing)
@@ -126,11 +128,27 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     # `after` waits for a job that is listed as held, so a problem with the spec must not add any.
     held = bundle.status.held if problem else tuple(sorted(map(job_display_name, plan.held | addressing.held)))
     delete_at = None if children or view.is_awaited else bundle_status.deletion_time(bundle, view.jobs, now)
+    versions = track_versions(
+        bundle, requested, view.jobs, status.templates, now, is_undo=view.change.undo, writes_jobs=bool(children)
+    )
+    if versions.records:
+        status = updated(status, conditions=with_probe_trials(status.conditions, bundle, view.jobs, children))
     status = updated(
-        status, uses=addressing.uses, images=update.images, held=held, data=data.replicas, delete_at=delete_at
+        status,
+        uses=addressing.uses,
+        images=update.images,
+        held=held,
+        data=data.replicas,
+        delete_at=delete_at,
+        versions=versions.records,
     )
     next_check = earliest(
-        (plan.next_check, failover.next_check, now + AWAITED_RECHECK_SECONDS if view.is_awaited else None)
+        (
+            plan.next_check,
+            failover.next_check,
+            versions.next_check,
+            now + AWAITED_RECHECK_SECONDS if view.is_awaited else None,
+        )
     )
     requeue_after = None if next_check is None else max(next_check - now, 0.0)
     return Decision(
@@ -138,7 +156,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         finalizers=_with_finalizer(bundle.finalizers),
         children=(*children, *route_changes(bundle, expected, failover, view)),
         texts=texts_of(children, expected),
-        events=(*_events(bundle, status, children), *data.events, *failover.events),
+        events=(*_events(bundle, status, children), *data.events, *failover.events, *versions.events),
         enqueue=(*data.enqueue, *plan.surplus.enqueue, *changed_volumes(bundle, data.replicas)),
         requeue_after=requeue_after,
     )
@@ -271,6 +289,7 @@ def _deleting(bundle: Bundle, view: BundleView) -> Decision:
         replica_count=bundle.spec.replica_count,
         jobs=JobCounts(total=remaining, scheduled=sum(job.spec.is_cron for job in view.jobs)),
         images=bundle.status.images,  # an undo may cancel the deletion
+        versions=bundle.status.versions,
         data=bundle.status.data,
         active=bundle.status.active,
         restarted_at=latest_restart(bundle),

@@ -31,7 +31,16 @@ from rmctl.controllers.kinds.job.replace import (
     switching,
     updates,
 )
-from rmctl.controllers.kinds.job.start import addresses, after, cron_report, demotion, shared_node, time_limit, volumes
+from rmctl.controllers.kinds.job.start import (
+    addresses,
+    after,
+    cron_report,
+    demotion,
+    probe_trial,
+    shared_node,
+    time_limit,
+    volumes,
+)
 from rmctl.controllers.kinds.job.stop import delisting, open_requests, request_hold, stop_order
 from rmctl.controllers.kinds.job.watches import HOOKS, WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -131,6 +140,7 @@ REPORT: Stage = (
     kept_spec.leave,
     # After every step that defers an update, because it keeps only the pulls that a deferral needs.
     updates.cancel_pulls,
+    probe_trial.follow,
     # The reports amend the conditions that `run_wanted` has set, each on top of the previous one.
     cron_report.report,
     moves.report,

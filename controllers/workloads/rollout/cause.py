@@ -23,7 +23,7 @@ from rmctl.resources import conditions
 from rmctl.resources.defaults import merge_with_template
 from rmctl.resources.instants import latest
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.rollout import LastGood, Restart, RolloutCause, RolloutProgress, SpecChange
 from rmctl.resources.kinds.template import Template
@@ -89,8 +89,8 @@ def _has_worked(owner: Owner, trail: Trail, jobs: Collection[Job], rollout: Roll
     was_ready = first.number == trail.last_good.generation and first.was_ready
     if was_ready or is_waiting_to_start(owner.ref.kind, _ready_reason(owner)):
         return True
-    changing = {_entry_of(job) for job in jobs} & rollout.groups.keys()
-    return changing <= {_entry_of(job) for job in jobs if is_serving(job)}
+    changing = {entry_of(job.spec) for job in jobs} & rollout.groups.keys()
+    return changing <= {entry_of(job.spec) for job in jobs if is_serving(job)}
 
 
 def is_waiting_to_start(kind: str, reason: str) -> bool:
@@ -103,8 +103,8 @@ def _ready_reason(owner: Owner) -> str:
     return "" if ready is None else ready.reason
 
 
-def _entry_of(job: Job) -> str:
-    return job.spec.bundle if job.spec.node_service else job.spec.entry
+def entry_of(spec: JobSpec) -> str:
+    return spec.bundle if spec.node_service else spec.entry
 
 
 def find_cause(owner: Owner, trail: Trail, jobs: Iterable[Job], rollout: RolloutProgress) -> RolloutCause:
@@ -114,7 +114,7 @@ def find_cause(owner: Owner, trail: Trail, jobs: Iterable[Job], rollout: Rollout
     """
     writes = [*_own_writes(owner, trail), *_template_writes(owner, trail)]
     restart = _restart(trail)
-    failed = {_entry_of(job) for job in jobs if rollout.halt is not None and job.name == rollout.halt.job}
+    failed = {entry_of(job.spec) for job in jobs if rollout.halt is not None and job.name == rollout.halt.job}
     rolling = [write for write in writes if write.rolled]
     culprits = [write for write in rolling if write.rolled & failed] or ([] if restart and failed else rolling)
     times = {write.revision.at for write in culprits} - {None}

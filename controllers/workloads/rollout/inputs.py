@@ -112,7 +112,7 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
     failure = None
     if last is not None and last.cause in FAILURE_CAUSES and status.consecutive_failures:
         is_old_run = status.run_fingerprint != run_fingerprint(job.spec)
-        failure = JobCrash(last.at, _describe_exit(last), excused or is_old_run, last.ran_seconds)
+        failure = JobCrash(last.at, describe_exit(last), excused or is_old_run, last.ran_seconds)
     waits_for = "" if ready is None else ready.reason
     if status.deferred is not None:
         waits_for = status.deferred.reason
@@ -188,7 +188,7 @@ def _stuck(job: Job) -> str | None:
     return job.blocker_for(stalled.reason) or stalled.message
 
 
-def _describe_exit(last: LastExit) -> str:
+def describe_exit(last: LastExit) -> str:
     """Describe an exit, for example `exit 3 after 25ms`."""
     if last.cause != "exited" or (last.code is None and last.signal is None):
         return last.reason or "failed"

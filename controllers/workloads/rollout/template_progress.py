@@ -13,6 +13,7 @@ from rmctl.resources.kinds.node_service import PROJECT, NodeService, NodeService
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.names import Ref
 from rmctl.resources.reasons import PROTECTED
+from rmctl.resources.resource import Status
 
 Stage = Literal["rolling", "paused", "protected", "halted", "done"]
 
@@ -42,6 +43,8 @@ def templates_to_enqueue(
     if len(stages) > 1 or before.templates != status.templates or protection_wait(before) != protection_wait(status):
         names |= {template.name for template in templates if template.status.awaited == str(user.ref)}
         names |= set(status.templates) if stages & {"paused", "protected", "halted"} else set()
+    if find_failing_probe(before) != find_failing_probe(status):
+        names |= set(status.templates)
     return tuple(Ref("template", name, project) for name in sorted(names))
 
 
@@ -51,11 +54,17 @@ def protection_wait(status: BundleStatus | NodeServiceStatus) -> str:
     return ready.message if ready is not None and ready.reason == PROTECTED else ""
 
 
+def find_failing_probe(status: Status) -> str | None:
+    failing = conditions.find(status.conditions, "ProbeFailing")
+    return failing.message if failing is not None and failing.status == "True" else None
+
+
 def _stage(status: BundleStatus | NodeServiceStatus) -> Stage:
     if status.rollout.halt is not None:
         return "halted"
     if status.rollout.is_paused:
         return "paused"
     if not status.rollout.is_active:
-        return "done"
+        trial = conditions.find(status.conditions, "ProbeFailing")
+        return "rolling" if trial is not None and trial.status == "Unknown" else "done"
     return "protected" if protection_wait(status) else "rolling"

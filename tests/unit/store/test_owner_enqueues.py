@@ -39,6 +39,7 @@ from rmctl.resources.kinds.job import (
 from rmctl.resources.kinds.job_fields.control import Cancellation, Control
 from rmctl.resources.kinds.job_fields.gang import GangProgress
 from rmctl.resources.kinds.job_fields.preemption import PreemptionStatus
+from rmctl.resources.kinds.job_fields.probe_trial import ProbeTrial
 from rmctl.resources.kinds.job_fields.protection import Protection
 from rmctl.resources.kinds.job_fields.references import Place
 from rmctl.resources.kinds.job_fields.tasks import TaskProgress
@@ -124,6 +125,8 @@ CHANGED_VALUES: dict[str, Any] = {
     "verdict": Verdict(reason="Dropped", message="exit 1"),
     "retry": Retry(at=7.0),
     "proven_version": "other",
+    "probe_trial": ProbeTrial(probes="other", version="other", generation=7, state="failed"),
+    "placed_with": {"exclusive": "other"},
     "wait": Wait(reason="Pool", on=("pool/local",)),
     "blocker": Blocker(reason="NoFit", message="is full"),
     "terminal": "Dropped: exit 1",

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from itertools import zip_longest
 from typing import NamedTuple
 
+from rmctl.api.http.failed_versions import VersionHistory
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
@@ -74,11 +75,12 @@ def list_changes(tx: Tx, resource: AnyResource) -> tuple[VersionRow, ...]:
     history = generations.of(tx, resource.uid)
     if len(history) < 2:
         return ()
-    changes = []
+    changes, versions = [], VersionHistory.read(tx, resource)
     for new, old in zip_longest(history, history[1:]):
         fields = () if old is None else changed_fields(old.document, new.document)
         is_current = new.number == resource.generation
         problem = generations.problem(resource) if is_current else new.problem
+        problem = versions.find_failure(new.number) or problem or versions.find_probe_failure(new.number)
         outcomes = (
             "" if new.repeats is None else f"restores generation {new.repeats}",
             "" if new.ready_at is None or problem else "became ready",

@@ -24,8 +24,18 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import are_planned
 from rmctl.resources.values import changed
 
-RECORDED_FIELDS = {"excluded_node", "excluded_cause", "excluded_reason", "ever_ran", "refusals", "launches", "resuming"}
+RECORDED_FIELDS = {
+    "excluded_node",
+    "excluded_cause",
+    "excluded_reason",
+    "ever_ran",
+    "refusals",
+    "launches",
+    "resuming",
+    "retry",
+}
 """The status fields that are recorded with a scheduling decision, so that it can be replayed."""
+SPARE_WOULD_BE_REPLACED = "taking a hot spare would launch an instance for an unproven version"
 REFUSED_RETRY_SECONDS = 300.0
 """Delay before retrying a node that lacks the job's program, if no other node fits."""
 
@@ -49,6 +59,9 @@ def placement_request(
     lost = dict(lost_races or {})
     refusals = status.refusals if now is None else known_refusals(status, now)
     refused = {refusal.node: refused_start(refusal.reason) for refusal in refusals}
+    if status.retry is not None and status.retry.unproven:
+        spares = (node.name for node in fleet.pool(job.spec.pool) if node.unconsumed_spare)
+        lost |= dict.fromkeys(spares, SPARE_WOULD_BE_REPLACED)
     request = placement_requests.request_for(
         job.ref,
         job.spec,

@@ -30,6 +30,7 @@ PULL = "PullImage"
 CHECK = "CheckProgram"
 SIGNAL = "SignalJob"
 SET_LIMIT = "SetTimeLimit"
+TRY_PROBES = "TryProbes"
 HANDOVER = {"pause": "PauseOutput", "apply": "ApplyPosition", "resume": "ResumeOutput"}
 
 
@@ -129,6 +130,11 @@ def set_time_limit(job: Job, instance: str, node: str) -> Effect:
     return Effect(SET_LIMIT, f"limit/{instance.partition('.')[2]}/{job.generation}", PROVIDER, request, target=node)
 
 
+def try_probes(job: Job, instance: str, node: str, probes: Document, generation: int) -> Effect:
+    key = f"probes/{instance.partition('.')[2]}/{generation}"
+    return Effect(TRY_PROBES, key, PROVIDER, _instance_fields(job, instance) | probes, target=node)
+
+
 def write_files(job: Job, instance: instances.InstanceId, node: str, key: str) -> Effect:
     """Build the command that writes a running instance's current files and sends it the job's reload signal."""
     files = job.spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, include={"files"}).get("files", {})
@@ -152,6 +158,11 @@ def filled_values(spec: JobSpec) -> Document:
         entry: [_endpoint_values(place) for place in spec.peers.get(f"{entry}.all", ())] for entry in sorted(entries)
     }
     return {**({"values": values} if values else {}), **({"each": each} if each else {})}
+
+
+def with_addresses(fields: Document, spec: JobSpec) -> Document:
+    """Return some of the spec's fields as a start command would have them."""
+    return dict(with_values(fields, _addresses(spec)))
 
 
 def _addresses(spec: JobSpec) -> dict[str, str]:

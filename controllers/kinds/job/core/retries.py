@@ -11,16 +11,11 @@ from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, InstanceEnd, Recovery, without_failures
 from rmctl.controllers.kinds.job.core.transitions import to_pending
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
-from rmctl.controllers.workloads.rollout.inputs import spec_version
-from rmctl.resources import conditions
-from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Job, JobSpec, JobStatus, Retry
+from rmctl.controllers.workloads.rollout.proof import PROOF_SECONDS, program_version, ready_since
+from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Retry
 from rmctl.resources.model import updated
-from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
-
-PROOF_SECONDS = 60.0
-"""A version that was never ready for this long is more likely to be broken than to be missing a dependency."""
 
 
 def follow(builder: DecisionBuilder) -> DecisionBuilder:
@@ -65,7 +60,7 @@ def with_first_try(builder: DecisionBuilder, end: InstanceEnd, recovery: Recover
     verdict = recovery.status.verdict
     if verdict is None or verdict.reason != "RestartCeiling" or not builder.view.keeps_trying:
         return recovery
-    if (_find_proven_version(builder) or builder.status.proven_version) != _version(builder.job.spec):
+    if builder.view.proof is None:
         return recovery
     return changed(recovery, status=updated(recovery.status, retry=_next_try(builder, end)))
 
@@ -80,46 +75,31 @@ def _next_try(builder: DecisionBuilder, end: InstanceEnd) -> Retry:
     row, seconds = builder.view.instance(builder.wanted), 0.0
     if row is not None and row.ready_at is not None:
         seconds = min(end.exit.ran_seconds + RECOVERY_MARGIN_SECONDS, MAX_RECOVERY_SECONDS[-1])
-    return Retry(at=builder.now + RETRY_INTERVAL_SECONDS, min_ready_seconds=seconds)
+    unproven = builder.view.proof != "thisVersion"
+    return Retry(at=builder.now + RETRY_INTERVAL_SECONDS, min_ready_seconds=seconds, unproven=unproven)
 
 
 def record_proof(builder: DecisionBuilder) -> DecisionBuilder:
     """Record a version that has been ready for a minute when it stops being ready, which needs no extra write."""
-    if _ready_since(builder.status) is not None or (version := _find_proven_version(builder)) is None:
+    if ready_since(builder.status) is not None or (version := _find_proven_version(builder)) is None:
         return builder
     return builder.with_status(proven_version=version)
 
 
 def _find_proven_version(builder: DecisionBuilder) -> str | None:
-    """Return the current version if the stored status shows that it has been ready for a minute."""
+    """Return the instance's version if the stored status shows that it has been ready for a minute."""
     job, before = builder.job, builder.job.status
-    since = _ready_since(before)
+    is_kept_until_now = before.kept and not builder.status.kept
+    since = before.ready_at if is_kept_until_now else ready_since(before)
     if since is None or builder.now - since < PROOF_SECONDS or job.spec.runs_to_completion:
         return None
     row = builder.view.instance(before.instance_id or "")
     ready_at = min(before.ready_at or 0, since)  # a time from a fast clock is clamped anew with every report
     if row is not None and not row.alive and row.at - ready_at < PROOF_SECONDS:
         return None  # it exited while the server was down
-    if before.observed_generation != job.generation:
+    if before.observed_generation != job.generation or before.kept:
         may_have_new_files = job.spec.reload_signal is not None and bool(job.spec.files)
         same_run = updated(job.spec, restarted_at=before.restarted_at)
         if may_have_new_files or run_fingerprint(same_run) != before.run_fingerprint:
-            return None
-    return _version(job.spec)
-
-
-def _ready_since(status: JobStatus) -> float | None:
-    ready = conditions.find(status.conditions, "Ready")
-    if ready is None or ready.status != "True" or not meaning_of("job", ready.reason).has_instance:
-        return None
-    return ready.last_transition_time
-
-
-def is_proven(job: Job) -> bool:
-    """Return True if the job's version was ready for a minute before its last failure."""
-    return job.status.proven_version == _version(job.spec)
-
-
-def _version(spec: JobSpec) -> str:
-    """A restart is no new version: it is what an operator tries first during an outage."""
-    return spec_version(spec if spec.restarted_at is None else updated(spec, restarted_at=None))
+            return before.proven_version or before.run_fingerprint  # its spec is gone, but it has proven the entry
+    return program_version(job.spec)

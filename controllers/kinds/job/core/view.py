@@ -24,7 +24,7 @@ from rmctl.controllers.workloads.dependencies import (
     replica_dependencies,
 )
 from rmctl.controllers.workloads.disruption.policy import Budget, co_located, is_same_group, is_serving
-from rmctl.controllers.workloads.retry_rules import find_final_failure, keeps_trying
+from rmctl.controllers.workloads.retry_rules import Proof, find_final_failure, find_proof, keeps_trying
 from rmctl.controllers.workloads.rollout.inputs import latest_restart
 from rmctl.controllers.workloads.start_needs import find_missing_secret
 from rmctl.placement import FleetView
@@ -43,6 +43,7 @@ from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.pool import Disconnect, Pool
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.kinds.route import Route
+from rmctl.resources.kinds.version_record import VersionRecord
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.labels import USES_OTHERS, uses_label
 from rmctl.resources.names import Ref, job_display_name
@@ -167,6 +168,8 @@ class JobView:
     """The job's owner exists, and is not being deleted. Read only if an instance is alive."""
     owner_entries: Sequence[JobEntry] = ()
     """The entries of the job's bundle. Read only if an instance is alive."""
+    owner_versions: Sequence[VersionRecord] = ()
+    """Read only if an instance is alive."""
     missing_secret: str | None = None
     """An error message if the changed spec needs a secret key that does not exist."""
     absent_secret: str | None = None
@@ -231,6 +234,8 @@ class JobView:
     """A job that is being deleted, and may still be writing to one of this job's volumes."""
     keeps_trying: bool = False
     """The restart limit is not final for this job. Read only once it has been restarted."""
+    proof: Proof | None = None
+    """Which version of its entry has been ready for a minute. Read only if it keeps trying."""
     failed_essential: Job | None = None
     """An essential job in its bundle that has failed permanently. The bundle may not have observed that yet."""
     essential_peers: Sequence[tuple[Job, JobView]] = ()
@@ -405,6 +410,7 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
         owner_restarted_at=None if owner is None else latest_restart(owner),
         is_owner_staying=owner is not None and not owner.deleting,
         owner_entries=owner.spec.jobs if isinstance(owner, Bundle) else (),
+        owner_versions=() if owner is None else owner.status.versions or (),
         missing_secret=missing or None,
         absent_secret=_find_absent_secret(job, reader) if missing else view.absent_secret,
     )
@@ -456,6 +462,8 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
         fleet=reader.fleet(),
         keeps_trying=bool(job.status.restarts.at or job.status.retry) and keeps_trying(job, reader),
     )
+    if view.keeps_trying:
+        view = changed(view, proof=find_proof(job, reader))
     draining = [name for name in names if _is_draining(name, reader)]
     if draining or any(node.reclaimed or node.terminating_since is not None for node in nodes.values()):
         return _with_departures(view, draining, reader)

@@ -122,9 +122,10 @@ def _is_no_worse(other: Granted, granted: Granted) -> bool:
 def _member_inputs(candidate: Candidate, ask: Ask) -> Document:
     """Return what `controllers/planning/replay.py` needs, besides the logs, to rebuild the ask."""
     status = candidate.builder.status
-    recorded = status.model_dump(
-        mode="json", include=RECORDED_FIELDS, exclude=None if status.resuming else {"resuming"}
-    )
+    unset = set() if status.resuming else {"resuming"}
+    if status.retry is None:
+        unset |= {"retry"}
+    recorded = status.model_dump(mode="json", include=RECORDED_FIELDS, exclude=unset)
     optional = {"pin": ask.request.pin, "prefer": ask.prefer, "overrides": candidate.overrides}
     return {"status": {name: value for name, value in recorded.items() if value != []}, **_nonempty(optional)}
 

@@ -12,6 +12,7 @@ from rmctl.controllers.kinds.job.core.transitions import to_running, to_starting
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.start import checks, paused_output, shared_node, volumes
 from rmctl.controllers.kinds.job.start.command import build_start
+from rmctl.controllers.kinds.job.start.pending_fields import placement_digests
 from rmctl.controllers.kinds.job.stop.stopping import (
     await_report,
     blocking_instances,
@@ -52,7 +53,8 @@ def reconcile_running(builder: DecisionBuilder, allocation: Allocation, state: I
     )
     if _has_launched_node_connected(builder, allocation.node):
         builder = builder.with_status(restarts=builder.status.restarts.model_copy(update={"at": ()}))
-    builder = builder.requeue_at(allocation.reserved_until)
+    if allocation.reserved_until is not None:
+        builder = builder.requeue_at(allocation.reserved_until)
     if builder.give_up_at is not None:
         partners = (partner.ref for partner in builder.colocated)
         builder = builder.waiting("Instance", Ref("pool", builder.job.spec.pool), *partners, until=builder.give_up_at)
@@ -177,7 +179,10 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
         builder = trust_image(builder, allocation.node).transition(to_running)
     else:
         builder = builder.transition(to_stopping if row.state == "stopping" else to_starting)
+    before = builder.job.status
+    is_new = before.instance_id != allocation.instance or before.started_at is None
     builder = builder.with_status(
+        placed_with=placement_digests(builder.job.spec) if is_new else before.placed_with,
         zone=node.zone or None,
         address=node.address or None,
         tier=builder.status.tier if node_view is None else node_view.tier,

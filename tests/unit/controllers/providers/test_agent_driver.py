@@ -122,7 +122,17 @@ def test_the_effect_id_is_the_idempotency_token(effect: EffectRecord):
 def test_the_driver_declares_retry_safety_for_every_supported_kind():
     unknown = AgentDriver(Connections()).apply(replace(START, kind="RunInstances"))
     others = {"StopJob", "PauseOutput", "ApplyPosition", "ResumeOutput", "WriteFiles", "RunTasks"}
-    others |= {"FillCopy", "SetCopy", "BackUp", "CheckCopy", "RemoveCopy", "SetRank", "SignalJob", "SetTimeLimit"}
+    others |= {
+        "FillCopy",
+        "SetCopy",
+        "BackUp",
+        "CheckCopy",
+        "RemoveCopy",
+        "SetRank",
+        "SignalJob",
+        "SetTimeLimit",
+        "TryProbes",
+    }
     assert AgentDriver.creates | others == set(AgentDriver.safe)
     assert unknown == Rejected("agents do not support the effect RunInstances", "UNSUPPORTED")
 

@@ -7,8 +7,9 @@ import pytest
 from rmctl.resources.instants import rfc3339, utc_time
 from rmctl.store import events, resources
 from tests.fixtures.controller_fleets import four_cpu_fleet  # noqa: F401
+from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle
-from tests.support.elastic_fleet import ref_of
+from tests.support.elastic_fleet import a_tier, ref_of
 
 pytestmark = pytest.mark.slow
 SHOP, WEB, DB = "bundle/shop", "job/shop/primary/web", "job/shop/primary/db"
@@ -161,10 +162,45 @@ def test_a_restart_keeps_the_version_but_an_update_does_not(fleet):
     fleet.becomes_ready = False
     fleet.apply(SHOP, {"restartedAt": rfc3339(fleet.clock.time)})
     crash_until_marked(fleet)
-    assert fleet.get(WEB).status.retry is not None
+    assert not fleet.get(WEB).status.retry.unproven
     deploy(fleet, service(env={"V": "2"}))
     crash_until_marked(fleet)
-    assert fleet.get(WEB).status.retry is None
+    assert fleet.get(WEB).status.retry.unproven
+
+
+def test_an_undo_during_an_outage_keeps_the_retries(fleet):
+    user = ApiUser(fleet)
+    for version in "12":
+        user.apply(SHOP, a_bundle(service(env={"V": version})))
+        fleet.advance(70, step=100)
+    fleet.becomes_ready = False
+    fleet.exit(WEB, 1)
+    user.undo(SHOP)
+    crash_until_marked(fleet)
+    assert not fleet.get(WEB).status.retry.unproven
+    assert not [step for step in fleet.why(SHOP).steps if "undo" in step]
+    fleet.becomes_ready = True
+    await_try(fleet)
+    assert fleet.condition(SHOP)[0] == "AllRunning"
+
+
+def test_a_member_that_is_added_during_an_outage_is_retried(fleet):
+    deploy(fleet, service(count=2))
+    fleet.becomes_ready = False
+    deploy(fleet, service(count=3), seconds=1)
+    crash_until_marked(fleet, f"{WEB}-3")
+    assert fleet.get(f"{WEB}-3").status.retry is not None
+
+
+@pytest.mark.parametrize(("version", "launches"), [("1", 1), ("2", 0)])
+def test_only_a_try_of_a_proven_version_launches_an_instance(fleet, version, launches):
+    deploy(fleet, service(env={"V": "1"}))
+    deploy(fleet, service(env={"V": version}), seconds=1)
+    crash_until_marked(fleet)
+    fleet.apply("bundle/big", a_bundle(service("big", requirements={"requiredCapacity": 4})))
+    fleet.apply("pool/local", {"tiers": [*fleet.get("pool/local").document["tiers"], a_tier()]})
+    await_try(fleet)
+    assert len(fleet.cloud.live_instances) == launches
 
 
 def with_pool(**fields):
@@ -226,7 +262,7 @@ def test_no_try_follows_the_end_time(fleet):
     [
         ({"requirements": {"maxRestartsPerHour": 1}}, 60, "its entry sets maxRestartsPerHour"),
         ({"requirements": {"onRuntimeFailure": "avoidSpare"}}, 60, "its entry sets onRuntimeFailure"),
-        ({}, 5, "this version was never ready for a minute"),
+        ({}, 5, "no version of it was ever ready for a minute"),
     ],
 )
 def test_why_says_what_makes_the_limit_final(fleet, fields, seconds, cause):

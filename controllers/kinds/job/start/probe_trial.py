@@ -1,0 +1,117 @@
+"""Has the agent try a changed probe on the running instance, which keeps the probes that it was started with.
+
+The agent repeats a trial until it passes, so a failure during a warm-up or an outage does not last.
+"""
+
+from __future__ import annotations
+
+from rmctl.controllers.kinds.job.core import effects
+from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.instances import start_of
+from rmctl.controllers.workloads.expansion.traffic_fields import is_service
+from rmctl.controllers.workloads.rollout.proof import job_version, probes_of, program_version
+from rmctl.placement import driver_label
+from rmctl.resources.agent_features import BATCH
+from rmctl.resources.canonical_json import Document, fingerprint
+from rmctl.resources.kinds.job_fields.probe_trial import ProbeTrial, TrialState
+from rmctl.resources.model import updated
+from rmctl.resources.records.effect import PROBE_FAILED, EffectRecord
+from rmctl.resources.records.event import Event
+from rmctl.resources.version import is_older
+
+FIRST_VERSION_WITH_TRIALS = "0.5.0"
+RESULT_TIMEOUT_SECONDS = 30.0
+
+
+def follow(builder: DecisionBuilder) -> DecisionBuilder:
+    spec, before = builder.job.spec, builder.status.probe_trial
+    if before is None and spec.readiness is None and spec.liveness is None:
+        return builder
+    untried = _find_untried(builder)
+    if before is None and not untried:
+        return builder
+    trial, key = _resume(builder), None
+    if not untried:  # a failure stands until an instance has become ready with the new probes
+        is_disproved = builder.wanted_life == "serving" and not builder.outdated
+        builder = builder.with_status(probe_trial=trial if trial.state == "failed" and not is_disproved else None)
+    elif trial.state == "skipped":
+        builder = builder.with_status(probe_trial=trial)
+    else:
+        builder, key = _try(builder, trial, untried)
+    records = (record for record in builder.view.effects.values() if record.kind == effects.TRY_PROBES)
+    return builder.adding(cancel=[r.key for r in records if r.key != key and not (r.final or r.cancelled)])
+
+
+def _find_untried(builder: DecisionBuilder) -> Document:
+    """Return the spec's probes that the desired instance lacks, unless it is about to be replaced anyway."""
+    job = builder.job
+    if job.generation == builder.status.run_generation or job.deleting or job.spec.proxy or not is_service(job.spec):
+        return {}
+    start = None if builder.wanted_allocation is None else start_of(builder.view, builder.wanted)
+    if start is None or builder.outdated:
+        return {}
+    probes = effects.with_addresses(probes_of(job.spec), job.spec)
+    return {name: probe for name, probe in probes.items() if probe != start.request["spec"].get(name)}
+
+
+def _resume(builder: DecisionBuilder) -> ProbeTrial:
+    """Return the stored trial, or a new one if the spec has changed since."""
+    job, before = builder.job, builder.status.probe_trial
+    probes, version = fingerprint(probes_of(job.spec))[:12], program_version(job.spec)[:12]
+    if before is not None and before.probes == probes and (before.version == version or before.state == "skipped"):
+        return before
+    trial = ProbeTrial(probes=probes, version=version, state="unknown", generation=job.generation)
+    if before is None and _predates_upgrade(builder):
+        return updated(trial, state="skipped", message="it was changed before the server was upgraded")
+    return trial
+
+
+def _predates_upgrade(builder: DecisionBuilder) -> bool:
+    """Return True if an older server started the instance, and no recorded change has deployed the job's version."""
+    version, records = job_version(builder.job.spec), builder.view.owner_versions
+    is_recorded = any(record.deployed_by and version in record.job_versions for record in records)
+    return builder.status.placed_with is None and not is_recorded
+
+
+def _try(builder: DecisionBuilder, trial: ProbeTrial, probes: Document) -> tuple[DecisionBuilder, str]:
+    """Send the trial or read its result. Also return the key of its effect."""
+    effect = effects.try_probes(builder.job, builder.wanted, builder.status.node or "", probes, trial.generation)
+    record = builder.view.effects.get(effect.key)
+    state: TrialState
+    if record is not None:
+        state, message = _read_result(record, builder.now)
+    elif (obstacle := _find_obstacle(builder, effect.target)) is not None:
+        state, message = "unknown", obstacle
+    else:
+        state, message = "trying", ""
+        builder = builder.adding(effects=(effect,))
+    if state == "trying":
+        builder = builder.requeue_at((builder.now if record is None else record.created_at) + RESULT_TIMEOUT_SECONDS)
+    if trial.state == "failed" and state != "passed":  # a node that does not respond disproves nothing
+        return builder, effect.key
+    if state == "failed":
+        builder = builder.adding(events=(Event("JobUpdated", message, "Warning"),))
+    return builder.with_status(probe_trial=updated(trial, state=state, message=message)), effect.key
+
+
+def _read_result(record: EffectRecord, now: float) -> tuple[TrialState, str]:
+    if record.state == "applied":
+        return "passed", ""
+    if record.code == PROBE_FAILED:
+        return "failed", record.error or ""
+    if record.code or record.final or now >= record.created_at + RESULT_TIMEOUT_SECONDS:
+        return "unknown", record.error or f"{record.target} has not responded"
+    return "trying", ""
+
+
+def _find_obstacle(builder: DecisionBuilder, name: str) -> str | None:
+    deferred = builder.status.deferred
+    if builder.wanted_life != "serving":
+        return "the job is not ready"
+    if deferred is not None and deferred.cause == "reload":
+        return "the job has not reloaded its files yet"
+    node = builder.view.fleet.node(name)
+    version = (node and node.label(driver_label(BATCH))) or ""  # unlike a runner, every agent has this driver
+    if "." not in version or is_older(version, FIRST_VERSION_WITH_TRIALS):
+        return f"the agent on {name} is too old to try it"
+    return None

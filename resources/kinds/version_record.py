@@ -1,0 +1,35 @@
+"""What is known about each version of an entry, shared by bundles and node services."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from pydantic import Field
+
+from rmctl.resources.model import Frozen, Int, Text
+
+VersionState = Literal["unknown", "unproven", "failed", "proven"]
+
+
+class VersionRecord(Frozen):
+    """One version of a service's entry. A change that restarts or reloads it, or alters a probe, makes a new one."""
+
+    entry: str
+    """The name of the entry or node service."""
+    version: str
+    """A digest of the version."""
+    job_versions: tuple[str, ...] = ()
+    """The digests by which its jobs are recognized."""
+    current: bool = True
+    """Whether the spec asks for this version."""
+    generations: dict[Text, tuple[Int, ...]] = Field(default_factory=dict)
+    """The recent generations that had the version, for each KIND/NAME whose change has deployed it."""
+    deployed_by: dict[Text, Int] = Field(default_factory=dict)
+    """The generations that last deployed it, by KIND/NAME."""
+    state: VersionState = "unproven"
+    """`proven`: a job has been ready with it for a minute. `failed`: a job has crash-looped before that. `unknown`: it
+    is older than its record, so it is never marked as failed."""
+    failure: str = ""
+    """For `failed`, how the job last exited."""
+    probe_failure: str = ""
+    """Why its changed probe has failed on a running instance."""

@@ -1,0 +1,166 @@
+"""Fields that wait for the next start are listed, and a changed probe is tried on the running instance."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.resources.model import updated
+from rmctl.resources.records.agent_report import Driver
+from rmctl.resources.records.effect import PROBE_FAILED, PROBE_INCONCLUSIVE, Deferred
+from rmctl.resources.version import VERSION
+from rmctl.store import effects, resources
+from tests.fixtures.controller_fleets import four_cpu_fleet  # noqa: F401
+from tests.support.api_user import ApiUser
+from tests.support.builders import a_bundle
+
+pytestmark = pytest.mark.slow
+SHOP, WEB = "bundle/shop", "job/shop/primary/web"
+PROBLEM = "the new readiness probe fails: typo exited with code 1"
+
+
+def work(probe, **fields):
+    return {"command": ["serve"], "readiness": {"exec": [probe]}, **fields}
+
+
+def shop(probe, **fields):
+    return a_bundle({"jobName": "web", **work(probe, **fields)})
+
+
+def set_agent_version(fleet, version):
+    fleet.restart_agent("n1", drivers=(Driver("process"), Driver("batch", version)))
+
+
+@pytest.fixture
+def user(fleet):
+    set_agent_version(fleet, VERSION)
+    fleet.probe_result = Deferred(PROBLEM, 60, PROBE_FAILED)
+    user = ApiUser(fleet)
+    user.apply(SHOP, shop("check"))
+    fleet.advance(60, step=100)
+    return user
+
+
+def pending(fleet):
+    return [row[1:] for section in fleet.why(SHOP).details if section.id == "next-start" for row in section.rows]
+
+
+def open_effects(fleet):
+    uid = fleet.get(WEB).uid
+    with fleet.store.read() as tx:
+        return effects.list_open(tx, uid)
+
+
+def test_fields_are_listed_until_the_next_start(fleet, user):
+    spec = shop("check", stopGraceSeconds=5, exclusive=True)
+    for outcome in ("configured", "unchanged"):
+        result = user.apply(SHOP, spec)
+        assert result.outcome == outcome
+        assert result.interrupted.pending == (("shop/primary/web", ["exclusive", "stopGraceSeconds"]),)
+    assert pending(fleet) == [("exclusive, stopGraceSeconds", "")]
+    fleet.exit(WEB, 1)
+    fleet.advance(5)
+    assert pending(fleet) == []
+    assert user.apply(SHOP, shop("other", env={"V": "2"})).interrupted.pending == ()
+
+
+@pytest.mark.parametrize("ending", ["undo", "probe passes", "next instance is ready"])
+def test_a_failing_probe_warns_and_leaves_the_instance_alone(fleet, user, ending):
+    user.apply(SHOP, shop("typo"))
+    fleet.restart_server()
+    fleet.advance(1)
+    assert PROBLEM in fleet.condition(SHOP, "ProbeFailing")[1]
+    assert fleet.condition(SHOP)[0] == "AllRunning"
+    assert pending(fleet) == [("readiness", PROBLEM)]
+    assert len(fleet.agents["n1"].starts) == 1
+    if ending == "undo":
+        user.undo(SHOP)
+    elif ending == "probe passes":
+        fleet.probe_result = None
+    else:
+        fleet.exit(WEB, 1)
+    fleet.advance(60, step=30)
+    assert fleet.condition(SHOP, "ProbeFailing") is None
+    assert open_effects(fleet) == ()
+
+
+def test_why_offers_the_undo_once_the_job_has_restarted_with_the_broken_probe(fleet, user):
+    user.apply(SHOP, shop("typo"))
+    fleet.becomes_ready = False
+    for _ in range(2):
+        fleet.exit(WEB, 1)
+        fleet.advance(10, step=5)
+        assert fleet.why(WEB).steps[0].startswith("rmctl undo bundle/shop ")
+    assert [record.state for record in fleet.get(SHOP).status.versions] == ["failed", "proven"]
+
+
+@pytest.mark.parametrize(("update", "timeout"), [({}, 600), ({"onFailure": "undo"}, None)])
+def test_a_guarded_change_is_undone(fleet, user, update, timeout):
+    failure, fleet.probe_result = fleet.probe_result, Deferred("n1 is reconnecting", 5)
+    user.apply(SHOP, shop("typo") | {"update": update}, timeout)
+    user.settle_guards()
+    assert fleet.condition(SHOP)[0] == "RollingOut"
+    fleet.probe_result = failure
+    fleet.advance(5)
+    user.settle_guards()
+    assert fleet.get(WEB).spec.readiness.exec == ("check",)
+    assert len(fleet.agents["n1"].starts) == 1
+
+
+@pytest.mark.parametrize("name", ["template/api", "node-service/api"])
+def test_other_kinds_list_warn_and_undo_too(fleet, user, name):
+    def spec(probe):
+        return work(probe) if name == "template/api" else {"pool": "local", "job": work(probe)}
+
+    user.enable_node_services()
+    user.apply(name, spec("check"))
+    if name == "template/api":
+        user.apply("bundle/other", a_bundle({"jobName": "api"}))
+    fleet.advance(3)
+    assert [job.fields for job in user.apply(name, spec("typo"), 600).interrupted.pending] == [["readiness"]]
+    fleet.advance(2)
+    assert PROBLEM in fleet.condition(name, "ProbeFailing")[1]
+    user.settle_guards()
+    fleet.advance(2)
+    assert fleet.get(name).document == spec("check")
+    assert fleet.condition(name, "ProbeFailing") is None
+
+
+@pytest.mark.parametrize("change", [{"count": 2}, {"env": {"FIX": "1"}}])
+def test_a_later_guarded_change_is_not_blamed(fleet, user, change):
+    user.apply(SHOP, shop("typo"))
+    user.apply(SHOP, shop("typo", **change), 600)
+    user.settle_guards()
+    assert fleet.get(SHOP).generation == 3
+
+
+@pytest.mark.parametrize(
+    ("version", "result"),
+    [
+        ("0.4.0", Deferred("the agent on n1 is too old to try it", 60, PROBE_FAILED)),
+        (VERSION, Deferred("the old probe is failing too", 60, PROBE_INCONCLUSIVE)),
+        (VERSION, Deferred("n1 is not connected", 5)),
+    ],
+)
+def test_a_trial_without_a_result_fails_nothing(fleet, user, version, result):
+    set_agent_version(fleet, version)
+    fleet.probe_result = result
+    user.apply(SHOP, shop("typo"), 600)
+    fleet.advance(30, step=10)
+    user.settle_guards()
+    assert fleet.condition(SHOP)[0] == "AllRunning"
+    assert pending(fleet) == [("readiness", f"the new probe is untested: {result.reason}")]
+
+
+def test_a_probe_that_was_changed_before_the_upgrade_is_not_tried(fleet, user):
+    set_agent_version(fleet, "0.4.0")
+    user.apply(SHOP, shop("typo"))
+    bundle = fleet.get(SHOP)
+    fleet.write(lambda tx: resources.replace_status(tx, bundle, updated(bundle.status, versions=None)))
+    job = fleet.get(WEB)
+    fleet.write(lambda tx: resources.replace_status(tx, job, updated(job.status, probe_trial=None, placed_with=None)))
+    fleet.restart_server()
+    set_agent_version(fleet, VERSION)
+    user.apply(SHOP, shop("typo") | {"priority": 1})
+    assert pending(fleet) == [("readiness", "the new probe is untested: it was changed before the server was upgraded")]
+    user.apply(SHOP, shop("another typo"))
+    assert pending(fleet) == [("readiness", PROBLEM)]
