@@ -89,6 +89,21 @@ def test_an_undo_brings_the_replica_back_to_its_data_but_an_apply_starts_empty(
     assert mounted(fleet).writes == frozenset()
 
 
+def test_a_retry_finds_its_data_on_a_node_where_it_has_never_been_ready(fleet: ElasticFleet) -> None:
+    fleet.image_volumes["app:1"] = (PATH,)
+    deploy(fleet, {"jobName": "db", "image": "app:1"}, persistentVolumes=True)
+    fleet.advance(60, step=60)
+    fleet.join("b")
+    fleet.becomes_ready = False
+    fleet.exit(DB, 1)
+    while (status := fleet.get(DB).status).verdict is None:
+        fleet.advance(status.next_start_at - fleet.clock.time, step=60)
+        mounted(fleet).writes = DATA
+        fleet.exit(DB, 1)
+    fleet.advance(300, step=100)
+    assert (fleet.get(DB).status.node, mounted(fleet).writes) == ("b", DATA)
+
+
 def test_after_a_failover_the_old_copy_is_kept_without_a_limit(fleet: ElasticFleet) -> None:
     start_with_data(fleet)
     declare_lost(fleet, "a")
