@@ -192,15 +192,32 @@ def test_a_member_that_is_added_during_an_outage_is_retried(fleet):
     assert fleet.get(f"{WEB}-3").status.retry is not None
 
 
-@pytest.mark.parametrize(("version", "launches"), [("1", 1), ("2", 0)])
-def test_only_a_try_of_a_proven_version_launches_an_instance(fleet, version, launches):
+def crash_without_capacity(fleet, version):
     deploy(fleet, service(env={"V": "1"}))
     deploy(fleet, service(env={"V": version}), seconds=1)
     crash_until_marked(fleet)
     fleet.apply("bundle/big", a_bundle(service("big", requirements={"requiredCapacity": 4})))
     fleet.apply("pool/local", {"tiers": [*fleet.get("pool/local").document["tiers"], a_tier()]})
+
+
+@pytest.mark.parametrize(("version", "launches"), [("1", 1), ("2", 0)])
+def test_only_a_try_of_a_proven_version_launches_an_instance(fleet, version, launches):
+    crash_without_capacity(fleet, version)
     await_try(fleet)
     assert len(fleet.cloud.live_instances) == launches
+
+
+@pytest.mark.parametrize(("version", "phase"), [("1", "running"), ("2", "pending")])
+def test_only_a_try_of_a_proven_version_takes_a_hot_spare(fleet, version, phase):
+    crash_without_capacity(fleet, version)
+    fleet.apply(
+        "spare-pool/local",
+        {"pool": "local", "targetCount": 1, "shape": {"instanceType": "m5.large", "region": "eu-central-1"}},
+    )
+    fleet.advance(20, step=10)
+    assert len(fleet.agents) == 2
+    await_try(fleet)
+    assert fleet.get(WEB).status.phase == phase
 
 
 def with_pool(**fields):
