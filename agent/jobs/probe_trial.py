@@ -1,4 +1,4 @@
-"""Tries changed probes on a running instance. The results do not affect the instance's health."""
+"""Tries changed probes on a running instance, without affecting its health."""
 
 from __future__ import annotations
 

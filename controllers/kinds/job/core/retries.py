@@ -81,7 +81,9 @@ def _next_try(builder: DecisionBuilder, end: InstanceEnd) -> Retry:
 
 def record_proof(builder: DecisionBuilder) -> DecisionBuilder:
     """Record a version that has been ready for a minute when it stops being ready, which needs no extra write."""
-    if ready_since(builder.status) is not None or (version := _find_proven_version(builder)) is None:
+    if not builder.job.status.ever_ran or ready_since(builder.status) is not None:
+        return builder
+    if (version := _find_proven_version(builder)) is None:
         return builder
     return builder.with_status(proven_version=version)
 

@@ -95,6 +95,8 @@ def test_a_retry_finds_its_data_on_a_node_where_it_has_never_been_ready(fleet: E
     fleet.advance(60, step=60)
     fleet.join("b")
     fleet.becomes_ready = False
+    fleet.apply("bundle/shop", {"jobs": [{"jobName": "db", "image": "app:1", "node": "b"}]})
+    fleet.advance(5)
     fleet.exit(DB, 1)
     while (status := fleet.get(DB).status).verdict is None:
         fleet.advance(status.next_start_at - fleet.clock.time, step=60)
