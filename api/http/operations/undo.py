@@ -49,6 +49,7 @@ from rmctl.controllers.workloads.rollout.spec_fields import (
     ONE_SHOT_FIELDS,
     SpecField,
     changed_fields,
+    entries,
     reverted,
     with_current_values,
 )
@@ -230,8 +231,8 @@ def guard_document(tx: Tx, guard_id: str, caller: Caller) -> Document:
 
 def read_undo_requests(body: Any) -> tuple[list[UndoRequest], bool]:
     """Return (undo requests, dry-run flag). Raises a 400 problem if the body is invalid."""
-    entries, dry_run = request_refs.read(body, GENERATION_KEYS, MAX_RESOURCES)
-    requests = list(map(_read_undo_request, entries))
+    items, dry_run = request_refs.read(body, GENERATION_KEYS, MAX_RESOURCES)
+    requests = list(map(_read_undo_request, items))
     if len({request.ref for request in requests}) < len(requests):
         raise bad_request("resources: must not contain duplicates")
     return requests, dry_run
@@ -315,8 +316,11 @@ def _skipping_failure(tx: Tx, step: UndoStep) -> UndoStep:
         return _warning_of_failure(tx, step)
     fields = step.fields
     if fields is not None:
-        further = (field for field in changed_fields(target.document, skipped.document) if not field.is_separable)
-        fields = tuple(sorted({*fields, *map(str, further)}))
+        # Removing a working entry that came with the failed version would stop it, and could delete its data.
+        added = entries("", skipped.document).keys() - entries("", target.document).keys()
+        kept = added - {record.entry for record in obstacles}
+        further = (field for field in changed_fields(target.document, skipped.document) if field.entry not in kept)
+        fields = tuple(sorted({*fields, *(str(field) for field in further if not field.is_separable)}))
     warning = f"skipping generation {skipped.number}, which is marked as failed: {describe_failure(obstacles[0])}"
     return replace(step, target=target, fields=fields, warnings=(warning,))
 

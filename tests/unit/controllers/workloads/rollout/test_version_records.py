@@ -99,6 +99,16 @@ def test_a_failing_entry_does_not_extend_the_undo_of_another(fleet):
     assert undo(fleet) == (2, [])
 
 
+def test_an_automatic_undo_keeps_a_working_entry_that_came_with_the_skipped_generation(fleet):
+    deploy(fleet, service(1))
+    deploy(fleet, service(2), service(1, "db"))
+    crash_twice(fleet)
+    deploy(fleet, service(3), service(1, "db"), update={"onFailure": "undo"})
+    fleet.exit(WEB, 1)
+    ApiUser(fleet).settle_guards()
+    assert fleet.get(SHOP).document["jobs"] == [service(1), service(1, "db")]
+
+
 def test_a_peer_that_has_been_ready_for_a_minute_proves_the_version(fleet):
     ports = {"requirements": {"requiredHostPorts": ["8000+/tcp"]}}
     deploy(fleet, service("${port}", count=2, **ports), seconds=56)
