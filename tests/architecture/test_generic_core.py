@@ -19,7 +19,7 @@ KIND_SPECIFIC = {
     *("hooks", "affected_jobs", "deletion_checks", "job_writes", "migrations", "references", "volumes"),
     *("placement_preview", "plan", "pruning", "request_size", "task_logs", "tasks", "traffic", "uncordoning"),
     *("caller_limits", "deadlines", "extensions", "generated_names", "job_logs", "outdated_instances"),
-    *("pending_starts", "route_logs"),
+    "route_logs",
 }
 """The modules in `api/http/resources` that implement hooks, or that exist only for certain kinds."""
 

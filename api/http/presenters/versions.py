@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from rmctl.api.http.failed_versions import VersionHistory
+from rmctl.api.http.pending_starts import find_pending
 from rmctl.api.http.presenters.base import Findings
 from rmctl.api.http.presenters.report import Link, Section, truncated
-from rmctl.api.http.resources.pending_starts import find_pending
 from rmctl.controllers.workloads.rollout.cause import Owner, entry_of
 from rmctl.controllers.workloads.rollout.version_records import describe_failure
 from rmctl.resources.commands import command

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from rmctl.api.http.resources.pending_starts import PendingFields, list_pending_jobs
+from rmctl.api.http.pending_starts import PendingFields, list_pending_jobs
 from rmctl.api.http.resources.volumes import (
     MAX_NAMED,
     RUNNING_PHASES,
