@@ -54,8 +54,9 @@ def report_pauses_and_risks(session: Session, documents: Sequence[Document]) -> 
     for owner, project in dict.fromkeys((owner, namespace(doc)) for doc in documents for owner in paused_rollouts(doc)):
         print_info(f"{owner} is paused after its canary. Next: {session.command('promote', owner, project=project)}")
     for document in documents:
-        if (degraded := condition(document, "ResilienceDegraded")).get("status") == "True":
-            warn(f"{title(document)}: {degraded.get('message', 'degraded')}")
+        for type_ in ("ResilienceDegraded", "ProbeFailing"):
+            if (degraded := condition(document, type_)).get("status") == "True":
+                warn(f"{title(document)}: {degraded.get('message', 'degraded')}")
 
 
 def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds: float | None) -> list[Document]:

@@ -148,7 +148,7 @@ def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Seq
     trigger = "--undo-on-failure" if is_apply else "update.onFailure"
     reverted = undo_all(tx, requests, replace(options, caller=caller), caller, criteria, trigger=trigger)
     for step, written in reverted:  # no client may be waiting for the result
-        for warning in (*(rule.warning for rule in step.kept_rules), *written.interrupted.job_warnings):
+        for warning in (*step.warnings, *(rule.warning for rule in step.kept_rules), *written.interrupted.job_warnings):
             events.add(tx, step.ref, written.resource.uid, Event("Undone", str(warning), "Warning"))
     items = tuple(without(result_of(step, written), "object") for step, written in reverted)
     return GuardOutcome(state="undone", failure=undo.failure, culprit=undo.culprit, items=items)
