@@ -67,18 +67,11 @@ def _follow_report(
     is_unplaced = is_free and job is not None and job.status.node is None
     if is_unplaced and current is None and not builder.status.unclaimed:
         return _use(builder, copy, "")
-    if is_unplaced and job is not None and _will_be_retried_on(job, node) and current is not None and current.claim:
-        return builder
     is_contested = is_unplaced and (current is None or not current.claim)
     if is_contested or (report.state != "retired" and not builder.view.users):
         return copies.disclaim(builder, copy, report)
     message = f"found another copy {copy.id} on {node}, and retired it"
     return builder.with_copy(copy).noting(message, warning=report.state != "retired")
-
-
-def _will_be_retried_on(job: Job, node: str) -> bool:
-    """A dropped job has no node, but its next try returns to the copy that it has been using."""
-    return job.is_retried and job.status.last_exit is not None and job.status.last_exit.node == node
 
 
 def _use(builder: VolumeDecisionBuilder, copy: Copy, claim: str) -> VolumeDecisionBuilder:
