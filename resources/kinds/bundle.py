@@ -22,7 +22,7 @@ from rmctl.resources.kinds.job_entry import (
 )
 from rmctl.resources.kinds.job_fields.files import MAX_BUNDLE_BYTES, size_problem, total_size
 from rmctl.resources.kinds.replica_data import ReplicaData
-from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
+from rmctl.resources.kinds.rollout import RolloutProgress, TrafficVerdict, UpdatePolicy
 from rmctl.resources.kinds.route import RouteEntry
 from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, duplicates, merged_by
 from rmctl.resources.names import VOLUME_RULE, volume_name
@@ -283,6 +283,8 @@ class Rollout(RolloutProgress):
     """The total number of jobs in the rollout."""
     first: Role = "backup"
     """The replica that `backupFirst` updates first. With `failover`, it is the standby when the rollout began."""
+    traffic: dict[Text, TrafficVerdict] = Field(default_factory=dict)
+    """The verdict on each updated entry that has a host route. It stays until the bundle is changed again."""
 
 
 class Broken(Frozen):

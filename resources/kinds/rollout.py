@@ -13,6 +13,10 @@ GUARDED_MIN_READY_SECONDS = 30.0
 """The default `minReadySeconds` for a change that is rolled back on failure."""
 
 SuspensionReason = Literal["Busy", "MinReady", "Canary"]
+TrafficOutcome = Literal[
+    "Passed", "Worse", "Overruled", "Unwatched",
+    "TooFewRequests", "SharedErrors", "NotRestarted", "OldAgent", "SilentEdge",
+]  # fmt: skip
 
 
 class UpdatePolicy(Frozen):
@@ -54,6 +58,24 @@ class Halt(Frozen):
     """What happened to the job."""
     group: str = ""
     """For `Failed`, the job's entry or node service, to which the halt applies even after the job has been removed."""
+
+
+class TrafficVerdict(Frozen):
+    """How an entry's new version has answered its routes' requests, over at most a minute."""
+
+    outcome: TrafficOutcome = "Unwatched"
+    """`Worse` halts the rollout, and becomes `Overruled` after `rmctl promote`. `Passed`: not clearly worse than the
+    old version. `Unwatched`: the requests were only counted. The others say why there is no verdict."""
+    requests: Int = 0
+    """The number of responses from the new version."""
+    errors: Int = 0
+    """How many of those were 5xx."""
+    old_requests: Int = 0
+    """The number of responses from the old version."""
+    old_errors: Int = 0
+    """How many of those were 5xx."""
+    node: str = ""
+    """For `OldAgent` and `SilentEdge`, the edge node."""
 
 
 class Retrial(Frozen):

@@ -1,0 +1,32 @@
+"""Words the verdict of real traffic on a rollout, for its halt and for the CLI, which does not load the models."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+
+def describe_traffic(verdict: Mapping[str, Any]) -> str | None:
+    """Describe a `TrafficVerdict` in its JSON form. Returns None if nothing was judged, and nothing was counted."""
+    requests, old_requests = verdict.get("requests", 0), verdict.get("oldRequests", 0)
+    noun = "request" if requests == 1 else "requests"
+    new = f"the new version answered {verdict.get('errors', 0)} of {requests} {noun} with 5xx"
+    both = f"{new}, and the old one {verdict.get('oldErrors', 0)} of {old_requests}"
+    node = verdict.get("node")
+    match verdict.get("outcome"):
+        case "Passed" | "Worse" | "Overruled":
+            return both
+        case "TooFewRequests":
+            return f"not judged, because of too little traffic: {both if requests else 'no request was counted'}"
+        case "SharedErrors":
+            return f"not judged, because the old version began to fail too: {both}"
+        case "NotRestarted":
+            return "not judged, because the same instances served both versions"
+        case "OldAgent":
+            return f"not judged, because the agent on edge node {node} is too old to tell versions apart"
+        case "SilentEdge" if node:
+            return f"not judged, because edge node {node} has not reported its requests"
+        case "SilentEdge":
+            return "not judged, because no edge node is serving"
+        case _:
+            return new if requests else None
