@@ -567,6 +567,8 @@ class Move(Frozen):
     """Why the move is waiting, was aborted, or was lost."""
     ready: bool = False
     """Whether the new instance is ready, so that the old one can stop."""
+    pause_at: Instant | None = None
+    """With `handover` behind a route, when the old instance is told to pause. The edge has until then to leave it."""
     position_stored: bool = False
     """With `handover`, whether the old instance has paused and reported its position."""
     refused: tuple[str, ...] = ()
@@ -949,11 +951,11 @@ class JobStatus(Status):
 
     @property
     def cutover_at(self) -> float | None:
-        """When a handover from or to the running instance began to pause the output."""
+        """When a handover from or to the running instance began to pause the output, or will begin to."""
         move = self.move
         if move is None or self.phase != "running" or self.instance_id not in (move.source, move.target):
             return None
-        return next((step.started_at for step in move.steps if step.name == "cutover"), None)
+        return move.pause_at or next((step.started_at for step in move.steps if step.name == "cutover"), None)
 
     @property
     def kept_references(self) -> tuple[str, ...]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import sys
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPException
@@ -160,6 +161,35 @@ def test_updates_a_restart_and_a_drain_fail_no_request(site):
     assert Counter(results.values()) == {200: len(results)}
     assert (site.posts(), (site.directory / "twice").exists()) == (sorted(results), False)
     assert "ConnectionsCut" not in site.lan.ok("events")
+
+
+@pytest.mark.night
+def test_three_handovers_fail_no_request():
+    with a_site("") as site:
+        lan = site.lan
+        program = (ROOT / "tests/support/handover_app.py").read_text()
+        entry = {"command": [sys.executable, "-c", program], "migrationStrategy": "handover"}
+        site.deploy(1, **entry)
+
+        def await_more_requests():
+            until(lambda: lan.get(WEB)["status"], lambda job: not job.get("move"))
+            goal = len(results) + 20
+            until(lambda: len(results) >= goal)
+
+        with steady_clients(site, "/", "/", method="GET", pause_seconds=0.2) as results:
+            await_more_requests()
+            lan.ok("migrate", WEB, "--wait")
+            await_more_requests()
+            site.deploy(2, **entry)
+            await_more_requests()
+            node = lan.get(WEB)["status"]["node"]
+            lan.ok("interrupt", node)
+            until(lambda: lan.get(WEB)["status"], lambda job: job["node"] != node)
+            await_more_requests()
+        assert Counter(results.values()) == {200: len(results)}
+        with closing(lan.connect(site.edges[0], HOST, TIMEOUT_SECONDS)) as connection:
+            connection.request("GET", "/")
+            assert int(connection.getresponse().read()) == len(results) + 1
 
 
 @pytest.mark.night

@@ -25,7 +25,7 @@ from rmctl.controllers.kinds.job.core.restart_policy import (
 )
 from rmctl.controllers.kinds.job.core.transitions import to_starting, to_stopping
 from rmctl.controllers.kinds.job.gate import gate, permits
-from rmctl.controllers.kinds.job.moves import colocation, dependency_wait
+from rmctl.controllers.kinds.job.moves import colocation, dependency_wait, pause_delay
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.start import checks, replica_restart, shared_node
@@ -293,7 +293,7 @@ def _observe_move(builder: DecisionBuilder, move: Move) -> MoveState:
         target=_target_state(builder, move),
         paused=_step_state(builder, "pause") == "applied" and _step_state(builder, "apply") != "rejected",
         booting=_is_booting(builder, move),
-        late=move_record.is_timed_out(move, builder.now),
+        late=move_record.is_timed_out(move, builder.now) and not pause_delay.is_delaying(builder, move),
         abort=_handover_refusal(builder, move) or (None if follows else _abort_reason(builder, move)) or "",
         superseded=builder.outdated,
     )
@@ -394,6 +394,10 @@ def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -
     )
     if "begin" in commands and checks.find_target_wait(builder, move) is not None:
         commands -= {"begin"}
+    if "pause" in commands and f"pause/{move.number}" not in records:
+        builder = pause_delay.follow(builder)
+        if builder.now < (move_record.current_move(builder).pause_at or 0.0):
+            commands -= {"pause"}
     take_over = records.get(f"apply/{move.number}")
     if "stop target" in commands and take_over is not None and not (take_over.final or take_over.cancelled):
         # Cancel the takeover, or it could reach the target after its node reconnects and the source has resumed.

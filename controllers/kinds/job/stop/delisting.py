@@ -73,6 +73,7 @@ def _wait(
     used it are still given time to reload.
     """
     users, now = list(_users_with_alternative(builder, row)), builder.now
+    action = f"stopping on {row.node}"
     if builder.job.spec.is_demoted and builder.status.active_instance == row.id:
         # It has to close its connections while it still has the address, so it waits only for the edge to confirm.
         users = [(name, True) for name, is_using in users if is_using and name.startswith("route/")]
@@ -80,7 +81,7 @@ def _wait(
         hold_until = builder.job.status.hold_until
         if stop is not None and stop.waiting_for and hold_until is not None and now >= hold_until:
             # The proxies that have reloaded are now refusing requests, so a longer wait would prolong an outage.
-            return _warn_of_timeout(builder, row, stop.waiting_for, "holdSeconds"), None
+            return warn_of_timeout(builder, action, stop.waiting_for, "holdSeconds"), None
         return builder, None
     waiting_for = tuple(sorted({name for name, is_using in users if is_using}))
     since = now if stop is None else min(stop.since, now)  # the clock may have been set back
@@ -92,18 +93,16 @@ def _wait(
     deadline = max(since, builder.view.server_started_at) + SIGNAL_TIMEOUT_SECONDS  # excludes server downtime
     if now < deadline:
         return builder.requeue_at(deadline), PendingStop(instance=row.id, since=since, waiting_for=waiting_for)
-    return _warn_of_timeout(builder, row, waiting_for, format_duration(SIGNAL_TIMEOUT_SECONDS)), None
+    return warn_of_timeout(builder, action, waiting_for, format_duration(SIGNAL_TIMEOUT_SECONDS)), None
 
 
-def _warn_of_timeout(
-    builder: DecisionBuilder, row: Instance, waiting_for: tuple[str, ...], limit: str
-) -> DecisionBuilder:
+def warn_of_timeout(builder: DecisionBuilder, action: str, waiting_for: tuple[str, ...], limit: str) -> DecisionBuilder:
     fronts = (
         each.ref for each in (*builder.view.routes, builder.view.address) if each and str(each.ref) == waiting_for[0]
     )
     first = next(fronts, job_ref(waiting_for[0], builder.job.project))
     message = (
-        f"is stopping on {row.node} while still listed by {', '.join(waiting_for)}: no reload within"
+        f"is {action} while still listed by {', '.join(waiting_for)}: no reload within"
         f" {limit}, so requests may fail. See {quoted('why', first)}"
     )
     return builder.adding(events=(Event("ReloadTimedOut", message, "Warning"),))

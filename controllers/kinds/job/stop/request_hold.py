@@ -1,7 +1,7 @@
 """Has the edge hold an entry's requests while its last ready job is being updated, restarted or moved.
 
 The job sets `status.holdUntil`, which its bundle copies to the entry's routes. The stop then waits for the edge to
-confirm, as it does for any other backend: see `delisting`.
+confirm, as it does for any other backend: see `delisting`. So does a handover's pause: see `moves.pause_delay`.
 """
 
 from __future__ import annotations
@@ -23,21 +23,34 @@ RESTARTING_PHASES = ("stopping", "pending", "starting", "running")
 
 
 def follow(builder: DecisionBuilder) -> DecisionBuilder:
-    """Begin a hold if this reconcile has ended the entry's last ready instance, or call one off."""
+    """Begin a hold if this reconcile ends, or prepares to pause, the entry's last ready instance, or call one off."""
     job, hold_until = builder.job, builder.status.hold_until
-    if hold_until is None and not (job.spec.routed and builder.draining):
+    if hold_until is None and not (job.spec.routed and (builder.draining or _begins_cutover(builder))):
         return builder
     seconds = max((route.spec.max_hold_seconds for route in open_requests.own_routes(builder)), default=0)
     previous = instances.wanted(job.uid, job.status)
     state = builder.states.get(previous)
-    if not seconds or not _will_restart(builder) or builder.life(previous) in REPLACEABLE:
+    if not seconds or not _will_restart(builder) or _has_failed(builder, previous):
         return builder.with_status(hold_until=None)
     was_ready = isinstance(state, Running) and state.row.state == "ready" and state.row.ready
-    if was_ready and previous in builder.draining and _is_last_backend(builder):
+    is_leaving = previous in builder.draining and builder.wanted_life != "serving"
+    if was_ready and (is_leaving or _begins_cutover(builder)) and _is_last_backend(builder):
         return builder.with_status(hold_until=builder.now + seconds)
     if hold_until is None or builder.now >= hold_until:
         return builder.with_status(hold_until=None)
     return builder.with_status(hold_until=min(hold_until, builder.now + seconds))  # the clock may have been set back
+
+
+def _begins_cutover(builder: DecisionBuilder) -> bool:
+    before, move = builder.job.status.move, builder.status.move
+    return move is not None and move.phase == "cutover" and (before is None or before.phase != "cutover")
+
+
+def _has_failed(builder: DecisionBuilder, instance: str) -> bool:
+    """A handover continues without its old instance, once that has reported its position."""
+    move = builder.active_move
+    has_handed_over = move is not None and move.position_stored and instance == move.source
+    return builder.life(instance) in REPLACEABLE and not has_handed_over
 
 
 def _will_restart(builder: DecisionBuilder) -> bool:
@@ -50,7 +63,11 @@ def _is_last_backend(builder: DecisionBuilder) -> bool:
     name = job_display_name(builder.job.name)
     routes = [route.spec for route in open_requests.own_routes(builder)]
     is_routed = any(route.hold_until or name in (place.job for place in route.backends) for route in routes)
-    return is_routed and builder.wanted_life != "serving" and not any(map(is_listed_as_ready, _fellows(builder)))
+    return is_routed and not has_ready_fellow(builder)
+
+
+def has_ready_fellow(builder: DecisionBuilder) -> bool:
+    return any(map(is_listed_as_ready, _fellows(builder)))
 
 
 def _fellows(builder: DecisionBuilder) -> list[Job]:

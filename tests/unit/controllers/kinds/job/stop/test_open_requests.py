@@ -6,8 +6,9 @@ import re
 
 import pytest
 
+from rmctl.agent.errors import NO_RESPONSE
 from rmctl.controllers.fleet import drains
-from rmctl.controllers.providers.agent_commands import ConnectionDrain, StopJob, WriteFiles
+from rmctl.controllers.providers.agent_commands import ConnectionDrain, Handover, StopJob, WriteFiles
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.records.effect import NO_PROGRAM, Applied, Deferred, Rejected
@@ -15,7 +16,7 @@ from rmctl.resources.records.proxies import CONFIG
 from rmctl.resources.validation import Invalid, parse
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.disruptions import protect
-from tests.support.traffic_fleet import traffic_fleet
+from tests.support.traffic_fleet import TRAFFIC_DRIVERS, traffic_fleet
 
 pytestmark = pytest.mark.slow
 SHOP, WEB, HOST = "bundle/shop", "job/shop/primary/web", "app.example.com"
@@ -295,3 +296,63 @@ def test_a_hold_that_ends_before_a_proxy_has_reloaded_ends_the_wait_with_a_warni
     fleet.advance(3)
     assert len(shop.stops) == 1
     assert "ReloadTimedOut" in str(fleet.why(WEB).sections)
+
+
+def hand_over(shop, cause, result=None):
+    """Let the new instance offer to take over. Returns a list with what the proxies were doing at each pause."""
+    fleet, pauses = shop.fleet, []
+    shop.request(cause)
+    move = fleet.get(WEB).status.move
+    source = fleet.agents[move.source_node]
+    execute = source.execute
+
+    def intercepting(command):
+        if isinstance(command, Handover) and command.message == "pause":
+            pauses.append((shop.holds(), [place.job for place in fleet.get(f"route/{HOST}").status.in_use]))
+            return result or execute(command)
+        return execute(command)
+
+    source.execute = intercepting
+    fleet.agents[move.target_node].report(move.target, handover="warm")
+    fleet.advance(0.5)
+    return pauses
+
+
+@pytest.mark.parametrize(
+    ("cause", "count", "expected"),
+    [("move", 1, (HELD, [])), ("update", 1, (HELD, [])), ("update", 2, ([], ["shop/primary/web-2"]))],
+)
+def test_a_handover_pauses_only_after_the_edge_has_left_the_old_instance(shop, cause, count, expected):
+    shop.apply(migrationStrategy="handover", count=count)
+    pauses = hand_over(shop, cause)
+    assert pauses == []
+    shop.fleet.advance(2)
+    assert pauses == [expected]
+    assert (shop.holds(), len(shop.fleet.get(f"route/{HOST}").spec.backends)) == ([], count)
+
+
+def test_a_handover_does_not_wait_for_a_route_that_has_no_alternative(shop):
+    shop.apply(migrationStrategy="handover", routes=NO_HOLD)
+    assert hand_over(shop, "update") == [([], ["shop/primary/web"])]
+
+
+def test_a_refused_pause_returns_the_held_requests_to_the_old_instance(shop):
+    shop.apply(migrationStrategy="handover")
+    before = shop.fleet.get(f"route/{HOST}").spec
+    pauses = hand_over(shop, "update", Rejected("no response", NO_RESPONSE))
+    shop.fleet.advance(2)
+    assert (pauses, shop.holds(), shop.fleet.get(f"route/{HOST}").spec) == ([(HELD, [])], [], before)
+
+
+def test_a_silent_edge_node_delays_a_pause_without_causing_a_switch(shop):
+    fleet = shop.fleet
+    fleet.join("c", 4, TRAFFIC_DRIVERS)
+    shop.bundle = {"resiliencePolicy": {"sameNode": "forbid"}, "failover": {}}
+    shop.apply(migrationStrategy="handover")
+    fleet.agents[fleet.get("job/shop/backup/web").status.node].execute = lambda _command: Deferred("busy", 60)
+    pauses = hand_over(shop, "move")
+    fleet.advance(9)
+    assert pauses == []
+    fleet.advance(2)
+    assert (len(pauses), fleet.get(SHOP).status.active.role) == (1, "primary")
+    assert "is pausing its output" in str(fleet.why(WEB).sections)
