@@ -58,7 +58,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs, scheduled_backups
 from rmctl.store.pauses import PAUSED
 from rmctl.store.resource_rows import AnyResource
-from rmctl.store.specs import generations
+from rmctl.store.specs import generations, undo_guards
 
 
 class FleetReader(Reader):
@@ -79,6 +79,10 @@ class FleetReader(Reader):
     def kept_spec(self, job: Job) -> generations.Generation | None:
         """Return the spec that the job's pending change has replaced, if it was recorded."""
         return next(iter(generations.of(self._tx, job.uid)), None)
+
+    def guarded_uids(self) -> set[str]:
+        """Return the resources whose latest change the server will undo if it fails."""
+        return {member.uid for guard in undo_guards.list_open(self._tx) for member in guard.members if member.changed}
 
     def pinned_images(self, uid: str, preferred: int | None) -> Sequence[ImagePin]:
         """Return the image digests recorded for a resource's generations: generation `preferred`, then newest first."""

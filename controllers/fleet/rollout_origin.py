@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.rollout.cause import Owner, Trail, find_unproven_entries, read_trail
 from rmctl.controllers.workloads.rollout.inputs import RolloutOrigin
 from rmctl.controllers.workloads.rollout.spec_fields import changed_fields, entries, is_rolled
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.template import Template
 
 
@@ -53,3 +56,17 @@ def _last_good_generation(resource: Owner | Template, trail: Trail) -> int | Non
     if isinstance(resource, Template):
         return trail.last_good.templates.get(resource.name)
     return trail.last_good.generation
+
+
+def expects_undo(job: Job, reader: FleetReader) -> bool:
+    """Return True if a failure of the job's rollout would be undone, or a newer spec is already on its way to it."""
+    bundle = reader.by_name(Bundle, job.spec.bundle, job.project)
+    if bundle is None or job.spec.entry not in bundle.status.rollout.groups:
+        return False
+    templates = [each for name in bundle.status.templates if (each := reader.by_name(Template, name, job.project))]
+    is_superseded = (
+        job.status.run_fingerprint != run_fingerprint(job.spec)
+        or bundle.status.observed_generation != bundle.generation
+        or any(bundle.status.templates[template.name] != template.generation for template in templates)
+    )
+    return is_superseded or not reader.guarded_uids().isdisjoint([bundle.uid, *(each.uid for each in templates)])

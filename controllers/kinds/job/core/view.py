@@ -9,6 +9,7 @@ from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet.node_loss import fenced, is_machine_ending
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.rollout_origin import expects_undo
 from rmctl.controllers.fleet.traffic import read_table
 from rmctl.controllers.fleet.volumes.image_volumes import list_in_bundle
 from rmctl.controllers.fleet.volumes.lookup import list_users
@@ -151,6 +152,8 @@ class JobView:
     """The jobs whose ready lists may contain this job's address: its siblings, and jobs that refer to its bundle."""
     routes: Sequence[Route] = ()
     """The bundle's routes, if the job's entry has any."""
+    expects_undo: bool = False
+    """If the version that is being rolled out fails, another one follows by itself. Read only during a hold."""
     address: Address | None = None
     table: Document | None = None
     """For a job of the edge, its proxy's routing table."""
@@ -278,6 +281,7 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
         own = changed(
             own,
             routes=reader.owned(Route, job.owner) if job.spec.routed and job.owner else (),
+            expects_undo=job.status.hold_until is not None and expects_undo(job, reader),
             address=reader.by_name(Address, job.spec.address) if job.spec.address else None,
             table=read_table(job.spec, reader) if job.spec.proxy else None,
         )

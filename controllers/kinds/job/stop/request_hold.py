@@ -50,12 +50,13 @@ def _has_failed(builder: DecisionBuilder, instance: str) -> bool:
     """A handover continues without its old instance, once that has reported its position."""
     move = builder.active_move
     has_handed_over = move is not None and move.position_stored and instance == move.source
-    return builder.life(instance) in REPLACEABLE and not has_handed_over
+    return builder.life(instance) in REPLACEABLE and not (has_handed_over or builder.view.expects_undo)
 
 
 def _will_restart(builder: DecisionBuilder) -> bool:
     job = builder.job
-    return job.spec.active and not (job.deleting or job.spec.placing_stopped or builder.is_urgent)
+    is_stopped = job.spec.placing_stopped and not builder.view.expects_undo
+    return job.spec.active and not (job.deleting or is_stopped or builder.is_urgent)
 
 
 def _is_last_backend(builder: DecisionBuilder) -> bool:
@@ -83,12 +84,12 @@ def covers(builder: DecisionBuilder, route: Route) -> bool:
 
 
 def settle(builder: DecisionBuilder) -> DecisionBuilder:
-    """End the hold once the job is ready, or is no longer on its way there."""
+    """End the hold once the job is ready, or is no longer on its way there, not even through an undo."""
     status = builder.status
     if status.hold_until is None:
         return builder
     unschedulable = conditions.find(status.conditions, "Unschedulable")
     is_stuck = status.phase not in RESTARTING_PHASES or (unschedulable is not None and unschedulable.status == "True")
-    if is_stuck or is_serving(changed(builder.job, status=status)):
+    if (is_stuck and not builder.view.expects_undo) or is_serving(changed(builder.job, status=status)):
         return builder.with_status(hold_until=None)
     return builder.requeue_at(status.hold_until)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from copy import deepcopy
 
 import pytest
 
@@ -14,6 +15,7 @@ from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.records.effect import NO_PROGRAM, Applied, Deferred, Rejected
 from rmctl.resources.records.proxies import CONFIG
 from rmctl.resources.validation import Invalid, parse
+from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.disruptions import protect
 from tests.support.traffic_fleet import TRAFFIC_DRIVERS, traffic_fleet
@@ -356,3 +358,39 @@ def test_a_silent_edge_node_delays_a_pause_without_causing_a_switch(shop):
     fleet.advance(2)
     assert (len(pauses), fleet.get(SHOP).status.active.role) == (1, "primary")
     assert "is pausing its output" in str(fleet.why(WEB).sections)
+
+
+@pytest.mark.parametrize(
+    ("guard", "failure", "ending"),
+    [("apply", "exit", "ready"), ("onFailure", "exit", "exit"), ("apply", "refusal", "timeout")],
+)
+def test_a_hold_lasts_through_an_automatic_undo(shop, guard, failure, ending):
+    fleet, user = shop.fleet, ApiUser(shop.fleet)
+    shop.bundle = {"update": {"onFailure": "undo"}} if guard == "onFailure" else {}
+    shop.apply()
+    spec = deepcopy(fleet.get(SHOP).document)
+    spec["jobs"][0]["env"] = {"VERSION": "2"}
+    user.apply(SHOP, spec, undo_within=300 if guard == "apply" else None)
+    fleet.advance(2)
+    holding, accept = fleet.get(f"route/{HOST}").generation, fleet.refusal
+    fleet.becomes_ready = False
+    if failure == "refusal":
+        fleet.refusal = lambda _agent, _start: Rejected("no such file", NO_PROGRAM)
+    shop.finish_stops()
+    if failure == "exit":
+        fleet.exit(WEB, 1)
+    fleet.wait(lambda: fleet.get(SHOP).status.rollout.halt, 20)
+    fleet.advance(3)
+    fleet.refusal = accept
+    user.settle_guards()
+    shop.finish_stops()
+    assert fleet.get(WEB).spec.env == {}
+    assert (shop.holds(), fleet.get(f"route/{HOST}").generation) == (HELD, holding)
+
+    status = fleet.get(WEB).status
+    if ending == "ready":
+        fleet.agents[status.node].report(status.instance_id, state="ready")
+    if ending == "exit":
+        fleet.exit(WEB, 1)
+    fleet.advance(22 if ending == "timeout" else 0.5, step=2)
+    assert shop.holds() == []
