@@ -35,6 +35,8 @@ class Meaning(NamedTuple):
     """The data of a volume cannot be read, so it can be neither mounted, moved nor backed up."""
     concerns_backups: bool = False
     """The volume and its jobs are working, but it may be impossible to restore."""
+    stays_ready: bool = False
+    """It is only the verdict: the Ready condition is True, and `wait` succeeds."""
 
     # The rest applies to jobs.
     for_owner: str = ""
@@ -167,7 +169,8 @@ AddressReason = (
 RouteReason = (
     Annotated[Literal["Serving"], HEALTHY]
     | Annotated[Literal["Reloading", "Holding"], CHANGING]
-    | Annotated[Literal["NoEdge", "Unreachable", "NoCertificate", "NotRenewed", "NoUsers", "NoBackend"], BLOCKED]
+    | Annotated[Literal["NoEdge", "Unreachable", "NoCertificate", "NoUsers", "NoBackend"], BLOCKED]
+    | Annotated[Literal["NotRenewed", "ServerErrors"], Meaning("blocked", stays_ready=True)]
     | Annotated[Literal["NotAllowed"], NEEDS_OPERATOR]
     | Annotated[Literal["Ended"], ENDED]
 )
@@ -269,7 +272,7 @@ DetailType = Literal[
     "ResilienceDegraded", "NoStandby", "BackupOverdue", "WritesLost", "Contested", "CertificateFailed", "NoHolder",
     "Schedulable", "Unhealthy", "DevicesUnhealthy", "Interrupted", "ImagesPrefetched", "Retained",
     "CapacityShort", "CatalogDegraded", "ProviderDegraded", "RemediationHeld", "Survives", "Churn",
-    "Underflow", "Flapping", "Abortable", "Booked", "Preempted",
+    "Underflow", "Flapping", "Abortable", "Booked", "Preempted", "ServerErrors",
 ]
 DetailReason = Literal[
     # jobs and bundles

@@ -19,6 +19,7 @@ from rmctl.resources.devices import Device
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, LogTail, Nic, NodeFacts
 from rmctl.resources.records.floating import Rank
 from rmctl.resources.values import changed
+from rmctl.store import edge_reports
 from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import instances, log_tails, node_facts, node_samples, streams, volume_copies
@@ -200,6 +201,7 @@ def drop_facts(tx: Tx, node: str) -> None:
     tx.write(delete(node_facts).where(node_facts.c.node == node))
     tx.write(delete(instances).where(instances.c.node == node))
     tx.write(delete(node_samples).where(node_samples.c.node == node))
+    edge_reports.drop(tx, node)
     tx.write(delete(volume_copies).where(volume_copies.c.node == node))
     tx.write(delete(streams).where(streams.c.node == node))
 

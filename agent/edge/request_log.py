@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -15,6 +15,7 @@ from rmctl.resources.records.requests import LoggedRequest, RequestCounts, parse
 
 MAX_BYTES_PER_SAMPLE = 8 * 1024 * 1024
 RECENT_SECONDS = 60.0
+FIRST_SERVER_ERROR = 500
 IDLE_ROUTE_SECONDS = 24 * HOUR
 """A route's totals are dropped after this long without a request, because the agent is not told of its deletion."""
 
@@ -26,7 +27,18 @@ class Interval:
     began: float
     ended: float
     counts: defaultdict[tuple[str, str], RequestCounts] = field(default_factory=lambda: defaultdict(RequestCounts))
+    responses: Counter[tuple[str, str, str]] = field(default_factory=Counter)
+    errors: Counter[tuple[str, str, str]] = field(default_factory=Counter)
+    """These two are by route UID, lineup and instance."""
     is_incomplete: bool = False
+
+    def count(self, request: LoggedRequest) -> None:
+        self.counts[request.route_uid, request.job].count(request)
+        if request.instance:
+            key = request.route_uid, request.lineup, request.instance
+            self.responses[key] += request.weight
+            if request.status >= FIRST_SERVER_ERROR:
+                self.errors[key] += request.weight
 
 
 class RequestCounter:
@@ -60,7 +72,7 @@ class RequestCounter:
         while remaining > 0:
             chunk = logs.read_lines(files, position=position, since=self._started_at)
             for request in filter(self._is_new, parse_requests(chunk.data)):
-                interval.counts[request.route_uid, request.job].count(request)
+                interval.count(request)
             interval.is_incomplete |= bool(chunk.removed)
             if chunk.at_end:
                 return chunk.position
@@ -89,7 +101,18 @@ class RequestCounter:
             recent=_counts_to_wire(recent),
             recent_seconds=self._recent[-1].ended - self._recent[0].began,
             incomplete=any(interval.is_incomplete for interval in self._recent),
+            by_instance=self._responses_to_wire(),
+            counts_instances=True,
         )
+
+    def _responses_to_wire(self) -> Iterator[wire.InstanceResponses]:
+        for key in sorted({key for interval in self._recent for key in interval.responses}):
+            route, lineup, instance = key
+            requests = sum(interval.responses[key] for interval in self._recent)
+            errors = sum(interval.errors[key] for interval in self._recent)
+            yield wire.InstanceResponses(
+                route_uid=route, lineup=lineup, instance=instance, requests=requests, errors=errors
+            )
 
 
 def _counts_to_wire(counts: Mapping[tuple[str, str], RequestCounts]) -> Iterator[wire.RequestCounts]:

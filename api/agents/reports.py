@@ -6,6 +6,7 @@ import secrets
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -13,7 +14,7 @@ from typing import Any, NamedTuple
 from rmctl.api.agents.hello import HelloResult, Welcomed, accept_hello, find_stale_directories, warn
 from rmctl.api.agents.messages import Hello, JobDirectory, stop_stray
 from rmctl.api.agents.volumes import store_copies
-from rmctl.controllers.fleet import interruptions
+from rmctl.controllers.fleet import edge_responses, interruptions
 from rmctl.controllers.fleet.liveness.overdue import WatchedNodes, note_gaps
 from rmctl.controllers.fleet.traffic import enqueue_addresses, enqueue_routes
 from rmctl.controllers.providers import slot_reports
@@ -32,11 +33,13 @@ from rmctl.resources.records.floating import Rank
 from rmctl.resources.records.images import digest_of, short_reference
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.records.requests import without_requests
+from rmctl.resources.records.responses import EdgeReport
 from rmctl.resources.records.task_report import SlotProgress, TaskOutput
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, events, job_usage, nodes, pauses, queue, resources
 from rmctl.store.cluster import roster, streams
 from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Corrupt
 from rmctl.store.maintenance import epochs
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten, StateChanged
 from rmctl.store.store import Store, notifications_of
@@ -153,6 +156,13 @@ class AgentFacts:
 
     def hosts_without_backend(self, node: str, hosts: tuple[str, ...]) -> None:
         self._store.write(lambda tx: _update_facts(tx, node, hosts_without_backend=hosts))
+
+    def responses(self, node: str, report: EdgeReport) -> None:
+        def write(tx: Tx) -> None:
+            with suppress(Corrupt):  # a damaged route or bundle must not end the edge node's session
+                edge_responses.store_report(tx, node, report)
+
+        self._store.write(write)
 
     def reachable_servers(self, node: str, count: int) -> None:
         self._store.write(lambda tx: roster.set_dependent(tx, node, is_dependent=count == 1))

@@ -47,6 +47,7 @@ from rmctl.api.agents.reports import AgentFacts, ReportResult, SequencedReport, 
 from rmctl.api.agents.streams import stream_command_to_wire
 from rmctl.api.listeners import InvalidListenAddress, listener
 from rmctl.api.proto import agent_pb2 as wire
+from rmctl.api.proto.responses import parse_edge_report
 from rmctl.api.proto.translate import images_from_wire
 from rmctl.controllers.providers.agent_commands import CloseStream, Command, ForgetJob, OpenStream
 from rmctl.controllers.providers.agent_driver import Connections
@@ -390,6 +391,8 @@ class AgentService:
             await self._write(self._facts.copies, node, parse_copies(heartbeat.copies))
         if heartbeat.HasField("usage"):
             self._facts.add_samples(node, heartbeat.usage.SerializeToString())
+            if heartbeat.usage.HasField("requests"):
+                await self._write(self._facts.responses, node, parse_edge_report(heartbeat.usage.requests))
         if heartbeat.HasField("ranks"):
             await self._write(self._facts.ranks, node, parse_ranks(heartbeat.ranks))
         if heartbeat.HasField("hosts_without_backend"):

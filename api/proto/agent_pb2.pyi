@@ -3069,9 +3069,13 @@ class Requests(_message.Message):
     RECENT_FIELD_NUMBER: _builtins.int
     RECENT_SECONDS_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
+    BY_INSTANCE_FIELD_NUMBER: _builtins.int
+    COUNTS_INSTANCES_FIELD_NUMBER: _builtins.int
     recent_seconds: _builtins.float
     incomplete: _builtins.bool
     """Some of that period's lines were skipped, because there were too many."""
+    counts_instances: _builtins.bool
+    """False from an agent that is too old to fill `by_instance`."""
     @_builtins.property
     def totals(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequestCounts]:
         """One entry per route, since the agent started."""
@@ -3080,6 +3084,10 @@ class Requests(_message.Message):
     def recent(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequestCounts]:
         """One entry per route and job, for the last `recent_seconds`."""
 
+    @_builtins.property
+    def by_instance(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceResponses]:
+        """The same period's responses, per route, lineup and instance."""
+
     def __init__(
         self,
         *,
@@ -3087,14 +3095,49 @@ class Requests(_message.Message):
         recent: _abc.Iterable[Global___RequestCounts] | None = ...,
         recent_seconds: _builtins.float = ...,
         incomplete: _builtins.bool = ...,
+        by_instance: _abc.Iterable[Global___InstanceResponses] | None = ...,
+        counts_instances: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["incomplete", b"incomplete", "recent", b"recent", "recent_seconds", b"recent_seconds", "totals", b"totals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_instance", b"by_instance", "counts_instances", b"counts_instances", "incomplete", b"incomplete", "recent", b"recent", "recent_seconds", b"recent_seconds", "totals", b"totals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Requests: _TypeAlias = Requests  # noqa: Y015
+
+@_typing.final
+class InstanceResponses(_message.Message):
+    """See resources/records/responses.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROUTE_UID_FIELD_NUMBER: _builtins.int
+    LINEUP_FIELD_NUMBER: _builtins.int
+    INSTANCE_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    route_uid: _builtins.str
+    lineup: _builtins.str
+    instance: _builtins.str
+    requests: _builtins.int
+    errors: _builtins.int
+    def __init__(
+        self,
+        *,
+        route_uid: _builtins.str = ...,
+        lineup: _builtins.str = ...,
+        instance: _builtins.str = ...,
+        requests: _builtins.int = ...,
+        errors: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "instance", b"instance", "lineup", b"lineup", "requests", b"requests", "route_uid", b"route_uid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InstanceResponses: _TypeAlias = InstanceResponses  # noqa: Y015
 
 @_typing.final
 class RequestCounts(_message.Message):

@@ -27,6 +27,7 @@ PREDICATES = {
     "DrillFailed": ("has failed its restore drill", "have failed their restore drills"),
     "DrillOverdue": ("has an overdue restore drill", "have overdue restore drills"),
     "NotRenewed": ("needs a new certificate", "need a new certificate"),
+    "ServerErrors": ("is failing most requests", "are failing most requests"),
     "Unreachable": ("is unreachable", "are unreachable"),
     "NoNodes": ("has no nodes", "have no nodes"),
     "Waiting": ("is waiting", "are waiting"),

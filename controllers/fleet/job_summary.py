@@ -35,6 +35,8 @@ class JobSummary(NamedTuple):
     observed_generation: int
     history_generation: int
     run_fingerprint: str
+    run_generation: int
+    attempt: int
     image_digest: str | None
     restarted_at: float | None
     node: str | None

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from rmctl.controllers.cloud.supply import Supply
+from rmctl.controllers.fleet.edge_responses import EdgeResponses, read_responses
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
 from rmctl.controllers.fleet.view import Fleet
@@ -19,12 +20,14 @@ from rmctl.controllers.scheduling.turn import Turn
 from rmctl.placement import FleetView
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
+from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import PoolQueueStatus
 from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.kinds.route import Route
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.labels import BUNDLE_LABEL
@@ -135,6 +138,9 @@ class FleetReader(Reader):
         """Return the server that holds the node's stream, if the database is shared."""
         holder = streams.find_server(self._tx, node) if self._tx.server else None
         return next((server for server in servers.list_all(self._tx) if server.id == holder), None) if holder else None
+
+    def responses(self, edge: Edge | None, routes: Sequence[Route]) -> EdgeResponses:
+        return read_responses(self._tx, edge, routes)
 
     def certificate(self, name: str) -> StoredCertificate | None:
         return certificates.find(self._tx, name)

@@ -208,12 +208,18 @@ def _log_settings(edge: Edge, routes: Sequence[Route]) -> Document:
     """A request is logged under its route's UID, so that the host's next owner cannot read it."""
     return {
         "showsClients": edge.spec.request_log,
-        "routes": {route.name: {"uid": route.uid, "jobs": _jobs_by_endpoint(route.spec)} for route in routes},
+        "routes": {route.name: {"uid": route.uid, **_server_names(route.spec)} for route in routes},
     }
 
 
-def _jobs_by_endpoint(route: RouteSpec) -> dict[str, str]:
-    return {str(place): to_wire_name(job_ref(place.job).name) for place in route.backends}
+def _server_names(route: RouteSpec) -> Document:
+    return {
+        "jobs": {str(place): to_wire_name(job_ref(place.job).name) for place in route.backends},
+        "instances": {
+            str(place): route.instances[place.job] for place in route.backends if place.job in route.instances
+        },
+        "lineup": fingerprint(route.instances)[:6],
+    }
 
 
 def _hold_limits(routes: Sequence[Route]) -> dict[str, int]:

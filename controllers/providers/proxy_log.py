@@ -45,7 +45,12 @@ def backend_lines(table: Document, route: str) -> str:
 
 
 def server_name(table: Document, route: str, endpoint: str, number: int) -> str:
-    """Name a server after its job. The number keeps the name unique within the backend."""
+    """Name a server after its job and instance. The number keeps the name unique within the backend.
+
+    Older agents take whatever precedes the last underscore for the job, and ignore the rest.
+    """
     if "log" not in table:
         return f"s{number}"
-    return f"{table['log']['routes'][route]['jobs'][endpoint]}_{number}"
+    logged = table["log"]["routes"][route]
+    name, instance = f"{logged['jobs'][endpoint]}_{number}", logged.get("instances", {}).get(endpoint)
+    return name if instance is None else f"{name}:{logged['lineup']}:{instance}"

@@ -28,6 +28,7 @@ DEFAULT_DELAYS: dict[str, float] = {
     "DrillOverdue": 0,
     "Contested": 30,
     "NoHolder": 30,
+    "ServerErrors": 30,
     "NoStandby": 60,
     "NoEdge": 300,
     "CertificateFailed": 3600,

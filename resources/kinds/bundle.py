@@ -22,7 +22,13 @@ from rmctl.resources.kinds.job_entry import (
 )
 from rmctl.resources.kinds.job_fields.files import MAX_BUNDLE_BYTES, size_problem, total_size
 from rmctl.resources.kinds.replica_data import ReplicaData
-from rmctl.resources.kinds.rollout import RolloutProgress, TrafficVerdict, UpdatePolicy
+from rmctl.resources.kinds.rollout import (
+    CANARY_WATCH_SECONDS,
+    RolloutProgress,
+    TrafficBaseline,
+    TrafficVerdict,
+    UpdatePolicy,
+)
 from rmctl.resources.kinds.route import RouteEntry
 from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, duplicates, merged_by
 from rmctl.resources.names import VOLUME_RULE, volume_name
@@ -67,6 +73,10 @@ class UpdateRule(UpdatePolicy):
     entry with `count` are updated in rollout batches. `allAtOnce` updates all jobs concurrently."""
     ready_timeout_seconds: Annotated[Number, Field(gt=0)] = 600
     """The rollout halts if the updated jobs do not become ready within this time."""
+    halt_on_errors: Bool | None = None
+    """Whether to halt if the updated jobs answer clearly more of their routes' requests with 5xx than the old ones. By
+    default, only a change that is undone on failure is judged, during `minReadySeconds`. `true` judges every change,
+    during `minReadySeconds` and the first three minutes of a canary pause, so it needs one of the two."""
 
 
 def _stored_volume_name(name: str) -> str:
@@ -285,6 +295,19 @@ class Rollout(RolloutProgress):
     """The replica that `backupFirst` updates first. With `failover`, it is the standby when the rollout began."""
     traffic: dict[Text, TrafficVerdict] = Field(default_factory=dict)
     """The verdict on each updated entry that has a host route. It stays until the bundle is changed again."""
+    baselines: dict[Text, TrafficBaseline] = Field(default_factory=dict)
+    """What each of those entries is compared with once it has no old job left. Empty if no rollout is in progress."""
+
+    @property
+    def is_condemned(self) -> bool:
+        """Whether real traffic has halted the rollout, which then lasts even if every job is updated and ready."""
+        return any(verdict.outcome == "Worse" for verdict in self.traffic.values())
+
+    def counts_requests(self, now: float) -> bool:
+        """Return True if new counts from the edge may change `traffic`."""
+        if not self.baselines or (self.halt is not None and self.halt.reason == "Failed"):
+            return False
+        return self.suspended is None or not self.is_paused or now < self.suspended.since + CANARY_WATCH_SECONDS
 
 
 class Broken(Frozen):

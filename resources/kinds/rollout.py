@@ -11,6 +11,8 @@ from rmctl.resources.records.image_pin import ImagePin
 
 GUARDED_MIN_READY_SECONDS = 30.0
 """The default `minReadySeconds` for a change that is rolled back on failure."""
+CANARY_WATCH_SECONDS = 180.0
+"""How long `haltOnErrors` watches a canary. Any longer, and repeated tests would add up to false alarms."""
 
 SuspensionReason = Literal["Busy", "MinReady", "Canary"]
 TrafficOutcome = Literal[
@@ -49,9 +51,9 @@ class Halt(Frozen):
     """Why a rollout has stopped updating further jobs."""
 
     reason: Literal["Failed", "Stuck", "TimedOut"]
-    """`Failed`: an updated job has crashed; the halt lasts until a new version or `rmctl promote`. `Stuck`: the job
-    cannot start, or will not be restarted. `TimedOut`: the job was not ready within `readyTimeoutSeconds`. The last two
-    also clear when the job recovers."""
+    """`Failed`: an updated job has crashed, or is failing requests; the halt lasts until a new version or
+    `rmctl promote`. `Stuck`: the job cannot start, or will not be restarted. `TimedOut`: the job was not ready within
+    `readyTimeoutSeconds`. The last two also clear when the job recovers."""
     job: str
     """The name of the job."""
     message: str
@@ -76,6 +78,21 @@ class TrafficVerdict(Frozen):
     """How many of those were 5xx."""
     node: str = ""
     """For `OldAgent` and `SilentEdge`, the edge node."""
+
+
+class TrafficBaseline(Frozen):
+    """An entry's responses in the minute before its rollout."""
+
+    instances: tuple[str, ...] = ()
+    """The tags of the instances that are being replaced."""
+    requests: Int = 0
+    """The number of responses."""
+    errors: Int = 0
+    """How many of those were 5xx."""
+    is_final: bool = False
+    """Whether the entry has changed again, so that `instances` may include a failed version, and adds no counts."""
+    is_obsolete: bool = False
+    """Whether the old instances have become clearly worse since, so that these counts prove nothing."""
 
 
 class Retrial(Frozen):

@@ -191,8 +191,12 @@ class RouteEntry(Frozen):
         return (self.path or "").removesuffix("/")
 
     @property
+    def forwards_http(self) -> bool:
+        return self.host is not None and self.redirect is None
+
+    @property
     def max_hold_seconds(self) -> int:
-        if self.host is None or self.redirect is not None:
+        if not self.forwards_http:
             return 0
         return DEFAULT_HOLD_SECONDS if self.hold_seconds is None else self.hold_seconds
 
@@ -234,6 +238,8 @@ class RouteSpec(RouteEntry, Spec):
     """The job entry that receives the traffic."""
     backends: tuple[Place, ...] = ()
     """The entry's ready jobs in the active replica. If none is ready, those that have a node."""
+    instances: dict[Text, Annotated[str, Field(pattern="^[0-9a-f]{8}$")]] = Field(default_factory=dict)
+    """For each backend's job, the tag of its instance, under which the edge counts its responses."""
     is_ready: Bool = False
     """Whether the backends are ready."""
     has_ended: Bool = False

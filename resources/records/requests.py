@@ -36,6 +36,9 @@ class LoggedRequest(NamedTuple):
     termination: str
     client_text: str
     """The client's address, the method and the quoted path. It is never interpreted."""
+    lineup: str = ""
+    instance: str = ""
+    """These two are as in `InstanceResponses`. Empty unless the server's name ends in `:LINEUP:INSTANCE`."""
 
 
 @dataclass
@@ -71,16 +74,18 @@ def parse_requests(output: bytes) -> Iterator[LoggedRequest]:
     for match in LINE.finditer(output.decode("latin-1")):
         at, route_uid, server, weight, status, milliseconds, size, termination, client_text = match.groups()
         has_left = int(status) < 100 or termination.startswith(LEFT_BEFORE_RESPONSE)
+        job, _, suffix = server.rpartition("_")
         yield LoggedRequest(
             int(at) / 1000,
             route_uid,
-            server.rpartition("_")[0],
+            job,
             1 if weight == "-" else int(weight),
             CLIENT_LEFT if has_left else int(status),
             max(0, int(milliseconds)),
             int(size),
             termination[:2],
             client_text,
+            *suffix.split(":")[1:3],
         )
 
 

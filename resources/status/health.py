@@ -22,6 +22,8 @@ TASK_KINDS = frozenset({"reservation", "migration", "drain", "interruption"})
 """The kinds that are omitted from listings once they have ended. Jobs and bundles stay listed, for their results."""
 NOT_RENEWED: Final = "NotRenewed"
 """The verdict on a route that is still serving, although it needs a new certificate."""
+SERVER_ERRORS: Final = "ServerErrors"
+"""The condition of a route whose jobs are ready but are failing most requests, and the verdict on it."""
 
 
 class WireCondition(NamedTuple):
@@ -71,8 +73,8 @@ class ResourceHealth(NamedTuple):
 
     @property
     def is_warning(self) -> bool:
-        """True for a problem that has not affected clients yet. The Ready condition itself is True."""
-        return (self.kind, self.reason) == ("route", NOT_RENEWED)
+        """True for a problem of a resource that is still serving. The Ready condition itself is True."""
+        return self.kind == "route" and self.meaning.stays_ready
 
     @property
     def is_unready(self) -> bool:
@@ -106,6 +108,8 @@ def assess(
     message = on_one_line(ready.message)
     if kind == "job" and loop is not None and loop.status == "True" and meaning_of(kind, ready.reason).is_routine:
         return ResourceHealth(kind, "False", "CrashLooping", f"keeps crashing: {loop.message}; it {message}", stalled)
+    if kind == "route" and SERVER_ERRORS in by_type and ready.reason == "Serving":
+        return ResourceHealth(kind, "False", SERVER_ERRORS, f"is serving, but {by_type[SERVER_ERRORS].message}")
     renewal = by_type.get("CertificateFailed")
     if kind == "route" and renewal is not None and renewal.status == "True" and ready.reason == "Serving":
         problem = "its certificate" if renewal.reason == "Expiring" else "cannot renew its certificate:"

@@ -33,6 +33,7 @@ from tests.simulation.machine import Machine, Process
 from tests.simulation.mix import BUNDLE
 from tests.simulation.rollout_features import swap_claims
 from tests.simulation.traffic_mix import backup_fields
+from tests.simulation.verdict_features import release_under_traffic
 from tests.support.builders import a_bundle, a_job_entry
 
 if TYPE_CHECKING:
@@ -58,6 +59,7 @@ FIRST_SEEDS = {
     "lost_instance": 16_000,
     "superseded_update": 16_000,
     "halted_update": 17_000,
+    "judged_release": 2_000_000,
     "crash_under_halt": 800_000,
     "flap_under_protection": 800_000,
     "protected_claim": 1_300_000,
@@ -416,6 +418,12 @@ def halted_update(mix: EverythingMix) -> None:
         mix.release()
 
     mix.openings.append(opening)
+
+
+@register(TRAITS, 0.5, requires=("edge",))
+def judged_release(mix: EverythingMix) -> None:
+    """Clients use the route during a release, which is healthy, fails their requests, or meets an outage."""
+    mix.openings.append(partial(release_under_traffic, mix))
 
 
 @register(TRAITS, 0.15)

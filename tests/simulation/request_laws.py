@@ -4,6 +4,7 @@
 2. It stops an entry's last ready instance only once the proxies are holding its requests, or after a timeout.
    That is no longer than the hold, after which every other proxy refuses requests until the job is back.
 3. Only a planned restart begins a hold, and a proxy holds neither beside a ready job nor for long.
+4. A handover pauses an instance only once the proxies have left it, or after a third of the hold.
 """
 
 from __future__ import annotations
@@ -65,6 +66,8 @@ class RequestLaws(Laws):
     def command_issued(self, command: EffectRecord) -> None:
         watcher = self.world.watcher
         job = watcher.jobs.get(command.uid)
+        if command.kind == "PauseOutput" and job is not None and job.spec.routed:
+            self._check_pause(job, command)
         if command.kind != "StopJob" or job is None:
             return
         instance, waits = command.request["instance"], "drainSeconds" in command.request
@@ -84,6 +87,13 @@ class RequestLaws(Laws):
             self.world.fail(f"{job.ref} issues {command.description} without waiting for its requests")
         self._check_held(job, process)
 
+    def _check_pause(self, job: Job, command: EffectRecord) -> None:
+        instance = command.request["instance"]
+        process = self.world.find_process(command.target, instance)
+        if process is not None and process.is_known_ready and self._is_unhurried(job, instance):
+            self.world.counts["pauses behind a route"] += 1
+            self._check_held(job, process, "paused", share_of_hold=1 / 3)
+
     def _is_unhurried(self, job: Job, instance: str) -> bool:
         """Whether the instance is stopped by an update or a move, and nothing more urgent applies."""
         disruptions, permit = self.world.watcher.disruptions, job.status.disruption
@@ -92,12 +102,13 @@ class RequestLaws(Laws):
         is_urgent = disruptions.waives_every_rule(job) or disruptions.is_demoted(job, instance) or permit.exempt
         return job.spec.active and not (is_urgent or job.spec.placing_stopped or disruptions.is_forced(job))
 
-    def _check_held(self, job: Job, process: Process) -> None:
+    def _check_held(self, job: Job, process: Process, action: str = "stopped", share_of_hold: float = 1.0) -> None:
         now = self.world.scheduler.now
         routes = [each for each in self._routes.values() if each.owner == job.owner and each.spec.max_hold_seconds]
         if not routes:
             return
-        timeout = min(RELOAD_TIMEOUT_SECONDS, max(each.spec.max_hold_seconds for each in routes) - ROUNDING_SECONDS)
+        hold_seconds = share_of_hold * max(each.spec.max_hold_seconds for each in routes)
+        timeout = min(RELOAD_TIMEOUT_SECONDS, hold_seconds - ROUNDING_SECONDS)
         if now - self._withdrawn_at.get(process.facts.id, 0.0) >= timeout:
             return
         if any(at > self._withdrawn_at.get(process.facts.id, now) for at in self._withdrawals_of_fellows(job)):
@@ -106,7 +117,7 @@ class RequestLaws(Laws):
         for proxy, config in self._configs():
             self.world.counts["stops behind a hold"] += HOLD in config
             if address in ENDPOINT.findall(config):
-                self.world.fail(f"{job.ref} is stopped while {proxy.ref} is still sending it requests")
+                self.world.fail(f"{job.ref} is {action} while {proxy.ref} is still sending it requests")
 
     def _withdrawals_of_fellows(self, job: Job) -> list[float]:
         jobs = (each for each in self.world.watcher.jobs.values() if each.uid != job.uid)

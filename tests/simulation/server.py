@@ -19,6 +19,7 @@ from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
 from rmctl.resources.records.effect import ApplyResult
+from rmctl.resources.records.responses import EdgeReport
 from rmctl.resources.records.task_report import SlotProgress
 from rmctl.store.cluster.servers import Server
 from rmctl.store.errors import Full, StoreError
@@ -241,6 +242,8 @@ class SimServer:
                 self._handle_heartbeat(message, name, session)
             case CopyList(reports=reports):
                 self.facts.copies(name, reports)
+            case EdgeReport():
+                self.facts.responses(name, message)
             case SlotProgress():
                 self._store(SlotUpdate(name, message))
             case (int(seq), instance, progress):

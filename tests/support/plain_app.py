@@ -2,12 +2,14 @@
 
 It appends each POST's body to `DIRECTORY/posts`, and takes as many seconds as the path says. It does not start while
 `DIRECTORY/pause` exists, exits if it finds `DIRECTORY/fail`, and creates `DIRECTORY/twice` beside another instance.
+A GET gets status 500 with the probability in the variable `FAILING`.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
+import random
 import sys
 import time
 from http.server import BaseHTTPRequestHandler
@@ -18,6 +20,10 @@ from socketserver import ThreadingTCPServer
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
+
+    def do_GET(self) -> None:
+        status = b"500 Broken" if random.random() < float(os.environ.get("FAILING", "0")) else b"200 OK"
+        self.wfile.write(b"HTTP/1.1 %s\r\nContent-Length: 0\r\n\r\n" % status)
 
     def do_POST(self) -> None:
         with (directory / "posts").open("ab") as posts:

@@ -27,7 +27,7 @@ from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.copies import RESTIC, RSYNC, VOLUMES_DRIVER
-from rmctl.resources.status.health import health_of
+from rmctl.resources.status.health import SERVER_ERRORS, health_of
 from rmctl.store import diagnosis, listing, nodes, resources
 from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.db.transaction import Tx
@@ -136,11 +136,11 @@ def describe_volumes(tx: Tx) -> Document:
 
 
 def _has_own_problem(route: Any) -> bool:
-    """Return True for a host's certificate or a port's proxy, which neither the edge nor a bundle reports on."""
+    """Return True for a host's certificate or errors, or a port's proxy. No other resource reports those."""
     if route.spec.listen:
         return health_of(route).nature == "blocked" and health_of(route).reason != "NoBackend"
     failed = conditions.find(route.status.conditions, "CertificateFailed")
-    return failed is not None and failed.status == "True"
+    return (failed is not None and failed.status == "True") or health_of(route).reason == SERVER_ERRORS
 
 
 def _lacking(tx: Tx, agents: Sequence[NodeFacts], program: str) -> Iterator[str]:

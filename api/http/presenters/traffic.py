@@ -16,6 +16,7 @@ from rmctl.resources.kinds.edge import Edge, service_name
 from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY, Route
 from rmctl.resources.names import Ref, job_ref
+from rmctl.resources.status.health import NOT_RENEWED, SERVER_ERRORS
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
@@ -41,7 +42,10 @@ class RoutePresenter(Presenter[Route]):
             return self.ready.message
         expiry = f"certificate valid until {rfc3339(certificate.not_after)[:10]}"
         return joined(
-            self.ready.message, expiry, failed.message if failed and not self.ready.is_warning else "", separator="; "
+            self.ready.message,
+            expiry,
+            failed.message if failed and self.ready.reason != NOT_RENEWED else "",
+            separator="; ",
         )
 
     def facts(self) -> Iterable[Fact]:
@@ -64,11 +68,14 @@ class RoutePresenter(Presenter[Route]):
 
     def explain(self, _tx: Tx, _sources: Sources) -> Findings:
         route, issuance = self.resource, self.resource.status.issuance
+        if self.ready.reason == SERVER_ERRORS:
+            jobs = [job_ref(place.job, route.project) for place in route.spec.backends[:1]]
+            return Findings([], tuple(command("logs", ref) for ref in (route.ref, *jobs)))
         if issuance is not None and issuance.retry_at is not None:
             return Findings([], (command("reconcile", route.ref),))
         if self.ready.reason == "NoUsers":
             return Findings([], (command("secret list", project=route.project),))
-        if self.ready.is_warning and (own := route.spec.certificate) is not None:
+        if self.ready.reason == NOT_RENEWED and (own := route.spec.certificate) is not None:
             return Findings([], tuple(set_secret(route.project, own.secret, key) for key in (CHAIN_KEY, PRIVATE_KEY)))
         proxy = job_ref(f"{service_name(route.spec.proxy)}/primary/{next(iter(route.status.edges), 'none')}", PROJECT)
         steps = {

@@ -10,6 +10,7 @@ from typing import Literal
 from rmctl.controllers.kinds.bundle.addresses import hold_reason
 from rmctl.controllers.kinds.bundle.fallback import Fallback, fall_back
 from rmctl.controllers.kinds.bundle.surplus import RECHECK_SECONDS, Surplus, keep_surplus
+from rmctl.controllers.kinds.bundle.traffic_verdicts import judge_traffic
 from rmctl.controllers.kinds.bundle.view import BundleView, Peers
 from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
@@ -33,6 +34,7 @@ from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.bundle import Bundle, Rollout
 from rmctl.resources.kinds.failover import Role, other_role
 from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.rollout import TrafficBaseline, TrafficVerdict
 from rmctl.resources.values import changed
 
 
@@ -92,6 +94,12 @@ def plan_rollout(
     members = _with_split_gangs(members, desired, jobs)
     outdated = ((jobs[member.name].spec, desired[member.name]) for member in members if member.state == "outdated")
     policy = policy_of(bundle, view.change, outdated)
+    verdicts: dict[str, TrafficVerdict] = {}
+    baselines: dict[str, TrafficBaseline] = {}
+    if view.routes or before.baselines:
+        members, verdicts, baselines = judge_traffic(
+            bundle, before, members, desired, version=version, policy=policy, view=view, now=now
+        )
     ended = {name for name, spec in desired.items() if spec.is_over(now)}  # they take any spec, and cannot fail it
     if ended and before.halt is not None and before.halt.job in ended:
         before = before.model_copy(update={"halt": None})
@@ -124,6 +132,8 @@ def plan_rollout(
         updated=updated,
         total=len(members),
         first=first if batch.progress.is_active else "backup",
+        traffic=verdicts,
+        baselines=baselines if batch.progress.is_active else {},
     )
     backup_problem = _unschedulable_backup(members, jobs) if batch.held and not policy.all_at_once else ""
     surplus = keep_surplus(bundle, expected, jobs, rollout, view.obstacles)

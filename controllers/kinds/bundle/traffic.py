@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from rmctl.controllers.fleet.edge_responses import instance_tag
 from rmctl.controllers.fleet.traffic import entrance_label
 from rmctl.controllers.kinds.bundle.failover import FailoverPlan
 from rmctl.controllers.kinds.bundle.view import BundleView
@@ -59,6 +60,9 @@ def route_changes(
                 "hasStandby": bundle.spec.replica_count == 2,
                 **_backends(route, entry.job_name, port_index(route, ports) or 0, plan.role, before, view),
             }
+            # What a new version answers before it is ready must not count against it.
+            if route.forwards_http and (document["isReady"] or entry.job_name not in bundle.status.rollout.baselines):
+                document |= _instances(document["backends"], view)
             if any(job.status.ended for job in view.jobs if job.spec.entry == entry.job_name):
                 document["hasEnded"] = True
             if entry.job_name in plan.unserved:
@@ -66,7 +70,9 @@ def route_changes(
             if before is None or before.document != document:
                 labels = {BUNDLE_LABEL: bundle.name, ROUTE_LABEL: entrance_label(route.entrance)}
                 yield Apply(Ref("route", route_name(route.claim), bundle.project), document, labels)
-    yield from (Delete(route.ref) for route in existing.values() if not route.deleting)
+    for removed in existing.values():
+        if not removed.deleting:
+            yield Delete(removed.ref)
 
 
 def _backends(route: RouteEntry, entry: str, index: int, role: str, before: Route | None, view: BundleView) -> Document:
@@ -82,6 +88,12 @@ def _backends(route: RouteEntry, entry: str, index: int, role: str, before: Rout
         return {"backends": [], "isReady": False, "holdUntil": rfc3339(hold_until)}
     placed = (_place(job, route, index, view) for job in own if job.status.phase in ("starting", "running"))
     return {"backends": ready or list(filter(None, placed)), "isReady": bool(ready)}
+
+
+def _instances(backends: Sequence[Document], view: BundleView) -> Document:
+    names = {place["job"] for place in backends}
+    tags = {name: instance_tag(job) for job in view.jobs if (name := job_display_name(job.name)) in names}
+    return {"instances": tags} if tags else {}
 
 
 def _place(job: Job, route: RouteEntry, index: int, view: BundleView) -> Document | None:

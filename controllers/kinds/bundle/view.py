@@ -6,10 +6,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from rmctl.controllers.fleet.edge_responses import EdgeResponses
 from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.fleet.liveness.hearing import Hearing
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import observe_change
+from rmctl.controllers.fleet.traffic import find_edge
 from rmctl.controllers.kinds.bundle.surplus import Obstacles, find_obstacles, has_removed_active_backup
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, list_dependents
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint, template_names
@@ -76,6 +78,8 @@ class BundleView:
     volumes: Mapping[str, Volume] = field(default_factory=dict)
     """The volumes with data that the jobs which share a replica name, unless the data is scoped and was abandoned."""
     routes: Sequence[Route] = ()
+    responses: EdgeResponses = field(default_factory=EdgeResponses)
+    """Read only if a rollout is in progress or may begin."""
     floating_ips: Mapping[str, str | None] = field(default_factory=dict)
     """The IP of each address that the jobs name. None for an Elastic IP."""
     references: Sequence[JobReference] = ()
@@ -130,6 +134,8 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
         )
         ips = {name: address.spec.ip for name in names if (address := reader.by_name(Address, name))}
         view = changed(view, routes=routes, floating_ips=ips)
+    if routes and (change.trail is not None or bundle.status.rollout.baselines):
+        view = changed(view, responses=reader.responses(find_edge(reader), routes))
     if bundle.spec.replica_count == 2 or (bundle.status.active is not None and has_removed_active_backup(bundle)):
         return _with_replicas(bundle, view, reader)
     return view

@@ -28,6 +28,7 @@ from rmctl.resources.reasons import RouteReason, is_ready_reason
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.messages import abridged
+from rmctl.resources.status.health import SERVER_ERRORS
 from rmctl.store import listing
 from rmctl.store.db.transaction import Tx
 
@@ -36,6 +37,7 @@ RENEWAL_SECONDS = HOUR
 MAX_NAMED_BACKENDS = 3
 CHECK_DELAY_SECONDS = 3.0
 """HAProxy checks a backend every second, and its agent asks for the results every second."""
+RECOUNT_SECONDS = 10.0
 FAILED: Final = "CertificateFailed"
 
 
@@ -110,10 +112,11 @@ class RouteController:
         reason, message = _state(resource, status, view, now)
         ready = condition("Ready", is_ready_reason("route", reason), reason, message)
         ready = ready.because_of(_cause(resource, reason, view))
-        reported = (ready, *filter(None, (_failure(resource, status, now), _no_holder(ready))))
+        reported = (ready, *filter(None, (_failure(resource, status, now), _no_holder(ready), _server_errors(view))))
         expiry = () if certificate is None else (_warn_at(certificate), certificate.not_after)
         checked_at = view.ready_since + CHECK_DELAY_SECONDS if view.failing else None
-        next_check = next_after(now, (step and step.next_check, *expiry, checked_at))
+        recount_at = now + RECOUNT_SECONDS if view.server_errors else None
+        next_check = next_after(now, (step and step.next_check, *expiry, checked_at, recount_at))
         return Decision(
             updated(status, observed_generation=resource.generation, conditions=reported),
             changes=(ForgetEffects(tuple(record for record in view.effects if record.final)),),
@@ -234,6 +237,13 @@ def _find_broken_path(status: RouteStatus, view: RouteView) -> str | None:
 def _no_holder(ready: Condition) -> Condition | None:
     """Alert rules need this condition, because nodes and pools use the reason `Unreachable` too."""
     return condition("NoHolder", True, "Unreachable", ready.message) if ready.reason == "Unreachable" else None
+
+
+def _server_errors(view: RouteView) -> Condition | None:
+    if (tally := view.server_errors) is None:
+        return None
+    message = f"answered {tally.errors} of {tally.requests} requests with 5xx in the last minute"
+    return condition(SERVER_ERRORS, True, SERVER_ERRORS, message)
 
 
 def _warn_at(certificate: StoredCertificate) -> float:

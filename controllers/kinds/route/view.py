@@ -10,6 +10,7 @@ from rmctl.controllers.fleet.traffic import find_edge, list_overlapping, refusal
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.conditions import find
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.edge import Edge, service_name
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.references import Place
@@ -19,7 +20,8 @@ from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.effect import EffectRecord
-from rmctl.resources.status.health import health_of
+from rmctl.resources.records.responses import Tally
+from rmctl.resources.status.health import SERVER_ERRORS, health_of
 from rmctl.store.auth.certificates import name_for
 
 
@@ -58,6 +60,8 @@ class RouteView:
     ready_since: float = 0.0
     """When the first of the backends became ready. Read only for a host that is `failing`."""
     has_starting_proxy: bool = False
+    server_errors: Tally | None = None
+    """The backends' responses in the last minute, if most were 5xx."""
 
     @property
     def users(self) -> Users | None:
@@ -104,12 +108,25 @@ def observe(route: Route, reader: FleetReader) -> RouteView:
         _list_misaddressed(route, reader) if spec.listen or failing else (),
         _ready_since(route, reader) if failing else 0.0,
         has_starting_proxy=any(map(is_starting, jobs)),
+        server_errors=_find_server_errors(route, edge, reader) if spec.forwards_http and spec.is_ready else None,
     )
 
 
 def is_starting(proxy: Job) -> bool:
     """Return True if the proxy is about to serve with the table that it was started with."""
     return proxy.status.phase in ("starting", "running") and health_of(proxy).reason == "Starting"
+
+
+def _find_server_errors(route: Route, edge: Edge | None, reader: FleetReader) -> Tally | None:
+    """A rollout speaks for itself, but neither ends an earlier problem nor hides one while it awaits an operator."""
+    tally = reader.responses(edge, [route]).of_backends(route)
+    if not tally.is_mostly_errors:
+        return None
+    bundle = reader.by_name(Bundle, route.spec.bundle, route.project)
+    if bundle is None or find(route.status.conditions, SERVER_ERRORS) is not None:
+        return tally
+    rollout = bundle.status.rollout
+    return None if route.spec.job in rollout.groups and not rollout.is_in_doubt else tally
 
 
 def _list_misaddressed(route: Route, reader: FleetReader) -> list[Misaddressed]:

@@ -70,6 +70,8 @@ class RolloutMember:
     """True if the change starts the job by lifting `startMode: manual`. Like a new version, that has to pass."""
     ready_since: float = 0.0
     failure: JobCrash | None = None
+    server_errors: str = ""
+    """Why real traffic has condemned the version. The job stays ready, so its passing must not end the rollout."""
     stuck: str = ""
     """The reason why the job cannot become ready without operator intervention."""
     detail: str = ""
@@ -221,6 +223,10 @@ class _Rollout:
         """Return the reason to halt, if any. A crash halts permanently; a stuck or late job, until it becomes ready."""
         if self.progress.halt is not None and self.progress.halt.reason == "Failed":
             return self.progress.halt
+        for member in self.members:
+            if member.server_errors:
+                message = f"{member.label}: {member.server_errors}"
+                return Halt(reason="Failed", job=member.name, message=message, group=member.group)
         for member in self.watched():
             if member.failure is not None and member.name not in self.excused:
                 message = f"{member.label}: {member.failure.message}"
@@ -344,7 +350,8 @@ class _Rollout:
         unready = self.unready()
         settling = [member for member in self.watched() if member.state == "ready" and not self.has_passed(member)]
         guards_surplus = self.policy.has_surplus and halt is not None and bool(retrying)
-        if not (held or unready or settling or guards_surplus):
+        is_condemned = any(member.server_errors for member in self.members)
+        if not (held or unready or settling or guards_surplus or is_condemned):
             return RolloutBatch(RolloutProgress(target=self.progress.target), release)
         postponed = self.postponed | {m.name for m in self.members if m.untried and self.awaits_retrial(m)}
         awaited = self.awaited([*unready, *settling])

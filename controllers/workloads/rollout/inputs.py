@@ -77,7 +77,7 @@ def _has_changes_left(rollout: RolloutProgress, specs: Iterable[tuple[JobSpec, J
     """A postponed job already has the new spec, so only the rollout's cause shows whether that is a plain restart."""
     if rollout.postponed and (rollout.cause is None or rollout.cause.changes):
         return True
-    return not all(_is_restart(*pair) for pair in specs)
+    return not all(is_restart(*pair) for pair in specs)
 
 
 def latest_restart(owner: Bundle | NodeService) -> float | None:
@@ -85,7 +85,7 @@ def latest_restart(owner: Bundle | NodeService) -> float | None:
     return latest((owner.spec.restarted_at, owner.status.restarted_at))
 
 
-def _is_restart(current: JobSpec, desired: JobSpec) -> bool:
+def is_restart(current: JobSpec, desired: JobSpec) -> bool:
     restarted = current.model_copy(update={"restarted_at": desired.restarted_at})
     return current.restarted_at != desired.restarted_at and spec_version(restarted) == spec_version(desired)
 
@@ -151,7 +151,7 @@ def with_pending_change(
         member,
         protected=member.serving and protection_in_force(job, Budget.of(owner), now) is not None,
         untried=awaits_reload or job.status.run_fingerprint != run_fingerprint(job.spec),
-        only_restarts=is_later and owner.status.rollout.is_active and _is_restart(job.spec, desired),
+        only_restarts=is_later and owner.status.rollout.is_active and is_restart(job.spec, desired),
     )
 
 
@@ -210,7 +210,12 @@ def describe_wait(batch: RolloutBatch, policy: Policy, owner: Bundle | NodeServi
 
 
 def describe_halt(
-    problem: str, owner: Bundle | NodeService, cause: RolloutCause | None = None, *, has_held_jobs: bool
+    problem: str,
+    owner: Bundle | NodeService,
+    cause: RolloutCause | None = None,
+    *,
+    has_held_jobs: bool,
+    is_condemned: bool = False,
 ) -> str:
     """Return the message for the `Stalled` condition. It suggests an undo only if that reverses the cause."""
     options = ["Apply a fix"]
@@ -224,7 +229,7 @@ def describe_halt(
             options.append(f"undo the restart and return to the previous image with {undo}")
         elif has_held_jobs:
             options.append(f"cancel the rest of the restart with {undo}")
-    if has_held_jobs:
+    if has_held_jobs or is_condemned:
         options.append(f"continue anyway with {quoted('promote', owner.ref)}")
     if cause is None or not cause.changes:
         problem += _mention_secrets(owner)

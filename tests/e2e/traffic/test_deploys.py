@@ -19,6 +19,7 @@ from tests.support import database_site
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.container_nodes import NETWORK_PROGRAMS, a_container_node
 from tests.support.fleet import Fleet
+from tests.support.http_serving import a_document
 from tests.support.lan import a_lan
 from tests.support.traffic_clients import in_background
 from tests.support.traffic_scenarios import HOST, OWN
@@ -52,6 +53,15 @@ class Site:
         lan.set_certificate("lan", HOST)
 
     def deploy(self, version, *, wait=True, **entry):
+        self.lan.apply("bundle", "shop", self._bundle({"VERSION": str(version)}, entry), *WAIT if wait else ())
+        if wait:
+            self.lan.wait(ROUTE, "Serving")
+
+    def try_release(self, env, **entry):
+        manifest = json.dumps(a_document("bundle", "shop", self._bundle(env, entry)))
+        return self.lan.rmctl("apply", "-f", "-", "--undo-on-failure", *WAIT, stdin=manifest)
+
+    def _bundle(self, env, entry):
         fields = {"command": ["/usr/bin/python3", "-Sc", APP, "8101", str(self.directory)], "routes": [OWN]}
         port = "8101/tcp"
         if self.has_image:
@@ -59,14 +69,12 @@ class Site:
             container = {"volumes": {"/usr": "/usr:ro", "/app": str(self.directory)}, "init": True}
             fields |= {"image": database_site.IMAGE, "container": container | {"stopSignal": "SIGTERM"}}
         job = a_job_entry(
-            env={"VERSION": str(version)},
+            env=env,
             readiness={"tcp": 8101, "periodSeconds": 0.2},
             requirements={"requiredCapacity": 0.1, "requiredHostPorts": [port]},
             **fields | entry,
         )
-        self.lan.apply("bundle", "shop", a_bundle(job, pool="default"), *WAIT if wait else ())
-        if wait:
-            self.lan.wait(ROUTE, "Serving")
+        return a_bundle(job, pool="default")
 
     def send(self, number, path="/"):
         """Send a POST through one of the edge nodes, and return its connection."""
@@ -190,6 +198,34 @@ def test_three_handovers_fail_no_request():
         with closing(lan.connect(site.edges[0], HOST, TIMEOUT_SECONDS)) as connection:
             connection.request("GET", "/")
             assert int(connection.getresponse().read()) == len(results) + 1
+
+
+@pytest.mark.night
+def test_releases_that_fail_requests_halt_at_the_first_of_three_jobs_and_are_undone():
+    with a_site("") as site:
+        lan = site.lan
+        lan.join("c")
+        site.deploy(1, count=3)
+        others = {job: lan.get(job)["status"]["instanceId"] for job in (f"{WEB}-2", f"{WEB}-3")}
+        with steady_clients(site, "/", method="GET", pause_seconds=0.2) as results:  # ten requests per second
+            for failing in ("1", "0.5"):
+                result = site.try_release({"FAILING": failing}, count=3)
+                assert result.code == 8, result
+                assert "shop/primary/web: the new version answered" in result.err
+                lan.ok("wait", "bundle/shop")
+                assert lan.get(WEB)["spec"]["env"] == {"VERSION": "1"}
+        assert {job: lan.get(job)["status"]["instanceId"] for job in others} == others
+        assert set(results.values()) == {200, 500}
+
+
+@pytest.mark.night
+def test_the_automatic_undo_of_a_lone_job_that_exits_fails_no_request():
+    with a_site("") as site:
+        site.deploy(1)
+        with steady_clients(site, "/", method="GET", pause_seconds=0.2) as results:
+            assert site.try_release({}, command=["/bin/false"]).code == 8
+            site.lan.wait(ROUTE, "Serving")
+        assert set(results.values()) == {200}
 
 
 @pytest.mark.night

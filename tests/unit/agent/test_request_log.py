@@ -15,6 +15,7 @@ from rmctl.agent.edge.request_log import RequestCounter, read_route
 from rmctl.agent.logs import reading as logs
 from rmctl.agent.proxy_programs import command_of
 from rmctl.agent.shim.output import Writer
+from rmctl.api.proto.responses import parse_edge_report
 from rmctl.controllers.providers.proxy_config import proxy_files
 from rmctl.resources.records.requests import parse_requests, without_requests
 from tests.support.request_lines import START, a_line
@@ -130,6 +131,18 @@ def test_each_request_is_counted_once_across_samples_files_and_instances(tmp_pat
     later = counter.sample(tmp_path / "logs", START + 80)
     assert (summary(later.totals), summary(later.recent), later.recent_seconds) == (summary(sample.totals), {}, 60)
     assert summary(counter.sample(tmp_path / "logs", START + 90_000).totals) == {}
+
+
+def test_responses_are_counted_per_instance_and_lineup_unless_the_agent_is_old(tmp_path):
+    counter, log = RequestCounter(START), a_log(tmp_path, keep=8000)
+    log.write(a_line(tag=":x:old", weight=3) + a_line(tag=":y:old", status=404) + a_line(tag=":y:new", status=500))
+    counter.sample(tmp_path / "logs", START + 10)
+    log.write(a_line(tag=":y:new", status=503, state="CH--") + a_line(job="", status=503))
+    sample = counter.sample(tmp_path / "logs", START + 20)
+    sample.by_instance.add(route_uid="shop", instance="impossible", requests=1, errors=2)
+    assert parse_edge_report(sample) == ({"shop": [("x", "old", 3, 0), ("y", "new", 2, 1), ("y", "old", 1, 0)]}, True)
+    sample.counts_instances = False
+    assert parse_edge_report(sample) == ({"shop": [("", "", 6, 1)]}, False)
 
 
 @pytest.mark.parametrize(("keep", "limit"), [(1 << 20, 1000), (4000, 1 << 20)], ids=["too much", "discarded"])

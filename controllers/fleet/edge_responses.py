@@ -1,0 +1,58 @@
+"""Combines the edge nodes' counts of responses, and enqueues the rollouts and routes that a new count concerns."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from rmctl.controllers.fleet.traffic import find_edge
+from rmctl.controllers.runtime.reader import Reader
+from rmctl.resources.canonical_json import digest_of
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.edge import Edge
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.route import Route
+from rmctl.resources.records.responses import EdgeReport, InstanceResponses, Tally
+from rmctl.store import edge_reports, queue
+from rmctl.store.db.transaction import Tx
+
+
+@dataclass(frozen=True)
+class EdgeResponses:
+    reports: Mapping[str, EdgeReport | None] = field(default_factory=dict)
+    """By serving edge node. None if it has no recent report."""
+
+    def of(self, route: Route) -> list[InstanceResponses]:
+        return [row for report in self.reports.values() if report for row in report.routes.get(route.uid, ())]
+
+    def of_backends(self, route: Route) -> Tally:
+        """Leave out the instances that have left the route, as far as the agents can tell."""
+        current = {"", *route.spec.instances.values()}
+        return Tally.of(row for row in self.of(route) if row.instance in current)
+
+
+def instance_tag(job: Job) -> str:
+    """Return a short name for the job's desired instance. Every line of the request log repeats it."""
+    return digest_of(f"{job.uid}.{job.status.run_generation}.{job.status.attempt}")[:8]
+
+
+def read_responses(tx: Tx, edge: Edge | None, routes: Sequence[Route]) -> EdgeResponses:
+    uids = [route.uid for route in routes]
+    return EdgeResponses({node: edge_reports.find(tx, node, uids) for node in (edge.status.nodes if edge else ())})
+
+
+def store_report(tx: Tx, node: str, report: EdgeReport) -> None:
+    """Ignore a node that is not part of the edge. A route that is already failing checks for its recovery by itself."""
+    reader = Reader(tx, 0.0)
+    edge = find_edge(reader)
+    if edge is None or node not in edge.status.nodes:
+        return
+    edge_reports.put(tx, node, report)
+    routes = [route for route in reader.list_all(Route) if route.spec.forwards_http]
+    responses = read_responses(tx, edge, routes)
+    for route in routes:
+        if responses.of_backends(route).is_mostly_errors:
+            queue.enqueue(tx, route.ref)
+        bundle = reader.by_name(Bundle, route.spec.bundle, route.project)
+        if bundle is not None and bundle.status.rollout.counts_requests(tx.now):
+            queue.enqueue(tx, bundle.ref)
