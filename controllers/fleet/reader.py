@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from rmctl.controllers.cloud.supply import Supply
+from rmctl.controllers.fleet.edge_responses import EdgeResponses, read_responses
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
 from rmctl.controllers.fleet.view import Fleet
@@ -19,12 +20,14 @@ from rmctl.controllers.scheduling.turn import Turn
 from rmctl.placement import FleetView
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
+from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import PoolQueueStatus
 from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.kinds.route import Route
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.labels import BUNDLE_LABEL
@@ -58,7 +61,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs, scheduled_backups
 from rmctl.store.pauses import PAUSED
 from rmctl.store.resource_rows import AnyResource
-from rmctl.store.specs import generations
+from rmctl.store.specs import generations, undo_guards
 
 
 class FleetReader(Reader):
@@ -79,6 +82,10 @@ class FleetReader(Reader):
     def kept_spec(self, job: Job) -> generations.Generation | None:
         """Return the spec that the job's pending change has replaced, if it was recorded."""
         return next(iter(generations.of(self._tx, job.uid)), None)
+
+    def guarded_uids(self) -> set[str]:
+        """Return the resources whose latest change the server will undo if it fails."""
+        return {member.uid for guard in undo_guards.list_open(self._tx) for member in guard.members if member.changed}
 
     def pinned_images(self, uid: str, preferred: int | None) -> Sequence[ImagePin]:
         """Return the image digests recorded for a resource's generations: generation `preferred`, then newest first."""
@@ -131,6 +138,9 @@ class FleetReader(Reader):
         """Return the server that holds the node's stream, if the database is shared."""
         holder = streams.find_server(self._tx, node) if self._tx.server else None
         return next((server for server in servers.list_all(self._tx) if server.id == holder), None) if holder else None
+
+    def responses(self, edge: Edge | None, routes: Sequence[Route]) -> EdgeResponses:
+        return read_responses(self._tx, edge, routes)
 
     def certificate(self, name: str) -> StoredCertificate | None:
         return certificates.find(self._tx, name)
