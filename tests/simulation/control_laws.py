@@ -128,7 +128,7 @@ class RequeueLaws(Laws):
         self._disrupted: dict[Work, set[int]] = defaultdict(set)
         self._failed: dict[Work, int] = {}
         """The generation of its bundle under which the work failed, if that was after its latest start."""
-        self._runs: dict[str, tuple[int, object, float | None]] = {}
+        self._runs: dict[str, tuple[int, object, object]] = {}
         self._abandoned: set[str] = set()
         """The instances that were on a node when it was lost."""
 
@@ -166,7 +166,8 @@ class RequeueLaws(Laws):
 
     def _follow_run(self, job: Job) -> None:
         """A new command, a restart or a rerun numbers the attempts from 1 again, and settles any requeue."""
-        run = (job.status.run_generation, (job.spec.command, job.spec.restarted_at), job.spec.rerun_at)
+        repeated_at = None if job.spec.tasks is None else (job.spec.rerun_at, job.spec.retried_at)
+        run = (job.status.run_generation, (job.spec.command, job.spec.restarted_at), repeated_at)
         before = self._runs.setdefault(job.uid, run)
         if run[0] != before[0]:
             self._runs[job.uid] = run
