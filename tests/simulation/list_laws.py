@@ -45,7 +45,7 @@ class ListLaws:
             self._ever_ready.add(instance)
 
     def command_issued(self, command: EffectRecord) -> None:
-        """An instance in a ready list is never stopped, except after a timeout, eviction, demotion or fallback."""
+        """A listed instance is stopped only after a timeout, eviction, preemption, demotion or fallback."""
         job = self._world.watcher.jobs.get(command.uid)
         if command.kind != "StopJob" or job is None:
             return
@@ -53,7 +53,8 @@ class ListLaws:
         process = self._world.find_process(command.target, instance)
         if process is None or process.facts.state != "ready" or not process.facts.ports:
             return
-        if self._world.watcher.disruptions.is_demoted(job, instance):
+        is_preempted = command.request.get("warn", False)
+        if is_preempted or self._world.watcher.disruptions.is_demoted(job, instance):
             return
         if job.spec.address:
             self._check_address_has_left(job, process)

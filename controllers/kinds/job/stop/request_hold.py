@@ -20,6 +20,8 @@ from rmctl.resources.names import job_display_name
 from rmctl.resources.values import changed
 
 RESTARTING_PHASES = ("stopping", "pending", "starting", "running")
+CHECKPOINT_SECONDS = 10.0
+"""An instance that takes longer to pause may be blocked until its next request, so the hold ends."""
 
 
 def follow(builder: DecisionBuilder) -> DecisionBuilder:
@@ -36,6 +38,11 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     is_leaving = previous in builder.draining and builder.wanted_life != "serving"
     if was_ready and (is_leaving or _begins_cutover(builder)) and _is_last_backend(builder):
         return builder.with_status(hold_until=builder.now + seconds)
+    move = builder.active_move
+    if move is not None and move.phase == "cutover" and move.pause_at is not None and not move.position_stored:
+        if builder.now >= move.pause_at + CHECKPOINT_SECONDS:
+            return builder.with_status(hold_until=None)
+        builder = builder.requeue_at(move.pause_at + CHECKPOINT_SECONDS)
     if hold_until is None or builder.now >= hold_until:
         return builder.with_status(hold_until=None)
     return builder.with_status(hold_until=min(hold_until, builder.now + seconds))  # the clock may have been set back

@@ -346,6 +346,16 @@ def test_a_refused_pause_returns_the_held_requests_to_the_old_instance(shop):
     assert (pauses, shop.holds(), shop.fleet.get(f"route/{HOST}").spec) == ([(HELD, [])], [], before)
 
 
+def test_an_instance_that_needs_a_request_to_reach_its_checkpoint_gets_one(shop):
+    shop.apply(migrationStrategy="handover")
+    hand_over(shop, "move", Deferred("no checkpoint yet", 60))
+    shop.fleet.advance(10)
+    assert shop.holds() == HELD
+    shop.fleet.advance(3)
+    move, (backend,) = shop.fleet.get(WEB).status.move, shop.fleet.get(f"route/{HOST}").spec.backends
+    assert (move.phase, shop.holds(), backend.node) == ("cutover", [], move.source_node)
+
+
 def test_a_silent_edge_node_delays_a_pause_without_causing_a_switch(shop):
     fleet = shop.fleet
     fleet.join("c", 4, TRAFFIC_DRIVERS)
