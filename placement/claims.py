@@ -158,6 +158,8 @@ class ReservationShare(NamedTuple):
     name: str
     end: float | None = None
     tenant: str | None = None
+    adopted: bool = False
+    """True if the job would get the capacity without the reservation too, and so need not leave at its end."""
 
 
 def claim_for(
@@ -168,7 +170,7 @@ def claim_for(
     inside: ReservationShare | None = None,
 ) -> Claim:
     """Build the request's claim on a node. It covers only this job's resources, not those of its co-located group."""
-    end = request.end if inside is None else inside.end
+    end = request.end if inside is None or inside.adopted else inside.end
     return Claim(
         allocation,
         node,

@@ -56,6 +56,10 @@ class Claim(NamedTuple):
     """True for capacity that is held for a queued job, and has no allocation."""
     personal: bool = False
     """True if its project is charged for all that the claim keeps from others. See `usage.charge_of`."""
+    borrowed: bool = False
+    """True if the job gives way to a reservation by `end`."""
+    adopted: bool = False
+    """True for a job inside a reservation that would have its capacity without the reservation too."""
 
     @property
     def timed(self) -> bool:

@@ -90,6 +90,7 @@ def with_its_group(request: Request) -> Request:
         devices=request.devices + request.group_devices,
         group_devices=(),
         holders=frozenset(),
+        returns_by=None,
     )
 
 

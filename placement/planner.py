@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Protocol
 
@@ -15,7 +15,7 @@ from rmctl.placement.node import NodeView
 from rmctl.placement.policy import PoolPolicy, Ranking, TierPolicy, seeded_index
 from rmctl.placement.provisioning import NewMachine, NoMachine, machine_for
 from rmctl.placement.request import Request
-from rmctl.placement.reservations import ReservedShare, reserved_shares
+from rmctl.placement.reservations import ReservedShare, reserved_shares, unreserved_nodes, upcoming_shares
 from rmctl.placement.result import (
     ARCHIVED,
     NO_NODES,
@@ -161,19 +161,33 @@ class Cascade:
         The job's reservations are tried before the tiers. With two replicas, the search first looks for an option
         that violates no resilience flags, and accepts violations only if there is none.
         """
+        has_reservations = self.request.holders and self.fleet.held_for(self.request.holders)
+        find = self._try_reservations_and_tiers if has_reservations else self._try_tiers
         if any(self.request.forbid):
-            result = self._use_reservation(compliant=True) or self._try_tiers(compliant=True)
+            result = find(compliant=True)
             if result is not None:
                 return result
-        return self._use_reservation(compliant=False) or self._try_tiers(compliant=False)
+        return find(compliant=False)
 
-    def _use_reservation(self, *, compliant: bool) -> Placed | None:
+    def _try_reservations_and_tiers(self, *, compliant: bool) -> Placed | Provision | None:
+        result = (
+            self._use_reservation(reserved_shares, compliant=compliant)
+            or self._use_reservation(upcoming_shares, compliant=compliant)
+            or self._try_tiers(compliant=compliant)
+        )
+        if isinstance(result, Placed):
+            return result
+        return self._use_reservation(unreserved_nodes, compliant=compliant) or result
+
+    def _use_reservation(
+        self, list_shares: Callable[[Request, FleetView], Iterator[ReservedShare]], *, compliant: bool
+    ) -> Placed | None:
         """Return the best placement within one of the job's reservations, or None if it fits in none of them.
 
         Excluded nodes are allowed here if the request lists them in `second_chance`.
         """
         request, candidates = self.with_second_chances, list[tuple[Ranked, ReservedShare, TierPolicy]]()
-        for share in reserved_shares(request, self.fleet):
+        for share in list_shares(request, self.fleet):
             tier = next((tier for tier in self.policy.tiers if tier.name == share.node.tier), None)
             if tier is None or first_rejection(request, share.node, self.finder.context_for(tier)) is not None:
                 continue
@@ -182,7 +196,9 @@ class Cascade:
                 candidates.append((entry, share, tier))
         if not candidates:
             return None
-        best, share, tier = min(candidates, key=lambda entry: (*sort_key(entry[0]), entry[1].inside))
+        best, share, tier = min(
+            candidates, key=lambda entry: (not entry[1].inside.adopted, *sort_key(entry[0]), entry[1].inside)
+        )
         self.special_choice = best
         devices = self._devices_on(share.node, tier)
         return Placed(best.node, tier.name, best.violated, devices, share.inside)

@@ -118,6 +118,8 @@ class Request:
     """True if the job was only paused for its data, and so may return to the `pin` node on the same terms."""
     holders: frozenset[str] = frozenset()
     """The names under which a reservation can be held for this job: PROJECT/BUNDLE and PROJECT/BUNDLE.ROLE.JOB."""
+    returns_by: float | None = None
+    """The job may borrow capacity that is reserved from this time or later."""
     launch_tier: str | None = None
     """The only tier in which an instance may be launched, of any of its types."""
     want: DeviceRequest | None = field(init=False, repr=False, compare=False)

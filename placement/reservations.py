@@ -28,17 +28,49 @@ def reserved_shares(request: Request, fleet: FleetView) -> Iterator[ReservedShar
 
     A reservation is skipped if it holds none of the resources that the job needs.
     """
+    for node, claims, inside in _own_bookings(request, fleet):
+        if _is_active(claims[0], request.start):
+            yield ReservedShare(reserved_share(request, node, claims, inside), inside)
+
+
+def upcoming_shares(request: Request, fleet: FleetView) -> Iterator[ReservedShare]:
+    """Yield the parts of nodes that are reserved for this job later on, as far as they are free from now on."""
+    for node, claims, inside in _own_bookings(request, fleet):
+        if not _is_active(claims[0], request.start):
+            adopted = inside._replace(end=None, tenant=None, adopted=True)
+            share = reserved_share(request, node, claims, adopted._replace(end=request.end))
+            yield ReservedShare(share.like(no_schedule=node.no_schedule), adopted)
+
+
+def unreserved_nodes(request: Request, fleet: FleetView) -> Iterator[ReservedShare]:
+    """Yield each node as it would be without one of the job's reservations, which must not keep the job from starting.
+
+    If the capacity is booked again after that reservation, the job can have it until the reservation ends.
+    """
+    for node, claims, inside in _own_bookings(request, fleet):
+        vacant = node.with_claims({name: claim for name, claim in node.claims.items() if claim not in claims})
+        for is_adopted, end in ((True, request.end), (False, inside.end)):
+            view = vacant.over(replace(request, end=end)).like(claims=node.claims, timed=False, ending=False)
+            yield ReservedShare(view, inside._replace(end=None if is_adopted else end, tenant=None, adopted=is_adopted))
+
+
+def _own_bookings(request: Request, fleet: FleetView) -> Iterator[tuple[NodeView, list[Claim], ReservationShare]]:
+    """Yield the bookings that are held for the job at any time during its run, grouped by reservation and node."""
     groups: dict[tuple[str, str], list[Claim]] = {}
     for claim in fleet.held_for(request.holders) if request.holders else ():
-        if claim.reservation is not None and _is_active(claim, request.start):
+        is_relevant = claim.start is None if request.start is None else claim.overlaps(request.start, request.end)
+        if claim.reservation is not None and is_relevant:
             groups.setdefault((claim.reservation, claim.node), []).append(claim)
     for (reservation, name), claims in groups.items():
         node = fleet.node(name)
         if node is not None and node.pool == request.pool and _needs_any(request, claims):
             ends = [claim.end for claim in claims if claim.end is not None]
             reservation_name = claims[0].owner.rpartition("/")[2]
-            inside = ReservationShare(reservation, reservation_name, min(ends, default=None), claims[0].tenant)
-            yield ReservedShare(reserved_share(request, node, claims, inside), inside)
+            yield (
+                node,
+                claims,
+                ReservationShare(reservation, reservation_name, min(ends, default=None), claims[0].tenant),
+            )
 
 
 def reserved_share(

@@ -29,6 +29,8 @@ class Placed(NamedTuple):
     devices: tuple[Granted, ...] = ()
     inside: ReservationShare | None = None
     """The reservation that the placement belongs to, if any."""
+    borrowed_until: float | None = None
+    """When a reservation needs the capacity."""
 
     @property
     def reservation(self) -> str | None:

@@ -26,10 +26,12 @@ DECISION_TIMEOUT = "1m"
 
 
 class PlacementDecided(JsonPathGoal):
-    """Reached once the reservation is placed or pending, but not while it is preempting other reservations."""
+    """Reached once the reservation is placed or pending, but not while it is preempting other work."""
 
     def reached(self, document: Document) -> bool:
-        return super().reached(document) and not (document.get("status") or {}).get("victims")
+        status = document.get("status") or {}
+        awaits_jobs = status.get("phase") == "pending" and status.get("allocations")
+        return super().reached(document) and not (status.get("victims") or awaits_jobs)
 
 
 PLACEMENT_DECIDED = PlacementDecided("{.status.conditions[0].type}")
@@ -74,7 +76,7 @@ def reserve(
         bool, typer.Option("--preemptible", help="allow reservations with --preempts to displace this one")
     ] = False,
     preempts: Annotated[
-        bool, typer.Option("--preempts", help="displace preemptible reservations if no capacity is free")
+        bool, typer.Option("--preempts", help="displace preemptible jobs and reservations if no capacity is free")
     ] = False,
     dry_run: Annotated[
         str, typer.Option(metavar="[=server]", help="show where it would be placed, without storing it")

@@ -67,6 +67,8 @@ def preview_lines(preview: Document) -> Iterator[str]:
     yield from map(safe, table_lines(rows))
     if cost := preview.get("idleCost"):
         yield safe(f"the reservation {cost}")
+    if jobs := preview.get("preemptedJobs"):
+        yield safe(f"would preempt {', '.join(jobs)}")
     if preview.get("preemptible"):
         preemptible = preview["preemptible"]
         names = ", ".join(f"reservation/{name}" for name in preemptible.get("reservations", ()))

@@ -79,6 +79,23 @@ class Prolong:
 
 
 @dataclass(frozen=True)
+class Amend:
+    """Change the end, reservation or tenure of a job's allocation. The caller has checked that the new terms fit."""
+
+    before: Allocation
+    after: Allocation
+
+    def apply(self, tx: Tx, owner: ManagedResource[Any, Any]) -> None:
+        if ledger.find(tx, self.before.id) != self.before:
+            raise InsufficientCapacity(self.before.node, f"a job on {self.before.node} has changed")
+        preemption.store_terms(tx, self.after)
+        if self.after.uid != owner.uid:
+            queue.enqueue(tx, self.after.owner)
+        elif self.before.inside is not None and (former := resources.by_uid(tx, self.before.inside)) is not None:
+            queue.enqueue(tx, former.ref)
+
+
+@dataclass(frozen=True)
 class Preempt:
     """End another reservation's bookings and jobs, to free capacity for the reservation being reconciled.
 
@@ -116,7 +133,7 @@ class Absorb:
         preemption.absorb(tx, owner.uid, self.allocations)
 
 
-LedgerChange = Reserve | Release | Preempt | Absorb
+LedgerChange = Reserve | Release | Amend | Preempt | Absorb
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.scheduling.conversions import claim_of, node_devices_of
 from rmctl.placement import Amounts, Claim, NodeView
-from rmctl.placement.usage import charge_of, group_of
+from rmctl.placement.usage import Demand, charge_of, group_of
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import GPU, VCPU, QueuePolicy
@@ -93,14 +93,15 @@ class _Meter:
         self._seconds: defaultdict[tuple[int, str, str], list[float]] = defaultdict(lambda: [0.0, 0.0])
 
     def put(self, name: str, allocation: Allocation | None, at: float) -> None:
-        """Replace an allocation or, with None, release it. A reservation pays for the jobs inside it."""
+        """Replace an allocation or, with None, release it."""
         if (key := self._keys.pop(name, None)) is not None:
             self._charge(key, at)
             del self._groups[key][name]
-        if allocation is None or allocation.pool not in self._pools or allocation.service or allocation.inside:
+        if allocation is None or allocation.pool not in self._pools or allocation.service:
             return
         claim = claim_of(allocation)
-        key = self._keys[name] = GroupKey(allocation.pool, allocation.owner.project, group_of(claim))
+        group = group_of(claim) if claim.reservation is None else f"{claim.reservation}@{claim.node}"
+        key = self._keys[name] = GroupKey(allocation.pool, allocation.owner.project, group)
         self._charge(key, at)
         self._groups[key][name] = claim
 
@@ -114,10 +115,19 @@ class _Meter:
         self._charged_until[key] = max(start, end)
         if not claims:
             return
-        first = claims[0]
-        if first.reservation is not None:
-            start, end = max(start, first.start or start), min(end, first.end or end)
-        charge = charge_of(claims, self._node(first.node) if first.devices or first.exclusive else None)
+        node = self._node(claims[0].node) if any(claim.devices or claim.exclusive for claim in claims) else None
+        if claims[0].reservation is None:
+            self._add(key, charge_of(claims, node), start, end)
+            return
+        # A reservation pays for the jobs inside it, except before its window, and for what adopted jobs hold beyond it.
+        booked, jobs = [claim for claim in claims if not claim.inside], [claim for claim in claims if claim.inside]
+        opens, closes = (booked[0].start or start, booked[0].end or end) if booked else (start, start)
+        adopted = charge_of([claim for claim in jobs if claim.adopted], node)
+        self._add(key, charge_of(jobs, node), start, min(end, opens))
+        self._add(key, charge_of(booked, node) | adopted, max(start, opens), min(end, closes))
+        self._add(key, adopted, max(start, closes), end)
+
+    def _add(self, key: GroupKey, charge: Demand, start: float, end: float) -> None:
         for day, seconds in seconds_by_day(start, end):
             totals = self._seconds[day, key.pool, key.project]
             totals[0] += charge[GPU] / 1000 * seconds

@@ -15,13 +15,16 @@ from rmctl.controllers.scheduling import slot_order
 from rmctl.controllers.scheduling.current_catalogs import current_catalogs
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.queue_totals import queue_status
+from rmctl.controllers.scheduling.rivals import Rival, list_rivals
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.controllers.scheduling.turn import Turn
 from rmctl.placement import FleetView
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_fields.protection import protection_of
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.pool import Pool
@@ -236,14 +239,22 @@ class FleetReader(Reader):
             if PAUSED not in reservation.annotations or reservation.ref == own
         )
 
-    def unbooked_reservations(self, pool: str, project: str) -> Sequence[Reservation]:
-        """Return the project's reservations in this pool that are waiting for their first booking, by name."""
-        unbooked = (
-            other
-            for other in tuple(self._fleet.unbooked.values())
-            if (other.spec.pool, other.project) == (pool, project)
-        )
-        return sorted(unbooked, key=lambda reservation: reservation.name)
+    def reservations_for(self, job: Job) -> Sequence[Reservation]:
+        """Return the reservations in the job's pool that are held for it, by name."""
+        if not self._fleet.held:
+            return ()
+        held = self._fleet.held.get((job.project, job.spec.bundle), ())
+        return [other for other in held if other.spec.pool == job.spec.pool and other.is_held_for(job.ref)]
+
+    def rivals(self, job: Job) -> Sequence[Rival]:
+        """Return the waiting jobs and reservations that would go first if the job gave up its capacity."""
+        return tuple(list_rivals(self._fleet.backlog(job.spec.pool), job, self.now))
+
+    def protected_until(self, job: Job) -> float | None:
+        """Return the end of the job's or its bundle's protection, which its status may not show yet."""
+        bundle = self.by_name(Bundle, job.spec.bundle, job.project)
+        protections = (protection_of(job), None if bundle is None else protection_of(bundle))
+        return max((each.until for each in protections if each and each.until > self.now), default=None)
 
     def move_slots(self, job: Job) -> Sequence[MoveSlot]:
         """Return the move slots that are taken in the job's pool, and its own place in their queue."""

@@ -97,8 +97,10 @@ class Fleet:
         self._edge_ports = EdgePorts()
         self._preempting: dict[str, Reservation] = {}
         """The reservations that are preempting others, keyed by uid."""
-        self.unbooked: dict[str, Reservation] = {}
-        """The reservations that are waiting for their first booking, keyed by uid."""
+        self.held: dict[tuple[str, str], tuple[Reservation, ...]] = {}
+        """The reservations that have not expired, keyed by the project and name of their holder's bundle."""
+        self._holders: dict[str, tuple[str, str]] = {}
+        """Each of those reservations' key in `held`, by uid."""
         self.touched: set[tuple[str, str]] = set()
         """The (kind, name) of each pool and node whose totals have changed since the last refresh."""
 
@@ -239,6 +241,8 @@ class Fleet:
                     self.waiters.deleted(resource.ref)
                 case Reserved(allocation=allocation):
                     self._placements = max(self._placements, notification.number)
+                    # An adopted job no longer counts on top of its reservation.
+                    released += [allocation] if allocation.tenure == "adopted" else []
                     self.view.put_claim(claim_of(allocation))
                     self._touch(allocation)
                 case Released(allocation=allocation):
@@ -366,13 +370,19 @@ class Fleet:
             if isinstance(job, Job):
                 backlog.track_preemptible(job)
         if isinstance(job, Reservation):
-            self.unbooked.pop(job.uid, None)
-            if job.is_unbooked:
-                self.unbooked[job.uid] = job
+            self._index_holder(job, exists=not job.deleting and job.status.phase != "expired")
             self._preempting.pop(job.uid, None)
             if job.status.victims and not job.awaits_jobs and not job.deleting:
                 self._preempting[job.uid] = job
         self.touched.add(("pool", job.spec.pool))
+
+    def _index_holder(self, reservation: Reservation, *, exists: bool) -> None:
+        key = self._holders.pop(reservation.uid, None)
+        if key is not None and (others := tuple(each for each in self.held.pop(key) if each.uid != reservation.uid)):
+            self.held[key] = others
+        if exists and reservation.holder_bundle:
+            key = self._holders[reservation.uid] = reservation.project, reservation.holder_bundle
+            self.held[key] = tuple(sorted((*self.held.get(key, ()), reservation), key=lambda each: each.name))
 
     def _on_deleted(self, resource: Any) -> None:
         match resource:
@@ -400,7 +410,8 @@ class Fleet:
                 if isinstance(resource, Job):
                     self.backlog(resource.spec.pool).track_preemptible(resource, exists=False)
                     self.backlog(resource.spec.pool).track_preempting(resource, exists=False)
-                self.unbooked.pop(resource.uid, None)
+                else:
+                    self._index_holder(resource, exists=False)
                 self._preempting.pop(resource.uid, None)
                 self.touched.add(("pool", resource.spec.pool))
             case _:

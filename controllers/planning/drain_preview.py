@@ -12,7 +12,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes.image_volumes import describe_move
 from rmctl.controllers.fleet.volumes.lookup import list_users
 from rmctl.controllers.kinds.drain import report
-from rmctl.controllers.kinds.drain.jobs import ObservedJob, name_of
+from rmctl.controllers.kinds.drain.jobs import REQUEUED, ObservedJob, name_of
 from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, check_disruption, find_obstacles
 from rmctl.controllers.kinds.drain.targets import MoveTarget
 from rmctl.controllers.kinds.drain.view import observe_jobs
@@ -71,6 +71,7 @@ class _Planned:
     preview: DrainedJobPreview
     start_problem: str | None
     """Why the job would stay down once a forced drain has evicted it."""
+    is_requeued: bool = False
 
 
 def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Document:
@@ -85,6 +86,7 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
     }
     booted = {name for name in sandbox.fleet.nodes.by_name if (view := sandbox.fleet.view.node(name)) and view.booted}
     stuck: dict[Ref, Obstacle] = {}
+    requeued: set[Ref] = set()
     victims: dict[Ref, dict[str, str]] = {}
     start_problems = {seen.ref: seen.start_problem for on_node in jobs.values() for seen in on_node}
 
@@ -94,6 +96,7 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
 
     def note_stuck_jobs(reconcile: Reconcile) -> None:
         entries = reconcile.decision.status.jobs if isinstance(reconcile.decision.status, DrainStatus) else ()
+        requeued.update(job_ref(job.job_id, job.project) for job in entries if job.requeued)
         for job in entries:
             ref = job_ref(job.job_id, job.project)
             start_problems[ref] = job.start_problem
@@ -133,12 +136,18 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
         for node in terms
         for seen in jobs[node.spec.node]
     ]
+    planned = [_as_requeued(job) if job.seen.ref in requeued else job for job in planned]
     outages = _outage_warnings(planned, sandbox, booted) if spec.force else ()
     incomplete = {"incomplete": sandbox.problem} if sandbox.problem else {}
     previews = [asdict(_with_warnings(job, victims.get(job.seen.ref, {}))) for job in planned]
     if not spec.force:  # as a job, so that every client treats it as an obstacle
         previews += [asdict(_held_by_address(node, address)) for node, address in edge.staying.items()]
     return {"jobs": previews, "warnings": [*outages, *edge.warnings(forced=spec.force), *staying], **incomplete}
+
+
+def _as_requeued(planned: _Planned) -> _Planned:
+    preview = DrainedJobPreview(planned.preview.node, planned.preview.job, planned.preview.project, reason=REQUEUED)
+    return replace(planned, preview=preview, is_requeued=True)
 
 
 def _protected_until(seen: ObservedJob, obstacle: Obstacle | None) -> float | None:
@@ -375,6 +384,8 @@ def _why_down(drained: _Planned) -> str | None:
     """Return what would prevent the job from restarting elsewhere once it is evicted, or None."""
     if drained.preview.obstacle in CANNOT_RESTART:
         return CANNOT_RESTART[drained.preview.obstacle]
+    if drained.is_requeued:
+        return CANNOT_RESTART["NoFit"]
     if not drained.start_problem:
         return None
     return "its update cannot start" if drained.seen.missing_secret is None else CANNOT_RESTART["NoSecret"]

@@ -16,6 +16,7 @@ from rmctl.controllers.planning.bundle_change import read_change
 from rmctl.controllers.planning.explanation import advice_of, explain, members_of
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
 from rmctl.controllers.scheduling.conversions import node_of
+from rmctl.controllers.scheduling.loans import earliest_return
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.scheduling.preemption import nominate_bypassing
 from rmctl.controllers.scheduling.queue_messages import describe_queued, name_victims, victims_of
@@ -315,6 +316,7 @@ class JobPreviews:
         others, pin = [other for other in subject.siblings if other.ref != subject.ref], job.data_node if job else None
         with reader.fleet().without(subject.allocation_ids(reader)) as view:
             request = request_for(subject.ref, subject.spec, others, view, now=reader.now, pin=pin)
+            request = changed(request, returns_by=earliest_return(subject.spec, reader.now))
             ask, ranked = Ask(request, str(subject.ref)), None if self._traced else 0
             result = schedule([ask], view, provisioner, seed=seed_of(subject.ref, 1), ranked=ranked)
             tree = format_trace(trace_of(result.plan, request, view, policy)) if self._traced else ""

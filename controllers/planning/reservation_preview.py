@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from operator import attrgetter
 
-from rmctl.controllers.fleet.changes import Preempt, Reserve
+from rmctl.controllers.fleet.changes import Amend, Preempt, Reserve
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.reservation.bookings import policy_for
-from rmctl.controllers.kinds.reservation.preemption import find_victims, occupied
+from rmctl.controllers.kinds.reservation.placers import Inline, PlacerContext
+from rmctl.controllers.kinds.reservation.preemption import occupied, plan_preemption
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
 from rmctl.controllers.scheduling.placement_requests import reservation_request
 from rmctl.placement import FleetView, PoolPolicy, Ranked, Request
@@ -29,7 +31,7 @@ class ReservationPreviews:
     """Create it before the sandbox runs. A preview is {fits, candidates: [{node, atoms, score}], reason, queued}.
 
     Candidates are listed best first, or one per member of a gang. A reservation that would fit only by preempting
-    others does not fit, and names them in `preemptible`.
+    others does not fit, and names them in `preemptible`. The jobs that would give way are in `preemptedJobs`.
     """
 
     def __init__(self, sandbox: Sandbox, reservations: Sequence[Reservation]) -> None:
@@ -49,7 +51,7 @@ class ReservationPreviews:
         members = [{"node": member.node, "atoms": [booking.device for booking in member.devices]} for member in booked]
         idle = conditions.find(status.conditions, "IdleCost")
         cost = {} if idle is None else {"idleCost": idle.message}
-        return {"fits": True, "candidates": note.get("candidates") or members, **cost}
+        return {"fits": True, **note, "candidates": note.get("candidates") or members, **cost}
 
     def _note(self, reconcile: Reconcile) -> None:
         """Note what the decision does not record: the runners-up, and what preempting would achieve."""
@@ -63,11 +65,14 @@ class ReservationPreviews:
             return
         request, policy = reservation_request(resource, reader.now), policy_for(pool, reader.scheduling())
         kinds = set(map(type, decision.ledger_changes))
+        amended = (change.after for change in decision.ledger_changes if isinstance(change, Amend))
+        if jobs := dict.fromkeys(job.owner for job in amended if job.tenure == "borrowed"):
+            note["preemptedJobs"] = [view.turn.contender.name_of(job, None) for job in jobs]
         if Reserve in kinds and Preempt not in kinds:
-            is_new = resource.spec.gang is None and not view.allocations
+            is_new = resource.spec.gang is None and not view.allocations and Amend not in kinds
             ranked = place(request, reader.fleet(), policy, first=MAX_CANDIDATES).ranked if is_new else ()
             note["candidates"] = [_candidate(entry, request, reader.fleet(), policy) for entry in ranked]
-        elif preempting := _preempting(reader, resource, request, policy):
+        elif preempting := _preempting(reader, resource, policy):
             note.update(preempting, reason=_reason(status))
 
 
@@ -87,16 +92,17 @@ def _candidate(ranked: Ranked, request: Request, view: FleetView, policy: PoolPo
     return {"node": ranked.node, "atoms": [device.id for device in devices], "score": score}
 
 
-def _preempting(reader: FleetReader, resource: Reservation, request: Request, policy: PoolPolicy) -> Document:
+def _preempting(reader: FleetReader, resource: Reservation, policy: PoolPolicy) -> Document:
     """Return the preview's `preemptible` field, which names the reservations that would have to be preempted.
 
     The result is empty if this reservation may not preempt others, or would not fit even if it did.
     """
     if resource.spec.preemptible or not (preemptible := occupied(reader, resource)).reservations:
         return {}
-    result = find_victims(resource, request, reader.fleet(), policy, preemptible, reader.now)
+    context = PlacerContext(reader.fleet(), policy, reader.now)
+    result = plan_preemption(resource, context, preemptible, partial(Inline().place, resource))
     if result is None or not result.victims:
         return {}
     start, _ = resource.window(reader.now)
-    names = [name_within(resource.project, each.ref) for each in preemptible.reservations if each.uid in result.victims]
+    names = [name_within(resource.project, each.ref) for each in result.victims]
     return {"preemptible": {"reservations": names, "startsAt": rfc3339(start)}}

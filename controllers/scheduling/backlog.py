@@ -12,6 +12,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from rmctl.controllers.scheduling.charges import is_charged_whole
+from rmctl.controllers.scheduling.loans import earliest_return, notice_seconds
 from rmctl.controllers.scheduling.past_usage import PastUsage
 from rmctl.controllers.scheduling.placement_requests import estimated_end, owner_of, request_for
 from rmctl.controllers.scheduling.queue_messages import victims_of
@@ -20,7 +21,7 @@ from rmctl.placement import FleetView, Request
 from rmctl.placement.filters import may_host, may_host_with_devices
 from rmctl.placement.usage import Demand
 from rmctl.resources import conditions
-from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.instants import earliest, whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import QueuePolicy
 from rmctl.resources.kinds.reservation import Reservation
@@ -219,7 +220,9 @@ class Backlog:
         applies = queued is not None and backfills and not _is_frozen(resource)
         nomination = queued.nomination if queued is not None and applies else None
         if isinstance(resource, Reservation):
-            return Contender(resource.uid, resource.ref, resource.status.priority, resource.uid, nomination)
+            return Contender(
+                resource.uid, resource.ref, resource.status.priority, resource.uid, nomination, holder=resource.holder
+            )
         spec, family = resource.spec, family_of(resource.project, resource.spec)
         exempt = self.policy is not None and is_exempt(spec, self.policy)
         is_whole = is_charged_whole(resource)
@@ -310,6 +313,11 @@ class Backlog:
             elif isinstance(head, Job) and is_unschedulable(head):
                 unschedulable += len(shape)
         return queued, unschedulable
+
+    def list_unplaced(self, per_shape: int) -> list[Pending]:
+        """Return the first entries of each shape that lacks capacity, by rank."""
+        entries = sorted(entry for shape in self._shapes.values() for entry in shape[:per_shape])
+        return [entry.resource for entry in entries if _lacks_capacity(entry.resource)]
 
     def possible_rivals(self, job: Job) -> Iterator[BacklogEntry]:
         """Yield the first entry of each shape that lacks capacity and, at some shares, ranks ahead of the job."""
@@ -403,6 +411,8 @@ class Backlog:
             return True
         if isinstance(job, Job) and (end := estimated_end(job.spec, now)) is not None:
             request = replace(request, start=now, end=end)
+        if isinstance(job, Job) and job.spec.preemptible:
+            request = replace(request, start=now, end=earliest((request.end, earliest_return(job.spec, now))))
         check = may_host if self.policy is None else may_host_with_devices
         return any(node is not None and check(request, node) for node in map(self.view.node, self._freed_nodes))
 
@@ -481,6 +491,7 @@ def shape_of(
         (request.amounts, request.ports, request.devices, frozenset(request.labels.items()), request.pin),
         request.selector,
         (job.spec.max_run_seconds, job.spec.stopped_by, job.spec.gang_size, job.spec.launch_tier),
+        job.spec.preemptible and notice_seconds(job.spec),
         (request.exclusive, request.template, request.override_reservation, request.service, reservations),
         (status.excluded_node, status.excluded_reason, status.refusals, status.launches, status.instance_id),
         _follows_siblings(request) and (job.project, request.bundle, request.role, request.same_zone),

@@ -31,6 +31,8 @@ def claim_of(allocation: Allocation) -> Claim:
         holder=allocation.holder,
         service=allocation.service,
         personal=allocation.personal,
+        borrowed=allocation.tenure == "borrowed",
+        adopted=allocation.tenure == "adopted",
     )
 
 

@@ -21,6 +21,7 @@ from rmctl.controllers.scheduling.turn import Turn, total_demand
 from rmctl.controllers.workloads.disruption.policy import may_preempt
 from rmctl.placement import Claim, FleetView, Request, claim_for
 from rmctl.placement.filters import may_host_with_devices
+from rmctl.placement.loans import find_booking
 from rmctl.placement.nomination import StartForecast, with_its_group, without_claims
 from rmctl.placement.rebooking import preempt
 from rmctl.placement.usage import demand_of
@@ -46,11 +47,15 @@ def plan_preemption(
     `fleet` must contain the claims of the nominations ahead. The search spares victims in a given order. It runs once
     sparing the oldest and once sparing the smallest, and the result with fewer new victims wins.
     """
-    by_age = sorted(_on_suitable_nodes(list(_candidates(requests[0], fleet, turn)), requests, fleet), key=_seniority)
+    candidates = list_victims(fleet, turn, turn.contender.priority, requests[0].together)
+    by_age = _on_suitable_nodes(candidates, requests, fleet)
     if not by_age:
         return None
     contested = dict.fromkeys(_contested_nodes(requests[0], fleet, turn), "a job ahead would take what is freed there")
-    requests = [replace(with_its_group(request), excluded={**request.excluded, **contested}) for request in requests]
+    requests = [
+        replace(with_its_group(request), excluded={**request.excluded, **contested}, holders=request.holders)
+        for request in requests
+    ]
     asks = [Ask(request, f"forecast/{number}") for number, request in enumerate(requests)]
     provisioner, needed = provisioner.without_launches("it is preempting other jobs"), demand_of(requests)
 
@@ -124,27 +129,40 @@ def _gives_way(job: Job, priority: int) -> bool:
     return may_preempt(job, priority) and not was_paused(job)
 
 
-def _candidates(request: Request, fleet: FleetView, turn: Turn) -> Iterator[Victim]:
+def list_victims(fleet: FleetView, turn: Turn, priority: int, spared: frozenset[str]) -> list[Victim]:
+    """Return what gives way to this priority, in the order in which to spare it. `spared` names jobs to leave out."""
+    return sorted(_candidates(fleet, turn, priority, spared), key=_seniority)
+
+
+def _candidates(fleet: FleetView, turn: Turn, priority: int, spared: frozenset[str]) -> Iterator[Victim]:
     entries: dict[object, dict[str, Job]] = {}
     for owner, job in turn.preemptible.items():
         is_member = job.spec.gang_size is not None
         entries.setdefault((job.owner, job.spec.role, job.spec.entry) if is_member else owner, {})[owner] = job
     chosen = {allocation for nominee in turn.nominees for allocation in nominee.victims}
     for jobs in entries.values():
-        if not request.together.isdisjoint(jobs):
+        if not spared.isdisjoint(jobs):
             continue
-        if not all(_gives_way(job, turn.contender.priority) for job in jobs.values()):
+        if not all(_gives_way(job, priority) for job in jobs.values()):
             continue
         job, claims = next(iter(jobs.values())), [claim for owner in jobs for claim in fleet.claims_of(owner)]
         is_stopping = job.status.phase == "stopping"
         for unit in [(claim,) for claim in claims] if job.spec.tasks else [tuple(claims)]:
-            if unit and not any(claim.inside for claim in unit):
-                yield Victim(job, unit, is_stopping or unit[0].allocation in chosen)
+            if unit and not any(claim.inside and _is_shielded(claim, fleet, turn.now) for claim in unit):
+                is_displaced = any(claim.borrowed and claim.inside for claim in unit)
+                yield Victim(job, unit, is_stopping or is_displaced or unit[0].allocation in chosen)
+
+
+def _is_shielded(claim: Claim, fleet: FleetView, now: float) -> bool:
+    """A reservation does not shield the jobs that have started ahead of it, or those that it is displacing."""
+    booking = find_booking(fleet.node(claim.node), claim.reservation)
+    return not claim.borrowed and (booking is None or (booking.start or now) <= now)
 
 
 def _on_suitable_nodes(victims: Sequence[Victim], requests: Sequence[Request], fleet: FleetView) -> list[Victim]:
     """Leave out the victims on nodes that could not host a request even without any of them."""
     leaving = {claim.allocation for victim in victims for claim in victim.claims}
+    leaving.update(booking.allocation for booking in fleet.held_for(requests[0].holders))
     nodes = filter(None, map(fleet.node, {claim.node for victim in victims for claim in victim.claims}))
     emptied = (without_claims(node, leaving) for node in nodes)
     suitable = {node.name for node in emptied if any(may_host_with_devices(request, node) for request in requests)}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -14,6 +15,7 @@ from rmctl.placement import CONTAINER, FleetView, Placed, Plan, PoolPolicy, Requ
 from rmctl.placement.explain.explanation import launch_blocked_clause, port_conflict_clause, reservation_clause
 from rmctl.placement.explain.trace import describe_plan
 from rmctl.placement.gang import describe_misfit, place_all
+from rmctl.placement.loans import bookings_on
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -118,12 +120,38 @@ def schedule(
         if isinstance(result := schedule(pinned, fleet, provisioner, seed=seed, ranked=ranked), Granted):
             return result
     if len(asks) > 1:
-        return _schedule_gang(asks, fleet, provisioner, seed)
-    request, identity, _ = asks[0]
-    assigned = provisioner.assign(request, fleet, identity, seed=seed, first=ranked or 0, full=ranked is None)
-    return (
-        Granted((assigned,)) if isinstance(assigned, Assignment) else NoFit(request, assigned, describe_plan(assigned))
-    )
+        result = _schedule_gang(asks, fleet, provisioner, seed)
+    else:
+        request, identity, _ = asks[0]
+        found = provisioner.assign(request, fleet, identity, seed=seed, first=ranked or 0, full=ranked is None)
+        result = Granted((found,)) if isinstance(found, Assignment) else NoFit(request, found, describe_plan(found))
+    if asks[0].request.returns_by is not None and isinstance(result, NoFit):
+        return _borrow(asks, fleet, provisioner, seed, ranked) or result
+    return result
+
+
+def _borrow(
+    asks: Sequence[Ask], fleet: FleetView, provisioner: Provisioner, seed: int | None, ranked: int | None
+) -> Granted | None:
+    """Find the longest loan of capacity that is reserved for later."""
+    queue, soonest = provisioner.pool.spec.queue, max(ask.request.returns_by or 0.0 for ask in asks)
+
+    def until(end: float) -> Granted | NoFit:
+        shortened = [ask._replace(request=replace(ask.request, end=end, returns_by=None)) for ask in asks]
+        return schedule(shortened, fleet, provisioner, seed=seed, ranked=ranked)
+
+    if queue is None or not queue.backfill or isinstance(until(soonest), NoFit):
+        return None
+    booked = (booking.start for node in fleet.pool(provisioner.pool.name) for booking in bookings_on(node))
+    starts = sorted({start for start in booked if start is not None and start >= soonest})
+    possible = bisect_left(starts, True, key=lambda start: isinstance(until(start), NoFit))
+    if not possible or not isinstance(result := until(end := starts[possible - 1]), Granted):
+        return None
+    # If a nomination is what ends the gap, nothing would make the job leave in time.
+    nodes = (fleet.node(each.placed.node) for each in result.assignments)
+    if not any(booking.start == end for node in nodes for booking in bookings_on(node)):
+        return None
+    return Granted(tuple(each._replace(placed=each.placed._replace(borrowed_until=end)) for each in result.assignments))
 
 
 def recovery_order(allocations: Iterable[Allocation], specs: Mapping[Ref, JobSpec]) -> list[Ref]:

@@ -85,7 +85,7 @@ def yielding_slots(backlog: Backlog, job: Job, slots: Sequence[Allocation], now:
             yielding.append(slot.id)
             continue
         is_overbooked = not node.timed and min(node.free.by_name().values()) < 0
-        if slot.inside is None and (rivals or has_limits or is_overbooked):
+        if not slot.is_reserved and (rivals or has_limits or is_overbooked):
             claim = view.claim(slot.id) if slot.personal else None
             with view.without([*yielding, slot.id]):
                 if (
@@ -131,10 +131,12 @@ def _is_promised(slot: Allocation, node: NodeView, turn: Turn | None, now: float
     Reservations are booked around slots that have no end, so they concern only arrays with a time limit. If the
     slot has outlived its estimated end, the reservation that was booked behind it may already have begun.
     """
-    if slot.inside is not None:
+    if slot.is_reserved:
         return False
     if turn is not None and any(claim.node == node.name and claim.overlaps(now, until) for claim in turn.held_claims()):
         return True
+    if slot.tenure == "borrowed":
+        return False
     starts = (claim.start for claim in node.claims.values() if claim.start is not None)
     ended_at = math.inf if slot.ends_at is None else slot.ends_at
     return until is not None and any((now < start or ended_at <= start) and start < until for start in starts)

@@ -18,6 +18,7 @@ from rmctl.resources.intervals import Hold, peak
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_fields.preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.pool_queue import NominatedNode, Nomination, QueuePolicy, QueueStatus
+from rmctl.resources.kinds.reservation import is_holder
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.quantities import milli
 
@@ -42,6 +43,14 @@ class Contender(NamedTuple):
     user: str | None = None
     """The owner of a personal project's job."""
     is_charged_whole: bool = False
+    holder: str | None = None
+    """For a reservation, the jobs that may use it."""
+
+    def competes_with(self, other: Contender) -> bool:
+        """A reservation and its holder want the same capacity for the same work."""
+        if self.holder is None and other.holder is None:
+            return self.uid != other.uid
+        return self.uid != other.uid and not (is_holder(self.ref, other.holder) or is_holder(other.ref, self.holder))
 
     @property
     def precedence(self) -> tuple[int, float]:
@@ -120,7 +129,7 @@ class Turn:
         is_next: bool = True,
         preemptible: Mapping[str, Job] | None = None,
     ) -> Turn:
-        others = (nominee for nominee in nominees if policy.backfill and nominee.uid != contender.uid)
+        others = (nominee for nominee in nominees if policy.backfill and nominee.competes_with(contender))
         ahead = tuple(nominee for nominee in others if nominee.precedence < contender.precedence)
         return cls(policy, contender, ahead, now, is_next, nominees, preemptible or {})
 
@@ -185,10 +194,16 @@ class Turn:
 
         def find_capacity() -> StartForecast | None:
             with fleet.with_claims(self.held_claims()):
-                return preempt() or forecast(requests, fleet, policy, self.contender.nodes)
+                return preempt() or self._forecast(requests, fleet, policy)
 
         nomination = self.nominate(requests, demand, fleet, None if resource else find_capacity)
         return QueueStatus(limit=resource, nomination=nomination)
+
+    def _forecast(self, requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> StartForecast | None:
+        """A job does not wait for its own reservation to end. It cannot combine two of them, though."""
+        own = fleet.held_for(requests[0].holders)
+        with fleet.without([booking.allocation for booking in own if booking.reservation == own[0].reservation]):
+            return forecast(requests, fleet, policy, self.contender.nodes)
 
     def exceeded_limit(
         self,

@@ -111,6 +111,8 @@ class DrainedJob(Frozen):
     """Details of the status, such as why the job is stuck."""
     incoming: bool = False
     """Whether the node is only the target of the job's move. The entry is removed if the job never arrives."""
+    requeued: bool = False
+    """Whether the job returns to the queue, because it is preemptible and fits on no other node."""
     would_fit: str | None = None
     """For `NoFit`, a suggested change that would let the job move. Also included in `reason`."""
     obstacle: ObstacleReason | None = None

@@ -469,7 +469,7 @@ class TakenFrom(Frozen):
     uid: str
     """The UID of the reservation."""
     until: Instant | None = None
-    """When the reservation ends and the job must vacate it."""
+    """When the reservation ends, and the job may have to leave. Unset if the job would have its capacity anyway."""
 
 
 class Run(Frozen):

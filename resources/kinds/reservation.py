@@ -70,7 +70,8 @@ class ReservationSpec(Spec):
     preemptible: Bool = False
     """Allow a reservation with `preempts` to take over this reservation's capacity."""
     preempts: Bool = False
-    """Preempt preemptible reservations if there is not enough free capacity. Cannot be combined with `preemptible`."""
+    """Preempt preemptible reservations if there is not enough free capacity and, in a pool with `queue.backfill`,
+    preemptible jobs. Cannot be combined with `preemptible`."""
     idempotency_key: Annotated[Text, Field(min_length=1, max_length=255)] | None = None
     """Accepted and ignored: the name already makes a request idempotent."""
 
@@ -88,6 +89,11 @@ class ReservationSpec(Spec):
         if self.preemptible and self.preempts:
             raise InvalidField("preempts", "a preemptible reservation cannot preempt others")
         return self
+
+    @property
+    def size(self) -> int:
+        """The number of members."""
+        return 1 if self.gang is None else self.gang.size
 
     @property
     def lease(self) -> bool:
@@ -139,9 +145,26 @@ class ReservationStatus(Status):
     waiting_since: Instant | None = None
     """When the reservation started waiting for capacity."""
     priority: int = 0
-    """The priority with which it waits: its holder's, if the holder's jobs are waiting for it."""
+    """The priority with which it waits: its holder's, until it is booked for the first time."""
     queue: QueueStatus | None = None
     """Set while the reservation is queued in a pool with `queue`."""
+    preempts_jobs: bool = False
+    """Whether `preempts` covers preemptible jobs. False until a reservation from 0.4.0 or earlier is changed."""
+
+
+def holder_of(project: str, spec: ReservationSpec) -> str | None:
+    """Return the reservation's holder as PROJECT/BUNDLE or PROJECT/BUNDLE.ROLE.JOB, the form that the placer uses.
+
+    Returns None if the reservation is not held by a bundle or a job.
+    """
+    holder = (spec.holder or "").removeprefix("bundle/").removeprefix("job/")
+    names = holder.split("/")
+    return f"{project}/{'.'.join(names)}" if holder and len(names) in (1, 3) else None
+
+
+def is_holder(job: Ref, holder: str | None) -> bool:
+    """Return True if a result of `holder_of` names the job or its bundle."""
+    return job.kind == "job" and holder in (f"{job.project}/{job.name}", f"{job.project}/{job.name.partition('.')[0]}")
 
 
 def name_within(project: str, other: Ref) -> str:
@@ -161,7 +184,18 @@ class Reservation(ManagedResource[ReservationSpec, ReservationStatus]):
     @property
     def holder_bundle(self) -> str:
         """The name of the bundle that `spec.holder` refers to, or "" if there is no holder."""
-        return (self.spec.holder or "").partition("/")[0]
+        return (self.holder or "").rpartition("/")[2].partition(".")[0]
+
+    @property
+    def holder(self) -> str | None:
+        return holder_of(self.project, self.spec)
+
+    def is_held_for(self, job: Ref) -> bool:
+        return is_holder(job, self.holder)
+
+    @property
+    def preempts_jobs(self) -> bool:
+        return self.spec.preempts and (self.status.preempts_jobs or self.status.observed_generation != self.generation)
 
     @property
     def is_unbooked(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Literal
 
 from rmctl.resources.counted import Counts
 from rmctl.resources.devices import Booking
@@ -22,6 +23,9 @@ STOPPING = "stopping old instances"
 """The NoSchedule reason that takes over from `UNREACHABLE` until the instances that were given up have exited."""
 UNUSABLE = (UNREACHABLE, STOPPING, "no inventory", "terminating", "not ready")
 """NoSchedule reasons that rule out all work. Node services run on any other node, even a drained one."""
+Tenure = Literal["borrowed", "adopted"]
+"""`borrowed`: a reservation needs the capacity from `ends_at`, and the job gives way before then. `adopted`: the job is
+inside a reservation, but would have the capacity without it too, so the reservation's end does not apply to it."""
 
 
 def is_available(no_schedule: Iterable[str]) -> bool:
@@ -66,6 +70,7 @@ class Allocation:
     counted: Counts = ()
     personal: bool = False
     """True if its project is charged for whole devices and, if it is exclusive, for the whole node."""
+    tenure: Tenure | None = None
 
     @property
     def amounts(self) -> dict[str, int]:
@@ -78,13 +83,23 @@ class Allocation:
         return self.uid if self.owner.kind == "reservation" else self.inside
 
     @property
+    def is_reserved(self) -> bool:
+        """Whether a job owes its capacity to a reservation."""
+        return self.inside is not None and self.tenure is None
+
+    @property
+    def has_own_end(self) -> bool:
+        """Whether a job's `ends_at` comes from its time limit or `endDateTime`."""
+        return self.ends_at is not None and not self.is_reserved and self.tenure != "borrowed"
+
+    @property
     def reserved_until(self) -> float | None:
         """When a job must vacate its reservation."""
-        return None if self.inside is None else self.ends_at
+        return None if self.inside is None or self.tenure is not None else self.ends_at
 
     @property
     def end_is_estimate(self) -> bool:
-        """Whether `ends_at` comes from a job's time limit or `endDateTime`. The job may outlast it."""
+        """Whether `ends_at` is when a job outside a reservation should have ended. The job may outlast it."""
         return self.ends_at is not None and self.reservation is None
 
     @property

@@ -33,7 +33,7 @@ def allocation_values(allocation: Allocation) -> dict[str, Any]:
         "ends_at": allocation.ends_at,
         "tenant": allocation.tenant,
         "lease": int(allocation.lease),
-        "holder": allocation.holder,
+        "holder": allocation.holder or allocation.tenure,  # only a reservation has the one, and only a job the other
         "inside": allocation.inside,
         "service": int(allocation.service),
         "counted": canonical(dict(allocation.counted)) if allocation.counted else "{}",
@@ -59,7 +59,8 @@ def allocation_of(row: Any) -> Allocation:
         ends_at=row.ends_at,
         tenant=row.tenant,
         lease=bool(row.lease),
-        holder=row.holder,
+        holder=None if row.kind == "job" else row.holder,
+        tenure=row.holder if row.kind == "job" else None,
         inside=row.inside,
         service=bool(getattr(row, "service", 0)),  # missing from older placement log entries
         counted=counted_of(row),

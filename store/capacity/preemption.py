@@ -26,7 +26,7 @@ _users = prepared(
 _change = prepared(
     update(allocations)
     .where(allocations.c.id == bindparam("i"), allocations.c.uid == bindparam("o"))
-    .values(ends_at=bindparam("e"), inside=bindparam("u"))
+    .values(ends_at=bindparam("e"), inside=bindparam("u"), holder=bindparam("h"))
 )
 _book_until = prepared(
     update(device_bookings).where(device_bookings.c.allocation == bindparam("a")).values(ends_at=bindparam("e"))
@@ -46,10 +46,14 @@ def vacate(tx: Tx, uid: str, at: float) -> tuple[Allocation, ...]:
         if at <= tx.now or (booking.starts_at is not None and booking.starts_at >= at):
             ledger.release(tx, booking.id)
         elif _lasts_beyond(booking, at):
-            _store(tx, replace(booking, ends_at=at))
-    changed = tuple(replace(job, ends_at=at) for job in jobs if _lasts_beyond(job, at))
+            store_terms(tx, replace(booking, ends_at=at))
+    changed = tuple(
+        replace(job, ends_at=at, tenure=None)
+        for job in jobs
+        if _lasts_beyond(job, at) or (job.tenure == "adopted" and at <= tx.now)
+    )
     for job in changed:
-        _store(tx, job)
+        store_terms(tx, job)
     return changed
 
 
@@ -61,15 +65,17 @@ def absorb(tx: Tx, uid: str, allocation_ids: Iterable[str]) -> None:
     for allocation_id in allocation_ids:
         allocation = ledger.find(tx, allocation_id)
         if allocation is not None and not _lasts_beyond(allocation, tx.now):
-            _store(tx, replace(allocation, inside=uid))
+            store_terms(tx, replace(allocation, inside=uid))
 
 
 def _lasts_beyond(allocation: Allocation, at: float) -> bool:
     return allocation.ends_at is None or allocation.ends_at > at
 
 
-def _store(tx: Tx, allocation: Allocation) -> None:
-    tx.write(_change, {"i": allocation.id, "e": allocation.ends_at, "u": allocation.inside, "o": allocation.uid})
+def store_terms(tx: Tx, allocation: Allocation) -> None:
+    """Store an existing allocation's end, reservation and tenure."""
+    terms = {"e": allocation.ends_at, "u": allocation.inside, "h": allocation.holder or allocation.tenure}
+    tx.write(_change, {"i": allocation.id, "o": allocation.uid, **terms})
     if allocation.devices:
         tx.write(_book_until, {"a": allocation.id, "e": allocation.ends_at})
     tx.notify(Reserved(allocation, placement_log.log_allocation(tx, allocation)))

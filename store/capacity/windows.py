@@ -18,7 +18,7 @@ from rmctl.store.db.transaction import Tx
 
 AMOUNTS = {"vcpu": "capacity_milli", "cores": "cores", "memory": "memory_mib"}
 
-_window_columns = ("uid", "kind", "inside", "starts_at", "ends_at")
+_window_columns = ("uid", "kind", "inside", "holder", "starts_at", "ends_at")
 _timed = prepared(
     select(*(allocations.c[name] for name in (*_window_columns, *AMOUNTS.values(), "counted")))
     .where(allocations.c.node == bindparam("n"), text(f"({TIMED})"))
@@ -36,6 +36,7 @@ _booked = prepared(
         allocations.c.uid,
         allocations.c.kind,
         allocations.c.inside,
+        allocations.c.holder,
     )
     .select_from(_joined)
     .where(device_bookings.c.node == bindparam("n"))
@@ -106,7 +107,7 @@ def extend(tx: Tx, reservation: Allocation) -> tuple[Allocation, ...]:
     """
     params = {"u": reservation.uid, "n": reservation.node}
     candidates = () if reservation.owner.kind == "job" else map(allocation_of, tx.execute(_jobs_inside, params).all())
-    jobs = tuple(job for job in candidates if job.ends_at is None or job.ends_at > tx.now)
+    jobs = tuple(job for job in candidates if job.is_reserved and not job.must_vacate(tx.now))
     if not jobs or not _covers(reservation, jobs) or not _fits_until_end(tx, reservation):
         return ()
     for job in jobs:
@@ -143,7 +144,8 @@ def _fits_until_end(tx: Tx, reservation: Allocation) -> bool:
 
     def hold(row: Any, amount: int) -> Hold:
         current = _hold(row, amount, tx.now)
-        return current._replace(end=reservation.ends_at) if row.inside == reservation.uid else current
+        is_extended = row.inside == reservation.uid and row.holder is None  # a job's `holder` column is its tenure
+        return current._replace(end=reservation.ends_at) if is_extended else current
 
     rows = tx.execute(_timed, params).all()
     for scalar in tx.execute(_scalars, params).all():

@@ -13,7 +13,7 @@ from rmctl.placement.criteria import CRITERIA
 from rmctl.placement.explain.suggestions import would_fit
 from rmctl.placement.explain.trace import SUMMARY_FIELDS, describe_plan, summary
 from rmctl.placement.filters import FILTERS
-from rmctl.placement.reservations import reserved_shares
+from rmctl.placement.reservations import reserved_shares, unreserved_nodes, upcoming_shares
 from tests.support.placement_brute import reference_place
 from tests.support.placement_random import Source, World, sources
 from tests.support.placement_results import plain
@@ -47,12 +47,11 @@ def test_planning_is_pure_and_deterministic(source):
 
 
 def seen_by(request_, fleet, outcome):
-    """Return the chosen node's state during the request's window, or the reservation's share of that node."""
+    """Return the chosen node's state during the request's window, or its views that have the placement's terms."""
     if outcome.inside is None:
-        return fleet.node(outcome.node).over(request_)
-    return next(
-        p.node for p in reserved_shares(request_, fleet) if p.inside == outcome.inside and p.node.name == outcome.node
-    )
+        return [fleet.node(outcome.node).over(request_)]
+    shares = (share for find in (reserved_shares, upcoming_shares, unreserved_nodes) for share in find(request_, fleet))
+    return [share.node for share in shares if share.inside == outcome.inside and share.node.name == outcome.node]
 
 
 @pytest.mark.req("P24")
@@ -63,8 +62,9 @@ def test_the_chosen_node_passes_every_filter(source):
     outcome = plan(request_, fleet, world.policy).outcome
     if isinstance(outcome, Placed):
         tier = next(tier for tier in world.policy.tiers if tier.name == outcome.tier)
-        node, context = seen_by(request_, fleet, outcome), context_of(request_, fleet, tier)
-        broken = [name for name, rule in FILTERS if rule(request_, node, context) is not None]
+        views, context = seen_by(request_, fleet, outcome), context_of(request_, fleet, tier)
+        results = [[name for name, rule in FILTERS if rule(request_, node, context) is not None] for node in views]
+        broken = min(results, key=len)
         assert broken in ([], ["excluded"] if outcome.node in request_.second_chance else [])
 
 

@@ -163,7 +163,8 @@ class DisruptionLaws:
             or (own_restart and spec.restarted_at != status.restarted_at)
             or (spec.schedule is not None and spec.schedule.overlap == "replace")
             or (spec.runs_to_completion and job.uid in self._forced_jobs)
-            or status.reservation is not None
+            or (status.reservation is not None and not self._world.groups)
+            or self.has_lost_reservation(status.instance_id or "")
             or status.cancellation is not None
             or any(request.action == "requeue" for request in status.requests)
             or self._world.data_laws.is_data_replaced(job)
@@ -174,7 +175,20 @@ class DisruptionLaws:
     def _is_victim(self, job: Job) -> bool:
         """PreemptionLaws checks the choice."""
         queues = (other.status.queue for other in self._world.watcher.jobs.values() if job.spec.preemptible)
-        return any(job.status.instance_id in (q.nomination.victims or ()) for q in queues if q and q.nomination)
+        is_chosen = any(job.status.instance_id in (q.nomination.victims or ()) for q in queues if q and q.nomination)
+        return is_chosen or self.must_give_way(job, job.status.instance_id or "")
+
+    def must_give_way(self, job: Job, instance: str) -> bool:
+        """Whether a preemptible job has borrowed from a reservation, or is a service on a draining node."""
+        claim = self._world.watcher.allocations.get(instance)
+        if claim is None or not job.spec.preemptible:
+            return False
+        is_drained = any(drain.spec.node == claim.node for drain in self._world.watcher.drains.list_active())
+        return claim.tenure == "borrowed" or (is_drained and not job.spec.runs_to_completion)
+
+    def has_lost_reservation(self, instance: str) -> bool:
+        claim = self._world.watcher.allocations.get(instance)
+        return claim is not None and claim.must_vacate(self._world.scheduler.now + ROUNDING_SECONDS)
 
     def _follows_gang(self, job: Job) -> bool:
         """Whether another member has left the job's attempt, or is gone."""

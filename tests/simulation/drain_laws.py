@@ -136,6 +136,9 @@ class DrainLaws:
         follows_address = restarts_in_place and (allocation.uid, allocation.node) in self._used
         self._used.add((allocation.uid, allocation.node))
         is_exempt = allocation.service or follows_address or self._world.data_laws.has_stopped(allocation)
+        if allocation.owner.kind == "reservation":  # it rejoins a job that could not leave after all
+            claims = self._world.watcher.allocations.values()
+            is_exempt = any((claim.inside, claim.node) == (allocation.uid, allocation.node) for claim in claims)
         if self._blocked_by[allocation.node] and not is_exempt:
             self._world.fail(f"{allocation.id} is placed on {allocation.node}, which is drained")
 

@@ -42,7 +42,7 @@ class EverythingMix(Mix):
         self.openings: list[Callable[[], None]] = []
         """Run in turn once the bundle has started, after the groups' own."""
         super().__init__(world)
-        for trait in later_features.draw(world.seed):
+        for trait in later_features.draw(world.seed) if world.profile.combines_groups else ():
             if trait.fits(self.traits):
                 self.traits.add(trait.name)
                 self.use(trait)

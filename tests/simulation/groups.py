@@ -29,6 +29,7 @@ from tests.simulation import (
     preemption_features,
     protection_features,
     pruning_features,
+    reservation_features,
     rollout_features,
     spare_features,
     traffic_mix,
@@ -51,6 +52,7 @@ from tests.simulation.profiles import PROVIDER_FAILURES, Profile, a_fast_cloud
 from tests.simulation.queue_laws import QueueLaws
 from tests.simulation.replica_laws import PrivateNetworkLaws
 from tests.simulation.request_laws import RequestLaws
+from tests.simulation.reservation_laws import ReservationLaws
 from tests.simulation.serving_laws import ServingLaws
 from tests.simulation.stop_laws import StopLaws
 from tests.simulation.stop_order_laws import StopOrderLaws
@@ -248,6 +250,16 @@ GROUPS = (
     Group("advice", ("undos as advised",), actions=advice_features.ACTIONS, excluded=("undo_on_failure",)),
     Group("pruning", ("prunes", "refused prunes"), actions=pruning_features.ACTIONS),
     Group("servers", ("commits by another server",), settings={"servers": 2, "hangs": 0.7}),
+    Group(
+        "reservations",
+        ("bookings",),
+        preemption_features.TRAITS,
+        reservation_features.ACTIONS,
+        core=("backfill",),
+        opening=reservation_features.reserve_and_submit,
+        laws=(ReservationLaws, PreemptionLaws),
+        first_seed=20_000_000,
+    ),
 )
 CONFLICTS = (
     ("handover", "overlap"),
@@ -270,14 +282,22 @@ def draw(seed: int) -> tuple[Group, ...]:
     return tuple(known[index] for index in sorted(drawn))
 
 
+def draw_for(profile: Profile, seed: int) -> tuple[Group, ...]:
+    if profile.combines_groups:
+        return draw(seed)
+    random = Random(f"groups {seed}")
+    return tuple(group for group in GROUPS if random.random() < profile.groups.get(group.name, 0.0))
+
+
 def adjust(profile: Profile, groups: Sequence[Group]) -> Profile:
     for group in groups:
         profile = replace(profile, **group.settings, excluded=(*profile.excluded, *group.excluded))
     return profile
 
 
-def laws_of(groups: Sequence[Group]) -> tuple[type[Laws], ...]:
-    return tuple(dict.fromkeys((*COMMON_LAWS, *(laws for group in groups for laws in group.laws))))
+def laws_of(profile: Profile, groups: Sequence[Group]) -> tuple[type[Laws], ...]:
+    common = COMMON_LAWS if profile.combines_groups else (StopLaws,)
+    return tuple(dict.fromkeys((*common, *(laws for group in groups for laws in group.laws))))
 
 
 def pairs_met(counts: Mapping[str, int]) -> Iterator[tuple[str, str]]:

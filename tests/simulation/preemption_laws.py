@@ -16,7 +16,7 @@ from rmctl.resources.kinds.pool_queue import Nomination
 from rmctl.resources.names import job_display_name
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.effect import EffectRecord
-from rmctl.store.notifications import Reserved, ResourceWritten
+from rmctl.store.notifications import Released, Reserved, ResourceWritten
 from tests.simulation.lab_api import OWNERS
 from tests.simulation.laws import Grace, Laws
 from tests.simulation.queue_laws import EXEMPT_PRIORITY, nomination_of
@@ -41,8 +41,12 @@ class PreemptionLaws(Laws):
         self._placed: dict[str, str] = {}
         """Each job's latest instance."""
         self._preempted: set[tuple[str, int]] = set()
+        self._excused: set[str] = set()
+        """The instances that were in a reservation or borrowed from one when they were released."""
 
     def notified(self, note: object) -> None:
+        if isinstance(note, Released) and (note.allocation.is_reserved or note.allocation.tenure == "borrowed"):
+            self._excused.add(note.allocation.id)
         if isinstance(note, Reserved) and (job := self.world.watcher.jobs.get(note.allocation.uid)) is not None:
             self._placed[job.uid] = note.allocation.instance
             self._record_exemption(job)
@@ -78,6 +82,12 @@ class PreemptionLaws(Laws):
 
     def _check_victim(self, job: Job, instance: str) -> None:
         self.world.counts["preemptions"] += 1
+        rules = self.world.watcher.disruptions
+        own = {instance, *(claim.id for claim in self.world.watcher.allocations.values() if claim.uid == job.uid)}
+        if any(
+            each in self._excused or rules.must_give_way(job, each) or rules.has_lost_reservation(each) for each in own
+        ):
+            return
         jobs = self.world.watcher.jobs
         priority = min(job.spec.priority, EXEMPT_PRIORITY) if instance in self._exempt else job.spec.priority
         rivals = [
@@ -95,6 +105,7 @@ class PreemptionLaws(Laws):
         replaced = {other.uid for other in siblings if other.status.run_fingerprint != run_fingerprint(other.spec)}
         replaced |= {job.uid} if spec.tasks is None else set()
         claims = [claim for claim in self.world.watcher.allocations.values() if claim.uid not in replaced]
+        claims = [claim for claim in claims if claim.owner.kind == "job"]  # ReservationLaws checks the windows
         members = Counter(held.node for held in nomination.nodes)
         held = sum(node.vcpu_milli for node in nomination.nodes)
         if held < milli(spec.requirements.required_capacity) * (spec.gang_size or 1):
@@ -159,6 +170,7 @@ class MakingWayLaws(Laws):
         claims = [claim for claim in watcher.allocations.values() if claim.node == node.name]
         holders = [(claim, watcher.jobs[claim.uid]) for claim in claims if claim.uid in watcher.jobs]
         staying = [claim for claim, other in holders if not other.spec.preemptible or is_protected(self.world, other)]
+        staying += [claim for claim in claims if claim.owner.kind == "reservation"]
         used = sum(claim.capacity_milli for claim in staying)
         return (
             len(staying) < len(claims)

@@ -135,6 +135,8 @@ class Profile:
     """Whether that workload is narrowed to planner_mix.py, in which the planner has work to do."""
     combines_groups: bool = False
     """Whether each seed draws a few of the groups in groups.py, which then adjust the other fields."""
+    groups: Mapping[str, float] = field(default_factory=dict)
+    """The probability of each of a few groups, for a profile that is much cheaper than one that combines them all."""
     excluded: tuple[str, ...] = ()
     """Traits that a `mixed` workload never selects."""
     predictions: bool = False
@@ -338,6 +340,14 @@ PROFILES = {
             capacity_milli=8000,
             combines_groups=True,
             **{**MIXED, "changes": 2, "span_seconds": 30.0},
+        ),
+        Profile(
+            "reservations",
+            Rates(kills=0.6, cuts=0.3, agent_kills=0.2, crashes=0.3),
+            settle_seconds=150.0,
+            groups={"reservations": 1.0, "preemption": 0.12, "protection": 0.12},
+            excluded=("final_drain", "template", "bystander", "count", "image"),
+            **{**MIXED, "changes": 0},
         ),
         Profile(
             "scaling",

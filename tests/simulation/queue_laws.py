@@ -9,6 +9,7 @@ from rmctl.controllers.kinds.job.core.restart_policy import RESTART_BACKOFF_SECO
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import Nomination, QueuePolicy
+from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store.notifications import Released, Reserved, ResourceWritten
@@ -40,8 +41,13 @@ class QueueLaws(Laws):
         """The jobs that have released an allocation in the current commit."""
         self._rejected_by: dict[str, str | None] = {}
         """The node that last rejected each job's start."""
+        self._awaited: dict[str, set[str]] = {}
+        """The nodes that are held for each queued reservation."""
 
     def notified(self, note: object) -> None:
+        if isinstance(note, ResourceWritten) and isinstance(note.resource, Reservation):
+            nomination = nomination_of(note.resource)
+            self._awaited[note.resource.uid] = {held.node for held in nomination.nodes} if nomination else set()
         if isinstance(note, Released):
             self._restarting.add(note.allocation.uid)
         if isinstance(note, ResourceWritten) and isinstance(note.resource, Job):
@@ -57,6 +63,8 @@ class QueueLaws(Laws):
         job = members[0]
         self.world.counts["starts from a queue"] += job.status.queue is not None
         others = [other for other in watcher.allocations.values() if other.id != claim.id]
+        if any(other.reservation for other in others):  # these sums have no time windows
+            return
         for problem in self._problems(job, claim, others, self._policy):
             self.world.fail(f"{job.ref} is placed on {claim.node}, {problem}")
 
@@ -127,6 +135,8 @@ class QueueLaws(Laws):
             return False
         if (agent := self.world.find_node(node)) is None or not agent.has_driver("process"):
             return False
+        if any(node in nodes for nodes in self._awaited.values()):
+            return False
         retry_at = (status.planned_at or 0.0) + RESTART_BACKOFF_SECONDS[0] + CLOCK_SLACK_SECONDS
         if self._rejected_by.get(rival.uid) == node and self.world.scheduler.now <= retry_at:
             return False  # its last placement avoided this node, and the next one is not due yet
@@ -148,7 +158,7 @@ def is_queued(job: Job) -> bool:
     return is_current and ready is not None and ready.reason == "Queued"
 
 
-def nomination_of(job: Job) -> Nomination | None:
+def nomination_of(job: Job | Reservation) -> Nomination | None:
     return None if job.status.queue is None else job.status.queue.nomination
 
 

@@ -82,7 +82,7 @@ class World:
         self.request_seconds = 0.0
         """How long the open requests of a routed instance last, once it is stopped."""
         self.profile = PROFILES[profile] if isinstance(profile, str) else profile
-        self.groups = groups.draw(seed) if self.profile.combines_groups else ()
+        self.groups = groups.draw_for(self.profile, seed)
         self.profile = groups.adjust(self.profile, self.groups)
         self.scheduler = Scheduler(seed, drift=self.profile.drift)
         self.random = self.scheduler.random
@@ -133,7 +133,7 @@ class World:
         feature_laws = LAB_LAWS if self.profile.lab else feature_laws
         feature_laws = (*LAB_LAWS, ChargeLaws) if self.profile.charges else feature_laws
         feature_laws = (ImprovementLaws, EndTimeLaws) if self.profile.improvement else feature_laws
-        feature_laws = groups.laws_of(self.groups) if self.groups else feature_laws
+        feature_laws = groups.laws_of(self.profile, self.groups) if self.groups else feature_laws
         self.readiness = ReadinessLaws(self)
         self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws, DrillLaws(self), self.readiness]
         self.feature_laws += (PhaseLaws(self), LossLaws(self))

@@ -3,9 +3,19 @@
 from __future__ import annotations
 
 from fractions import Fraction
+from functools import partial
 
 from tests.support.placement_devices import device_shares, devices_of, granted, splits_pair, topology
-from tests.support.placement_windows import ALL, overlapping_claims, peak_usage, reservation_scopes, scoped_capacity
+from tests.support.placement_windows import (
+    ALL,
+    overlapping_claims,
+    peak_usage,
+    reservation_scopes,
+    scoped_capacity,
+    unreserved_scopes,
+    unreserved_scopes_until_the_end,
+    upcoming_scopes,
+)
 
 SCALE = 1 << 20
 
@@ -25,7 +35,10 @@ def reference_place(world, request):
     nodes = [node for node in world.nodes if node.pool == request.pool]
     limits = [True, False] if any(request.forbid) else [False]
     for compliant in limits:
-        result = in_reservation(world, request, nodes, compliant) or cascade(world, request, nodes, compliant)
+        within = partial(in_reservation, world, request, nodes, compliant)
+        result = within(reservation_scopes) or within(upcoming_scopes) or cascade(world, request, nodes, compliant)
+        if result is None or result[0] != "placed":
+            result = within(unreserved_scopes) or within(unreserved_scopes_until_the_end) or result
         if result is not None:
             return result, {}
     if not nodes:
@@ -73,9 +86,9 @@ def no_tier(node):
     return f"is in tier {node.tier}, which the pool does not define" if node.tier else "is not in any tier"
 
 
-def in_reservation(world, request, nodes, compliant):
+def in_reservation(world, request, nodes, compliant, scopes):
     relaxed, fit = without_soft_exclusions(request), []
-    for node, uid, end, scope in reservation_scopes(world, request, nodes):
+    for node, uid, end, scope in scopes(world, request, nodes):
         tier = tier_of(world, node)
         violations = flags(request, node.name, node.zone, node.cloud)
         if tier is None or rejection_reason(world, relaxed, node, scope) is not None or (compliant and violations):

@@ -75,17 +75,38 @@ def scoped_capacity(capacity, used, left):
     return capacity if left is None else min(capacity, used + left)
 
 
-def reservation_scopes(world, request, nodes):
-    """Yield (node, uid, end, scope) for each active reservation on a node that the request may use."""
-    now = request.start
+def own_bookings(world, request, nodes):
+    """Yield (node, uid, end, claims) for each reservation on a node that the request may use, now or later."""
     for node in nodes:
+        during = overlapping_claims(world, request, node)
         for uid in sorted({claim.reservation for claim in world.claims if claim.reservation is not None}):
-            own = [c for c in world.claims if c.node == node.name and c.reservation == uid and not c.inside]
-            own = [c for c in own if c.holder in request.holders and active(c, now)]
+            own = [c for c in during if c.reservation == uid and not c.inside and c.holder in request.holders]
+            own = [c for c in own if request.start is not None or c.start is None]
             if own and uses(request, own):
-                ends = [claim.end for claim in own if claim.end is not None]
-                end = min(ends, default=None)
-                yield node, uid, end, scope_of(world, request, node, uid, own, end)
+                yield node, uid, min((claim.end for claim in own if claim.end is not None), default=None), own
+
+
+def reservation_scopes(world, request, nodes):
+    """Yield (node, uid, end, scope) for each active reservation."""
+    for node, uid, end, own in own_bookings(world, request, nodes):
+        if active(own[0], request.start):
+            yield node, uid, end, scope_of(world, request, node, uid, own, end)
+
+
+def upcoming_scopes(world, request, nodes):
+    for node, uid, _, own in own_bookings(world, request, nodes):
+        if not active(own[0], request.start):
+            yield node, uid, None, scope_of(world, request, node, uid, own, request.end)._replace(tolerated=frozenset())
+
+
+def unreserved_scopes(world, request, nodes):
+    for node, uid, _, own in own_bookings(world, request, nodes):
+        yield node, uid, None, Scope(frozenset(claim.allocation for claim in own))
+
+
+def unreserved_scopes_until_the_end(world, request, nodes):
+    for node, uid, end, own in own_bookings(world, request, nodes):
+        yield node, uid, end, Scope(frozenset(claim.allocation for claim in own), end=end)
 
 
 def active(claim, now):

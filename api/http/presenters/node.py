@@ -193,7 +193,8 @@ def _next_steps(tx: Tx, node: Node) -> tuple[str, ...]:
     if unheard.is_marked(node.status.conditions):  # a running agent reconnects within seconds
         return (command("get", node.ref, "-w"), node_data.mark_lost_command(tx, node.name))
     if node.status.phase in machines.UNREACHABLE_PHASES and not node.status.given_up:
-        if is_drained(node) and not node.status.jobs and not node_data.holds_data(tx, node.name):
+        is_booked = any(each.reservation for each in ledger.list_allocations(tx, node=node.name))
+        if is_drained(node) and not (node.status.jobs or is_booked) and not node_data.holds_data(tx, node.name):
             return (f"{command('delete', node.ref)}   # if it will not come back",)
         return (node_data.mark_lost_command(tx, node.name),)
     if node.status.terminate is not None:

@@ -54,7 +54,7 @@ def _extended_allocations(tx: Tx, bundle: AnyResource, spec: BundleSpec) -> Iter
     """Yield the allocations that would last longer, each with its new end."""
     for job in resources.children(tx, bundle.uid):
         if isinstance(job, Job) and (end := _latest_end(job, spec, tx.now)) > _latest_end(job, bundle.spec, tx.now):
-            yield from ((each, end) for each in ledger.list_allocations(tx, uid=job.uid) if each.end_is_estimate)
+            yield from ((each, end) for each in ledger.list_allocations(tx, uid=job.uid) if each.has_own_end)
 
 
 def _latest_end(job: Job, spec: BundleSpec, now: float) -> float:
@@ -70,7 +70,8 @@ def _latest_end(job: Job, spec: BundleSpec, now: float) -> float:
 def _find_obstacle(tx: Tx, allocation: Allocation, ends_at: float, nominations: list[Nomination]) -> str | None:
     node = allocation.node
     for other in ledger.list_allocations(tx, node=node):
-        if other.owner.kind == "reservation" and (allocation.ends_at or 0) <= (other.starts_at or 0) < ends_at:
+        is_foreign = other.owner.kind == "reservation" and other.uid != allocation.inside
+        if is_foreign and (allocation.ends_at or 0) <= (other.starts_at or 0) < ends_at:
             return f"a reservation begins on {node} before then"
     for nomination in nominations:
         if any(held.node == node for held in nomination.nodes) and (nomination.start or 0) < ends_at:

@@ -29,6 +29,7 @@ from rmctl.api.http.resources import (
     field_ownership,
     generated_names,
     grants,
+    reserved_jobs,
     scaled_counts,
     validation,
 )
@@ -422,7 +423,8 @@ def _store(
         annotations = {**annotations, USER_ANNOTATION: live.user}
     document = spec if moved else None
     stored = resources.replace(tx, live, document=document, labels=labels, annotations=annotations, spec=checked.parsed)
-    return stored, warnings
+    reserved_jobs.check_preemptible(tx, live, stored)
+    return stored, warnings + reserved_jobs.check_protection(tx, live, stored)
 
 
 def _without_spent_priority(

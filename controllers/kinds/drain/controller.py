@@ -12,7 +12,7 @@ from rmctl.controllers.fleet.volumes.requests import MoveVolume
 from rmctl.controllers.kinds.drain import fixed_targets, jobs, report
 from rmctl.controllers.kinds.drain.address import find_staying_address
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
-from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, find_obstacles
+from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, find_obstacles, may_requeue
 from rmctl.controllers.kinds.drain.targets import MoveTarget, find_targets
 from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine, observe
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
@@ -198,7 +198,9 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
     node = context.drain.spec.node
     previous = {(entry.project, entry.job_id): entry for entry in context.status.jobs}
     obstacles = find_obstacles(context.view.jobs, context.terms)
-    staying = {*obstacles, *(ref for move in context.view.volume_moves for ref in move.jobs)}
+    terms = context.terms
+    expendable = {observed.ref for observed in context.view.jobs if may_requeue(observed, obstacles, terms)}
+    staying = {*(obstacles.keys() - expendable), *(ref for move in context.view.volume_moves for ref in move.jobs)}
     movable = (
         observed for observed in context.view.jobs if observed.needs_target(node) and observed.ref not in staying
     )
@@ -211,6 +213,11 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
             if (entry := previous.get((observed.ref.project, jobs.name_of(observed))))
         }
         targets = find_targets(waiting, context.view, context.drain.spec, context.now, reasons)
+    requeued = {ref for ref in expendable if ref in targets and targets[ref].node is None}
+    # A job that returned to the queue now could take another job's target, or leave a moving peer as the last one.
+    must_wait = bool(requeued) and any(
+        observed.ref not in obstacles and _has_target(observed, targets) for observed in context.view.jobs
+    )
     entries: list[DrainedJob] = []
     migrations: list[Apply] = []
     for observed in context.view.jobs:
@@ -218,12 +225,25 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
         if not observed.on_node:
             entries.append(jobs.departed_job(observed, node, before))
             continue
+        if before is not None and before.requeued and observed.is_preempted:
+            entries.append(before)
+            continue
+        if observed.ref in requeued:
+            later = jobs.entry(observed, "migrating", f"{jobs.REQUEUED} once the other jobs have moved")
+            entries.append(later if must_wait else jobs.requeued_job(observed))
+            continue
         result = _remaining_job(context, observed, before, targets.get(observed.ref), obstacles.get(observed.ref))
         if isinstance(result, Apply):
             migrations.append(result)
             result = jobs.entry(observed, "migrating", "is waiting for its turn", result.ref.name)
         entries.append(result.model_copy(update={"incoming": True}) if observed.is_incoming(node) else result)
     return tuple(entries), tuple(migrations)
+
+
+def _has_target(observed: ObservedJob, targets: Mapping[Ref, MoveTarget]) -> bool:
+    if observed.ref in targets:
+        return targets[observed.ref].node is not None
+    return observed.active_migration is not None
 
 
 def _volumes_to_move(context: _ReconcileContext) -> tuple[MoveVolume, ...]:

@@ -24,6 +24,7 @@ from rmctl.resources.secret_references import describe_absence
 RETRY_SECONDS = 30.0
 """Delay before a drain retries a failed move."""
 UNCONFIRMED = "was told to stop, but may still be running, since its node is not responding"
+REQUEUED = "is preemptible and fits on no other node, so it returns to the queue"
 DEPARTED_STATES: frozenset[DrainJobState] = frozenset({"migrated", "moved", "terminated"})
 
 
@@ -69,6 +70,11 @@ class ObservedJob:
         if job is None or job.spec.gang_size is None:
             return job is not None and job.status.phase == "backoff"
         return not is_running_to_completion(job)
+
+    @property
+    def is_preempted(self) -> bool:
+        terms = None if self.job is None else self.job.status.preemption
+        return terms is not None and terms.preempted_for is not None
 
     @property
     def is_dropped_by_eviction(self) -> bool:
@@ -159,6 +165,11 @@ def stuck_job(observed: ObservedJob, obstacle: ObstacleReason, reason: str, woul
     return stuck.model_copy(
         update={"obstacle": obstacle, "would_fit": would_fit, "start_problem": observed.start_problem or ""}
     )
+
+
+def requeued_job(observed: ObservedJob) -> DrainedJob:
+    """Return the entry that tells a preemptible job to give way."""
+    return entry(observed, "terminated", REQUEUED).model_copy(update={"requeued": True})
 
 
 def evicted_job(observed: ObservedJob, previous: DrainedJob | None, node: Node | None) -> DrainedJob:

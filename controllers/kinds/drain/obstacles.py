@@ -5,7 +5,7 @@ Shared by drains and their dry runs.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -92,6 +92,30 @@ def find_obstacles(jobs: Sequence[ObservedJob], terms: DrainContext) -> dict[Ref
         if observed.job is not None and (obstacle := _departure_obstacle(observed, observed.job, terms)) is not None
     }
     return leaving | shared | own
+
+
+def may_requeue(observed: ObservedJob, obstacles: Mapping[Ref, Obstacle], terms: DrainContext) -> bool:
+    """Return True if the drain sends the job back to the queue in case it fits nowhere else.
+
+    As with any preemption, the job has waived its budget. The planner's drains never preempt.
+    """
+    job, queue = observed.job, None if terms.pool is None else terms.pool.spec.queue
+    if job is None or not job.spec.preemptible or queue is None or not queue.backfill:
+        return False
+    if terms.spec.targets is not None or terms.timed_out or terms.next_window is not None:
+        return False
+    if observed.active_migration is not None or observed.protected_user is not None:
+        return False
+    group = (job, *disruption.co_located(job, observed.siblings))
+    return all(_is_expendable(member, obstacles.get(member.ref)) for member in group)
+
+
+def _is_expendable(job: Job, obstacle: Obstacle | None) -> bool:
+    if not job.spec.preemptible or job.spec.runs_to_completion or job.status.protection is not None:
+        return False
+    if obstacle is not None and obstacle.reason == "UpdateBlocked":
+        return job.status.deferred is not None and job.status.deferred.reason == "NoFit"
+    return obstacle is None or obstacle.reason == "LastReady" or obstacle.reason == "CoLocated"  # noqa: PLR1714
 
 
 def check_disruption(observed: ObservedJob, job: Job, terms: DrainContext) -> Proceed | Wait:

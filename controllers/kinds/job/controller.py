@@ -20,7 +20,7 @@ from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.gate import flaps, permits
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import progress as moves
-from rmctl.controllers.kinds.job.place import launches, member_turns, queueing
+from rmctl.controllers.kinds.job.place import launches, member_turns, queueing, tenure
 from rmctl.controllers.kinds.job.replace import (
     control,
     cron,
@@ -187,6 +187,15 @@ class JobController:
         if isinstance(view, ArrayView):
             return array_controller.decide(resource, view, facts)
         builder = DecisionBuilder.of(resource, view, facts)
+        has_terms = [each for each in view.allocations if each.inside or each.tenure] if view.allocations else ()
+        if has_terms:
+            live = [
+                each
+                for each in has_terms
+                if each.instance in builder.protected_instances and builder.life(each.instance) != "ended"
+            ]
+            if (amendment := tenure.amend(builder, live)) is not None:
+                return amendment
         if view.kept is not None:
             builder = kept_spec.drop_if_unusable(builder)
         builder = _run(ACCEPT, builder)
@@ -195,6 +204,10 @@ class JobController:
         builder = _run(STOP + RUN + REPORT + SETTLE, builder)
         if view.kept is not None or resource.status.kept_generation is not None:
             builder = kept_spec.settle(builder)
+        if has_terms or builder.job.spec.preemptible:
+            builder = preemption.report_loans(builder, (*view.allocations, *builder.reserved))
+        if view.reservations:
+            builder = tenure.notify_reservations(builder)
         if view.outranked and builder.reserved:
             await_offer = AwaitOffer(resource.spec.pool)
             return Decision(changes=(await_offer,), requeue_after=RETRY_SECONDS, postponed=True)

@@ -453,6 +453,8 @@ def _describe_unreachable_instance(builder: NodeDecisionBuilder, ready: Conditio
         outlook = f"Its instance is kept for its jobs with `onDisconnect: hold`. {give_up}"
     elif view.data and view.job_allocations:
         outlook = f"Its instance is kept for its data while jobs are waiting for it. {give_up}"
+    elif any(allocation.owner.kind == "reservation" for allocation in view.allocations):
+        outlook = "Its instance is kept until its reservations have been rebooked, have ended, or are deleted"
     else:
         outlook = (
             f"Its instance will be terminated at {rfc3339(int(lost_at + view.keep_lost_seconds))} unless it returns. "

@@ -12,23 +12,14 @@ from rmctl.placement import Amounts, FleetView, Placed, PoolPolicy
 from rmctl.placement.rebooking import CurrentPlacement
 from rmctl.resources.devices import Booking
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.kinds.reservation import Held, HeldDevice, Reservation, ReservationSpec, ReservedAmounts
+from rmctl.resources.kinds.reservation import Held, HeldDevice, Reservation, ReservedAmounts
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING, Allocation
 
 TOO_LATE = "expired before capacity became available"
-
-
-def holder_of(project: str, spec: ReservationSpec) -> str | None:
-    """Return the reservation's holder as PROJECT/BUNDLE or PROJECT/BUNDLE.ROLE.JOB, the form that the placer uses.
-
-    Returns None if the reservation is not held by a bundle or a job.
-    """
-    holder = (spec.holder or "").removeprefix("bundle/").removeprefix("job/")
-    names = holder.split("/")
-    return f"{project}/{'.'.join(names)}" if holder and len(names) in (1, 3) else None
 
 
 def allocation(resource: Reservation, placed: Placed, number: int, fleet: FleetView, now: float) -> Allocation:
@@ -55,7 +46,7 @@ def allocation(resource: Reservation, placed: Placed, number: int, fleet: FleetV
         ends_at=end,
         tenant=spec.tenant,
         lease=spec.lease,
-        holder=holder_of(resource.project, resource.spec),
+        holder=resource.holder,
     )
 
 
@@ -90,21 +81,16 @@ def held_amounts(booked: Allocation) -> Held:
 
 
 def jobs_of(reader: FleetReader, resource: Reservation, allocations: Sequence[Allocation]) -> tuple[Ref, ...]:
-    """Return the jobs of the reservation's holder, plus any other jobs that are running in the reservation.
-
-    The other jobs are left over from a previous holder.
-    """
+    """Return the holder's jobs, the jobs of a previous holder, and the jobs that may be borrowing the capacity."""
     nodes = dict.fromkeys(booked.node for booked in allocations)
-    inside = (
-        booked.owner for node in nodes for booked in reader.allocations(node=node) if booked.inside == resource.uid
-    )
-    return tuple(dict.fromkeys((*_holder_jobs(reader, resource), *inside)))
+    nearby = (other for node in nodes for other in reader.allocations(node=node))
+    others = (other.owner for other in nearby if other.inside == resource.uid or other.tenure == "borrowed")
+    return tuple(dict.fromkeys((*(job.ref for job in holder_jobs(reader, resource)), *others)))
 
 
-def _holder_jobs(reader: FleetReader, resource: Reservation) -> tuple[Ref, ...]:
-    holder = (holder_of(resource.project, resource.spec) or "").rpartition("/")[2]
-    jobs = reader.bundle_jobs(holder.partition(".")[0], resource.project) if holder else ()
-    return tuple(job.ref for job in jobs if "." not in holder or job.name == holder)
+def holder_jobs(reader: FleetReader, resource: Reservation) -> list[Job]:
+    jobs = reader.bundle_jobs(resource.holder_bundle, resource.project) if resource.holder_bundle else ()
+    return [job for job in jobs if resource.is_held_for(job.ref)]
 
 
 def current_placements(
@@ -128,14 +114,14 @@ def current_placements(
                 booked.node, (*in_use, *(device for device in devices if device not in in_use)), len(in_use)
             )
         )
-    size = 1 if resource.spec.gang is None else resource.spec.gang.size
+    size = resource.spec.size
     busy = {claim.node for claim in inside}
     placements.sort(key=lambda placement: (-placement.in_use, placement.node not in busy))
     return tuple(placements[:size]) if size <= len(placements) else ()
 
 
 def holder_priority(reader: FleetReader, resource: Reservation) -> int:
-    """Return the priority of the bundle that is waiting for the reservation's first booking, or 0."""
+    """Return the holder's priority while the reservation is waiting for its first booking, or 0."""
     name = resource.holder_bundle if resource.is_unbooked else ""
     bundle = reader.by_name(Bundle, name, resource.project) if name else None
     return 0 if bundle is None else bundle.spec.priority

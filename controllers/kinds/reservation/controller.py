@@ -4,16 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
-from rmctl.controllers.fleet.changes import Absorb, AwaitOffer, LedgerChange, Preempt, Release
+from rmctl.controllers.fleet.changes import Absorb, Amend, AwaitOffer, LedgerChange, Preempt, Release, Reserve
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.reservation import bookings, idle_cost, preemption, queueing
+from rmctl.controllers.kinds.reservation import bookings, holders, idle_cost, preemption, queueing
+from rmctl.controllers.kinds.reservation.holders import NO_HOLDER, Holder
 from rmctl.controllers.kinds.reservation.placers import (
     PLACERS,
     Inline,
+    Outcome,
     Pending,
     Placed,
+    Placer,
     PlacerContext,
     rebook_in_place,
 )
@@ -35,7 +39,7 @@ from rmctl.placement.result import after_lost_races
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.instants import rfc3339, whole_milliseconds
+from rmctl.resources.instants import earliest, rfc3339, whole_milliseconds
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
@@ -51,12 +55,15 @@ from rmctl.resources.names import Ref
 from rmctl.resources.reasons import QUEUED, Reason
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
+from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
 ENDED = "has ended"
 RETRY_SECONDS = 30.0
 """Retry interval for an unschedulable reservation, in case no event enqueues it."""
+APART_RETRY_SECONDS = 10.0
+"""Retry interval while the holder claims capacity elsewhere. Freed capacity does not enqueue a booked reservation."""
 
 
 @dataclass(frozen=True)
@@ -77,7 +84,8 @@ class ReservationView:
     backlog: Sequence[Reservation] = ()
     """The pool's pending reservations, oldest first."""
     jobs: Sequence[Ref] = ()
-    """The jobs that may use the reservation, and any jobs that are already running in it."""
+    """The jobs that may use the reservation, are running in it, or may be borrowing from it."""
+    holder: Holder = NO_HOLDER
     holder_priority: int = 0
     turn: Turn | None = None
     """The reservation's standing in its pool's queue. None if the pool has no `queue`."""
@@ -86,12 +94,18 @@ class ReservationView:
 
 
 def _on_drained_node(tx: Tx, drain: Drain) -> list[Ref]:
-    """Return the reservations that are booked on the draining node.
+    """Return the reservations that are booked on the draining node, or have a job there.
 
     They are reconciled right away, so that they are rebooked before the drain chooses new nodes for their jobs.
     """
     allocations = ledger.list_allocations(tx, node=drain.spec.node)
-    return [allocation.owner for allocation in allocations if allocation.owner.kind == "reservation"]
+    uids = dict.fromkeys(filter(None, (allocation.reservation for allocation in allocations)))
+    return [reservation.ref for uid in uids if (reservation := resources.by_uid(tx, uid)) is not None]
+
+
+def _has_new_obstacles(before: Drain, after: Drain) -> bool:
+    old, new = ([(job.job_id, job.obstacle) for job in each.status.jobs if job.obstacle] for each in (before, after))
+    return old != new or before.is_active != after.is_active
 
 
 def _release_allocations(tx: Tx, reservation: Reservation) -> None:
@@ -101,7 +115,10 @@ def _release_allocations(tx: Tx, reservation: Reservation) -> None:
 
 class ReservationController:
     kind = "reservation"
-    watches = (Watches(Drain, _on_drained_node, on=("spec",)),)
+    watches = (
+        Watches(Drain, _on_drained_node, on=("spec",)),
+        Watches(Drain, _on_drained_node, on=("status",), when=_has_new_obstacles),
+    )
     hooks = Hooks(removal=_release_allocations)
 
     def observe(self, resource: Reservation, reader: FleetReader) -> ReservationView:
@@ -120,6 +137,7 @@ class ReservationController:
             occupied=preemption.occupied(reader, resource) if resource.spec.preempts else NOTHING_OCCUPIED,
             preemption_requests=preemption.preempting(reader, resource) if allocations else (),
             jobs=bookings.jobs_of(reader, resource, allocations),
+            holder=holders.observe(reader, resource),
             holder_priority=bookings.holder_priority(reader, resource),
         )
 
@@ -145,7 +163,7 @@ class ReservationController:
             decision = self._decide(resource, replace(view, allocations=()), facts)
             return replace(decision, ledger_changes=(*_release(view.allocations), *decision.ledger_changes))
         if view.allocations and current and not bookings.is_damaged(view.allocations, view.fleet, view.lost):
-            moved = _leave_drained_nodes(resource, view, facts, now)
+            moved = _follow_holder(resource, view, facts, now)
             return moved or _report_booking(resource, view, view.allocations, now)
         if status.phase == "expired" and current:
             ready, before = (conditions.find(status.conditions, type_) for type_ in ("Ready", "Booked"))
@@ -160,21 +178,54 @@ class ReservationController:
         return _place(resource, view, facts, now)
 
 
-def _leave_drained_nodes(resource: Reservation, view: ReservationView, facts: Facts, now: float) -> Decision | None:
-    """Move the booking off any draining nodes, so that the reservation's jobs can follow it.
+def _follow_holder(resource: Reservation, view: ReservationView, facts: Facts, now: float) -> Decision | None:
+    """Move members to the holder's jobs, and off draining nodes ahead of the jobs that can follow them.
 
-    Returns None if the booking does not need to move, or cannot move yet. Other reservations are never preempted.
+    Returns None if the booking does not need to change, or cannot change yet. Nothing is preempted for this.
     """
-    drained = bookings.drained_nodes(view.allocations, view.fleet)
-    if not drained or view.pool is None or facts.conflicts or resource.awaits_jobs:
+    residents, members = view.holder.residents, view.allocations
+    if view.holder.is_waiting:
+        residents = [each for each in residents if each.allocation.inside == resource.uid]
+    if not (residents or bookings.drained_nodes(members, view.fleet)):
+        return None
+    if view.pool is None or facts.conflicts:
+        return None
+    if resource.awaits_jobs and preemption.stopping_jobs(resource, members, view.fleet, now):
         return None
     policy = bookings.policy_for(view.pool, view.scheduling)
+    leaving = [each for each in residents if each.is_leaving]
     with view.fleet.without(_own_allocations(resource, view)) as fleet:
         context = PlacerContext(fleet, policy, now, facts.seed, facts.excluded, [resource], view.scheduling)
-        outcome = PLACERS[Inline.id].place(resource, context)
-    if not isinstance(outcome, Placed):
+        placed = holders.book_around(resource, [each for each in residents if not each.is_leaving], members, context)
+        inside = [each for each in leaving if each.allocation.inside == resource.uid]
+        if placed is not None and inside and not holders.can_follow(inside, placed, context):
+            placed = holders.book_around(resource, residents, members, context)
+    if placed is None or not placed.ledger_changes:
         return None
-    return _book(view, outcome, _report_booking(resource, view, outcome.allocations, now))
+    return _book(view, placed, _report_booking(resource, _after(view, placed), placed.allocations, now))
+
+
+def _after(view: ReservationView, placed: Placed) -> ReservationView:
+    """Return the view with the holder's jobs that the placement adopts."""
+    adopted = {change.after.id: change.after for change in placed.ledger_changes if isinstance(change, Amend)}
+    residents = [
+        each._replace(allocation=adopted.get(each.allocation.id, each.allocation)) for each in view.holder.residents
+    ]
+    return replace(view, holder=view.holder._replace(residents=residents))
+
+
+def _find_place(resource: Reservation, view: ReservationView, placer: Placer, context: PlacerContext) -> Outcome:
+    """Book around the holder's running jobs, unless one of its other jobs still needs capacity, and there is some."""
+    residents = [each for each in view.holder.residents if not each.is_leaving]
+    inside = [each for each in residents if each.allocation.inside == resource.uid]
+    intact = []
+    if inside and _match_spec(resource, view.allocations) and not _is_displaced(resource, view):
+        intact = [each for each in view.allocations if not bookings.is_damaged([each], context.fleet, view.lost)]
+    first = inside if view.holder.is_waiting else residents
+    outcome = holders.book_around(resource, first, intact, context) or placer.place(resource, context)
+    if isinstance(outcome, Pending) and view.holder.is_waiting:
+        return holders.book_around(resource, residents, intact, context) or outcome
+    return outcome
 
 
 def _own_allocations(resource: Reservation, view: ReservationView) -> tuple[str, ...]:
@@ -197,25 +248,27 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         context = PlacerContext(fleet, policy, now, facts.seed, excluded, backlog, view.scheduling)
         placer = PLACERS[Inline.id if resource.spec.preempts or view.turn else view.scheduling.placer]
         with fleet.with_claims(queueing.held_claims(resource, view.turn, view.allocations)):
-            outcome = rebook_in_place(resource, placements, context) or placer.place(resource, context)
+            outcome = rebook_in_place(resource, placements, context) or _find_place(resource, view, placer, context)
         if isinstance(outcome, Pending) and resource.spec.preempts:
-            preemption_plan = preemption.plan_preemption(resource, context, view.occupied)
+            find_place = partial(_find_place, resource, view, placer)
+            preemption_plan = preemption.plan_preemption(resource, context, view.occupied, find_place)
         placed = outcome if preemption_plan is None else preemption_plan.placed
         booking = placed.allocations if isinstance(placed, Placed) else ()
-        verdict = queueing.check(resource, view.turn, fleet, policy, booking=booking, current=view.allocations)
+        with fleet.without([each.before.id for each in placed.ledger_changes if isinstance(each, Amend)]):
+            verdict = queueing.check(resource, view.turn, fleet, policy, booking=booking, current=view.allocations)
     if verdict is not None:
         return _wait_in_queue(resource, view, now, verdict)
     if booking and view.outranked:
         return Decision(changes=(AwaitOffer(resource.spec.pool),), requeue_after=RETRY_SECONDS, postponed=True)
     match outcome:
         case Pending() if preemption_plan is not None and all(victim.agreed for victim in preemption_plan.victims):
-            return _take_over(resource, view, preemption_plan, now)
+            return _take_over(resource, _after(view, preemption_plan.placed), preemption_plan, now)
         case Pending(reason=reason):
             victims = () if preemption_plan is None else preemption_plan.victims
             waiting = _wait(resource, view, now, "NoFit", bookings.unschedulable_message(reason, policy), victims)
             return replace(waiting, ledger_changes=outcome.ledger_changes, enqueue=(*outcome.wake, *waiting.enqueue))
         case Placed(allocations=allocations):
-            return _book(view, outcome, _report_booking(resource, view, allocations, now))
+            return _book(view, outcome, _report_booking(resource, _after(view, outcome), allocations, now))
 
 
 def _wait_in_queue(
@@ -233,7 +286,9 @@ def _wait_in_queue(
     waiting = _wait(resource, view, now, "NoFit", message)
     assert isinstance(waiting.status, ReservationStatus)
     queued = (
-        condition("Ready", False, QUEUED, f"is queued: {message}"),
+        condition(
+            "Ready", False, QUEUED, f"is queued: {message}{_describe_outsiders(resource, view, view.allocations, now)}"
+        ),
         condition("Booked", False, QUEUED, message),
         *filter(None, [conditions.find(waiting.status.conditions, "Preempted")]),
     )
@@ -251,12 +306,18 @@ def _book(view: ReservationView, placed: Placed, booking: Decision, victims: Seq
     nodes = _nodes(placed.allocations)
     message = f"booked on {nodes}" + (f"; preempting {format_names(victims)}" if victims else "")
     event = Event("PlacementDecision", message, payload={"outcome": "placed", "nodes": nodes})
-    ledger_changes: tuple[LedgerChange, ...] = (*_release(view.allocations), *placed.ledger_changes)
-    return replace(booking, ledger_changes=ledger_changes, events=(event,), enqueue=(*placed.wake, *booking.enqueue))
+    new = {change.allocation.id for change in placed.ledger_changes if isinstance(change, Reserve)}
+    replaced = [each for each in view.allocations if each.id in new or each not in placed.allocations]
+    ledger_changes: tuple[LedgerChange, ...] = (*_release(replaced), *placed.ledger_changes)
+    if view.holder.residents:  # a changed booking may have capacity for more of them
+        booking = replace(booking, requeue_after=0.0)
+    return replace(
+        booking, ledger_changes=ledger_changes, events=(event,) if new else (), enqueue=(*placed.wake, *booking.enqueue)
+    )
 
 
 def _take_over(resource: Reservation, view: ReservationView, preemption_plan: PreemptionPlan, now: float) -> Decision:
-    """Book the reservation on the capacity of the reservations that it preempts.
+    """Book the reservation on the capacity of the reservations and jobs that it preempts.
 
     The ledger applies claims in order, so the preemptions are listed before the new booking.
     """
@@ -264,15 +325,12 @@ def _take_over(resource: Reservation, view: ReservationView, preemption_plan: Pr
     allocations = preemption_plan.placed.allocations
     start = allocations[0].starts_at
     at = None if start is None or start <= now else start
-    waiting = (
-        _report_stopping(resource, allocations, now, len(preemption_plan.leaving), names)
-        if preemption_plan.leaving
-        else None
-    )
+    stopping = len(preemption_plan.leaving) + sum(loan.after.inside is not None for loan in preemption_plan.loans)
+    waiting = _report_stopping(resource, allocations, now, stopping, names) if stopping else None
     booking = _book(view, preemption_plan.placed, waiting or _report_booking(resource, view, allocations, now), names)
     preempted = tuple(Preempt(victim.ref, at) for victim in preemption_plan.victims)
     absorbed = (Absorb(preemption_plan.leaving),) if preemption_plan.leaving else ()
-    return replace(booking, ledger_changes=(*preempted, *absorbed, *booking.ledger_changes))
+    return replace(booking, ledger_changes=(*preempted, *absorbed, *preemption_plan.loans, *booking.ledger_changes))
 
 
 def _report_stopping(
@@ -323,8 +381,14 @@ def _report_booking(
         if jobs:
             return _report_stopping(resource, allocations, now, len(jobs), resource.status.victims)
     drained = bookings.drained_nodes(allocations, view.fleet)
-    if drained:
+    staying = (each.allocation.node for each in view.holder.residents if not each.is_leaving)
+    if shared := sorted(set(staying).intersection(drained)):
+        until += f"; it stays on {', '.join(shared)} until its jobs can leave"
+    elif drained:
         until += f"; no other node fits, and no job can use it until you run {quoted('uncordon', *drained)}"
+    if apart := _describe_outsiders(resource, view, allocations, now):
+        why = "is kept for its jobs that have no node yet" if view.holder.is_waiting else "cannot be booked around it"
+        until += f"{apart}, which {why}"
     if started:
         ready = condition("Ready", True, "Active", f"is active on {nodes}{until}")
     else:
@@ -343,8 +407,8 @@ def _report_booking(
         booked_generation=resource.generation,
     )
     next_change = end if started else start
-    if drained:  # capacity may become free elsewhere
-        next_change = now + RETRY_SECONDS if next_change is None else min(next_change, now + RETRY_SECONDS)
+    if drained or apart:  # capacity may become free elsewhere
+        next_change = earliest((next_change, now + (APART_RETRY_SECONDS if apart else RETRY_SECONDS)))
     reported = resource.status.phase == "active" and resource.status.booked_generation == resource.generation
     return Decision(
         status,
@@ -352,6 +416,11 @@ def _report_booking(
         finalizers=tuple(dict.fromkeys((*resource.finalizers, RESERVATION_FINALIZER))),
         requeue_after=None if next_change is None else max(next_change - now, 0.0),
     )
+
+
+def _describe_outsiders(resource: Reservation, view: ReservationView, members: Sequence[Allocation], now: float) -> str:
+    outsiders = holders.describe_outsiders(resource, view.holder, members, now)
+    return "" if outsiders is None else f"; {outsiders}"
 
 
 def _wait(
@@ -388,7 +457,12 @@ def _wait(
             ready_message += f"; keeping its booking on {nodes}{until}"
     status = _status(
         resource,
-        condition("Ready", ready, "Active" if ready else "NoFit", ready_message),
+        condition(
+            "Ready",
+            ready,
+            "Active" if ready else "NoFit",
+            ready_message + _describe_outsiders(resource, view, view.allocations, now),
+        ),
         condition("Booked", intact, "Guaranteed" if intact else "NoFit", nodes if intact else message),
         condition("Unschedulable", True, reason, message),
         *(
@@ -451,22 +525,26 @@ def _preempted(resource: Reservation, view: ReservationView) -> str:
 
 
 def _notify_related(resource: Reservation, view: ReservationView, decision: Decision) -> Decision:
-    """Extend the decision to notify the other reservations that are involved in a preemption.
+    """Extend the decision to notify the jobs of a changed booking, and the reservations involved in a preemption.
 
     This enqueues each reservation that this one has just agreed to yield to, and each one that it no longer wants to
     preempt. It also adds a Preempted event if this reservation has just been preempted.
     """
     status = decision.status
-    assert isinstance(status, ReservationStatus)
+    if not isinstance(status, ReservationStatus):  # it is waiting for its turn
+        return decision
     agreed = set(status.preempted_by) - set(resource.status.preempted_by)
     former_victims = set(resource.status.victims) - set(status.victims)
     wake = tuple(ref_within(resource.project, name) for name in sorted(agreed | former_victims))
+    wake += tuple(view.jobs) if decision.ledger_changes else ()
     preempted_by = "" if resource.deleting else _preempted(resource, view)
     is_recorded = conditions.find(resource.status.conditions, "Preempted") is not None
     events = (
         (Event("Preempted", f"preempted by {preempted_by}", "Warning"),) if preempted_by and not is_recorded else ()
     )
-    return replace(decision, enqueue=(*decision.enqueue, *wake), events=(*events, *decision.events))
+    return replace(
+        decision, enqueue=tuple(dict.fromkeys((*decision.enqueue, *wake))), events=(*events, *decision.events)
+    )
 
 
 def _nodes(allocations: Sequence[Allocation]) -> str:
@@ -493,7 +571,9 @@ def _expire(resource: Reservation, view: ReservationView, message: str, *, booke
 
 
 def _status(resource: Reservation, *conditions: Condition, **fields: Any) -> ReservationStatus:
-    return ReservationStatus(observed_generation=resource.generation, conditions=conditions, **fields)
+    return ReservationStatus(
+        observed_generation=resource.generation, conditions=conditions, preempts_jobs=resource.preempts_jobs, **fields
+    )
 
 
 def _release(allocations: Sequence[Allocation]) -> tuple[Release, ...]:

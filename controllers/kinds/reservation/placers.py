@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from rmctl.controllers.fleet.changes import Reserve
+from rmctl.controllers.fleet.changes import Amend, Reserve
 from rmctl.controllers.kinds.reservation import bookings
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.placement_requests import reservation_request
@@ -45,7 +45,7 @@ class Placed:
     """
 
     allocations: tuple[Allocation, ...]
-    ledger_changes: tuple[Reserve, ...]
+    ledger_changes: tuple[Amend | Reserve, ...]
     wake: tuple[Ref, ...] = ()
 
 
@@ -54,7 +54,7 @@ class Pending:
     """A failed placement. `ledger_changes` are for other reservations that were placed in the same batch."""
 
     reason: str
-    ledger_changes: tuple[Reserve, ...] = ()
+    ledger_changes: tuple[Amend | Reserve, ...] = ()
     wake: tuple[Ref, ...] = ()
 
 
@@ -79,7 +79,7 @@ class Inline:
             request,
             context.fleet,
             context.policy,
-            size=1 if gang_spec is None else gang_spec.size,
+            size=reservation.spec.size,
             domain="" if gang_spec is None else gang_spec.domain,
             seed=context.seed,
         )
@@ -125,7 +125,7 @@ class PoolLease:
         batch = [*others[:position], reservation, *others[position:]][: context.scheduling.max_batch]
         fleet = context.fleet.copy()
         own: Outcome = Pending("not planned yet")
-        ledger_changes: list[Reserve] = []
+        ledger_changes: list[Amend | Reserve] = []
         wake: list[Ref] = []
         for queued in batch:
             outcome = Inline().place(

@@ -5,26 +5,29 @@
 3. Once all have agreed, the preemptor takes over their capacity in a single commit, so that nothing else can claim it.
    The victims' jobs are then stopped, as they are when any reservation ends.
 4. The preemptor becomes active once those jobs have stopped. In the meantime, the victims look for other capacity.
+
+Preemptible jobs need not agree. From the same commit on, they only borrow their capacity until the booking starts.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import sys
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from rmctl.controllers.fleet.changes import Amend
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.reservation import bookings
-from rmctl.controllers.kinds.reservation.placers import Inline, Placed, PlacerContext
+from rmctl.controllers.kinds.reservation.placers import Outcome, Placed, PlacerContext
 from rmctl.controllers.runtime.pausing import was_paused
-from rmctl.controllers.scheduling.placement_requests import reservation_request
-from rmctl.placement import FleetView, PoolPolicy, Request
-from rmctl.placement.gang import gang
-from rmctl.placement.rebooking import Preemption, preempt
-from rmctl.placement.search.search import place
+from rmctl.controllers.scheduling.preemption import list_victims
+from rmctl.placement import FleetView
+from rmctl.placement.rebooking import preempt
 from rmctl.resources.kinds.reservation import Reservation, name_within
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.values import changed
 
 
 class Preemptible(NamedTuple):
@@ -44,6 +47,8 @@ class Occupied(NamedTuple):
     """The preemptible reservations, ordered so that the last entry is the first to be preempted."""
     leaving: tuple[str, ...] = ()
     """Allocations of jobs that are stopping because their reservation has ended."""
+    jobs: tuple[tuple[Allocation, ...], ...] = ()
+    """The allocations of each preemptible job, gang or slot. They are preempted before any reservation, last first."""
 
 
 NOTHING_OCCUPIED = Occupied()
@@ -56,10 +61,12 @@ class PreemptionPlan(NamedTuple):
     leaving: tuple[str, ...]
     """The allocation ids of the jobs that must finish stopping before the preemptor can use its capacity."""
     placed: Placed
+    loans: tuple[Amend, ...] = ()
+    """Limits the preemptible jobs that are in the way to the time before the booking."""
 
 
 def occupied(reader: FleetReader, resource: Reservation) -> Occupied:
-    """Return the capacity in the pool that this reservation could take from other reservations.
+    """Return the capacity in the pool that this reservation could take from other reservations and from jobs.
 
     Paused reservations are never preempted. The preferred victims are reservations that are already being preempted,
     and then the most recently created ones.
@@ -76,6 +83,8 @@ def occupied(reader: FleetReader, resource: Reservation) -> Occupied:
     for uid, own in booked.items():
         owner = reader.find(own[0].owner)
         if isinstance(owner, Reservation) and uid != resource.uid and owner.spec.preemptible and not was_paused(owner):
+            if any(_is_shielded(reader, job, resource) for job in inside.get(uid, ())):
+                continue
             nodes = {allocation.node for allocation in own}
             held = (*own, *(job for job in inside.get(uid, ()) if job.node in nodes))
             order = (bool(owner.status.preempted_by), owner.created_at, owner.name, uid)
@@ -84,7 +93,33 @@ def occupied(reader: FleetReader, resource: Reservation) -> Occupied:
     expired = (job for uid, jobs in inside.items() if uid not in booked for job in jobs)
     return Occupied(
         tuple(candidate for _, candidate in sorted(candidates, key=lambda item: item[0])),
-        tuple(job.id for job in expired if job.ends_at is not None and job.ends_at <= reader.now),
+        tuple(job.id for job in expired if job.must_vacate(reader.now)),
+        _preemptible_jobs(reader, resource, allocations) if resource.preempts_jobs else (),
+    )
+
+
+def _is_shielded(reader: FleetReader, allocation: Allocation, preemptor: Reservation) -> bool:
+    """Being adopted by a preemptible reservation does not cost a job its protection, or expose it to an old one."""
+    job = reader.job_by_uid(allocation.uid) if allocation.tenure == "adopted" else None
+    if job is None:
+        return False
+    is_old = preemptor.spec.preempts and not preemptor.preempts_jobs
+    return is_old or was_paused(job) or reader.protected_until(job) is not None
+
+
+def _preemptible_jobs(
+    reader: FleetReader, resource: Reservation, allocations: Sequence[Allocation]
+) -> tuple[tuple[Allocation, ...], ...]:
+    turn, by_id = reader.turn(resource), {allocation.id: allocation for allocation in allocations}
+    if turn is None or not turn.policy.backfill:
+        return ()
+    jobs = turn.preemptible.items()
+    spared = frozenset(name for name, job in jobs if resource.is_held_for(job.ref) or reader.protected_until(job))
+    units = (victim.claims for victim in list_victims(reader.fleet(), turn, sys.maxsize, spared))
+    return tuple(
+        tuple(by_id[claim.allocation] for claim in claims)
+        for claims in units
+        if all(claim.allocation in by_id and not claim.inside for claim in claims)
     )
 
 
@@ -99,40 +134,33 @@ def preempting(reader: FleetReader, resource: Reservation) -> tuple[str, ...]:
     )
 
 
-def plan_preemption(resource: Reservation, context: PlacerContext, occupied: Occupied) -> PreemptionPlan | None:
+def plan_preemption(
+    resource: Reservation, context: PlacerContext, occupied: Occupied, place: Callable[[PlacerContext], Outcome]
+) -> PreemptionPlan | None:
     """Return the placement that the reservation can get by preempting others, or None if there is none."""
-    if not (occupied.reservations or occupied.leaving):
+    if not (occupied.reservations or occupied.leaving or occupied.jobs):
         return None
-    request = reservation_request(resource, context.now, context.excluded)
-    preemption = find_victims(resource, request, context.fleet, context.policy, occupied, context.now)
-    if preemption is None:
+
+    def fits(view: FleetView) -> bool:
+        return isinstance(place(replace(context, fleet=view)), Placed)
+
+    start = max(context.now, resource.window(context.now)[0])
+    groups = {candidate.uid: candidate.allocation_ids for candidate in occupied.reservations}
+    groups |= {unit[0].id: tuple(allocation.id for allocation in unit) for unit in occupied.jobs}
+    if (preemption := preempt(fits, context.fleet, groups, occupied.leaving, start)) is None:
         return None
-    placed = Inline().place(resource, replace(context, fleet=preemption.fleet))
+    placed = place(replace(context, fleet=preemption.fleet))
     if not isinstance(placed, Placed):
         return None
+    # A job that is in the way already counts against the booking until it has stopped.
+    taken = {booking.node: resource.uid for booking in placed.allocations if start <= context.now}
+    jobs = (job for unit in occupied.jobs if unit[0].id in preemption.victims for job in unit)
     return PreemptionPlan(
         tuple(victim for victim in occupied.reservations if victim.uid in preemption.victims),
         preemption.leaving,
         placed,
+        tuple(Amend(job, changed(job, tenure="borrowed", ends_at=start, inside=taken.get(job.node))) for job in jobs),
     )
-
-
-def find_victims(
-    resource: Reservation, request: Request, fleet: FleetView, policy: PoolPolicy, occupied: Occupied, now: float
-) -> Preemption | None:
-    def fits(view: FleetView) -> bool:
-        gang_spec = resource.spec.gang
-        if gang_spec is None:
-            return place(request, view, policy).placed
-        return bool(gang(request, view, policy, size=gang_spec.size, domain=gang_spec.domain).members)
-
-    allocation_ids = {candidate.uid: candidate.allocation_ids for candidate in occupied.reservations}
-    return preempt(fits, fleet, allocation_ids, occupied.leaving, start_of(request, now))
-
-
-def start_of(request: Request, now: float) -> float:
-    """Return the time from which the request needs the capacity."""
-    return max(now, request.start or now)
 
 
 def stopping_jobs(
@@ -140,9 +168,7 @@ def stopping_jobs(
 ) -> tuple[str, ...]:
     """Return the allocation ids of preempted or expired jobs that have not yet stopped using the booked capacity."""
     claims = map(fleet.claim, bookings.allocations_inside(resource, allocations, fleet))
-    return tuple(
-        claim.allocation for claim in claims if claim is not None and claim.end is not None and claim.end <= now
-    )
+    return tuple(claim.allocation for claim in claims if claim and not (claim.adopted or claim.overlaps(now, None)))
 
 
 def format_names(reservations: Sequence[str]) -> str:

@@ -21,6 +21,7 @@ from rmctl.controllers.scheduling.placement_requests import asks_of, owner_of
 from rmctl.controllers.workloads.disruption.policy import cost_of_move, is_available, is_movable
 from rmctl.placement import Claim
 from rmctl.placement.criteria import violations
+from rmctl.placement.loans import bookings_on
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import HOUR
@@ -178,6 +179,8 @@ class Survey:
         node, view = self.nodes.get(name), self.view.node(name)
         if node is not None and node.status.phase == "lost":
             self.undrainable.add(name)
+            if any(bookings_on(view)):
+                return "it is lost, and holds a reservation"
             return f"it is lost; to terminate it now, run {quoted('delete', node.ref)}"
         if node is not None and node.spec.provider != "agent" and node.status.phase in ("prospective", "booting"):
             return "it has only just been launched"  # a finding may be shown for five minutes

@@ -17,4 +17,4 @@ class PreemptionStatus(Frozen):
     """Whether the job has been exempt from a limit of its project. If so, it stays preemptible, at a priority of at
     most -100, until it gives up the capacity, even if its spec changes."""
     preempted_for: str | None = None
-    """The job that it is stopping for."""
+    """The job, reservation or drain that it is stopping for."""

@@ -134,14 +134,14 @@ def test_killing_one_rank_restarts_both_in_place(lab: Lab) -> None:
     assert lines == [f"{attempt} {rank}/2 {before[0]['address']}:29517" for attempt in (1, 2) for rank in (0, 1)]
 
 
-def test_a_holders_jobs_wait_for_its_reservation_and_run_inside_it(lab: Lab) -> None:
+def test_a_reservation_is_booked_around_the_jobs_that_have_started_ahead_of_it(lab: Lab) -> None:
     lab.occupy("n2", "n3", "n4")
     lab.run("reserve", "ddp", "--gpus", "4", "--gang", "2", "--for", "1h", "--holder", "ddp", code=6)
     lab.apply("ddp", command=SLEEP, count=2, requirements=WHOLE_NODE)
-    lab.await_reasons("ddp", "WaitingForReservation", "WaitingForReservation")
     lab.run("delete", "bundle/on-n2")
     lab.run("delete", "bundles", "on-n3", "on-n4")
-    assert [(job["node"], job["reservation"]["name"]) for job in lab.await_running("ddp")] in (
+    jobs = until(lambda: lab.await_running("ddp"), lambda jobs: all(job.get("reservation") for job in jobs))
+    assert [(job["node"], job["reservation"]["name"]) for job in jobs] in (
         [("n1", "ddp"), ("n2", "ddp")],
         [("n2", "ddp"), ("n1", "ddp")],
     )

@@ -122,7 +122,7 @@ def training(name: str, count: int) -> str:
     return json.dumps({**bundle, "spec": {"pool": "default", "jobs": [job]}})
 
 
-def test_a_job_runs_in_its_reservation_and_leaves_when_it_expires(fleet: Fleet) -> None:
+def test_a_job_runs_in_its_reservation_and_shares_the_node_when_it_expires(fleet: Fleet) -> None:
     booked = fleet.rmctl("reserve", "night", "--gpus", "3", "--for", "24s", "--holder", "train")
     assert booked.code == 0, booked.out + booked.err
     planned = fleet.rmctl("plan", "-f", "-", stdin=training("train", 2))

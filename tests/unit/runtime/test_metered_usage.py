@@ -8,6 +8,7 @@ from rmctl.controllers.fleet import metering
 from rmctl.controllers.fleet.retention import CHORES
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.controllers.scheduling.past_usage import PastUsage
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.records.daily_usage import DailyUsage
 from rmctl.resources.validation import Invalid, parse
@@ -72,6 +73,14 @@ def test_a_reservation_is_charged_for_its_window(fleet):
     stage.reserve("shop/r", 3, durationSeconds=10)
     fleet.advance(15)
     assert record(fleet)["shop"][0] == 30
+
+
+def test_a_holder_is_charged_for_starting_early_and_for_outgrowing_its_reservation(fleet):
+    stage = QueueStage(fleet, {})
+    stage.reserve("shop/r", 3, holder="a", start=rfc3339(int(fleet.clock.time) + 5), durationSeconds=5)
+    stage.submit("shop/a", 4)
+    fleet.advance(15)
+    assert record(fleet)["shop"][0] == 60
 
 
 def test_a_pool_without_queue_records_nothing(fleet):

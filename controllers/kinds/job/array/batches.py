@@ -127,9 +127,7 @@ def _prolonged(array: ArrayState, slot: Slot) -> list[Prolong]:
     allocation = array.allocations[slot.instance]
     end = placement_requests.estimated_end(array.job.spec, array.builder.now)
     return (
-        [Prolong(allocation, end)]
-        if end is not None and allocation.end_is_estimate and end != allocation.ends_at
-        else []
+        [Prolong(allocation, end)] if end is not None and allocation.has_own_end and end != allocation.ends_at else []
     )
 
 

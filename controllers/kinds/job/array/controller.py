@@ -11,7 +11,8 @@ from rmctl.controllers.kinds.job.array.view import ArrayView
 from rmctl.controllers.kinds.job.core import causes
 from rmctl.controllers.kinds.job.core.restart_policy import with_new_run, without_failures
 from rmctl.controllers.kinds.job.core.transitions import to_pending_without_verdict
-from rmctl.controllers.kinds.job.replace import end_time
+from rmctl.controllers.kinds.job.place import tenure
+from rmctl.controllers.kinds.job.replace import end_time, preemption
 from rmctl.controllers.kinds.job.replace.control import follow_cancellation
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.workloads.task_ledger import DropTasks
@@ -29,6 +30,10 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     A reconcile that changes only the totals leaves the status alone, unless it is a second old.
     """
     array = ArrayState(job, view, facts)
+    if has_terms := [each for each in view.allocations.values() if each.inside or each.tenure]:
+        live = {slot.instance for slot in view.slots if slot.state in ("placed", "open", "closing")}
+        if (amendment := tenure.amend(array.builder, [each for each in has_terms if each.id in live])) is not None:
+            return amendment
     follow_spec(array)
     lost_slots.follow(array)
     endings.stop_abandoned_slots(array)
@@ -48,6 +53,10 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     control.follow_time_limit(array)
     report.report(array)
     array.builder = causes.report(array.builder)
+    if has_terms or job.spec.preemptible:
+        array.builder = preemption.report_loans(array.builder, array.allocations.values())
+    if view.job.reservations:
+        array.builder = tenure.notify_reservations(array.builder)
     write_at = report.next_write_at(array)
     builder = array.builder.adding(changes=array.ledger.changes(), effects=array.effects())
     decision = builder.requeue_at(None if write_at == math.inf else write_at).decision()

@@ -83,7 +83,7 @@ def _awaited(builder: DecisionBuilder) -> Cause | None:
         case "Pool":
             return Cause.of(Ref("pool", builder.job.spec.pool), "Missing")
         case "WaitingForJob" | "BundleBroken" | "Primary" | "Straggler" | "Reservation" if wait is not None:
-            refs = (*(job.ref for job in view.sibling_jobs), *(reservation.ref for reservation in view.unbooked))
+            refs = (*(job.ref for job in view.sibling_jobs), *(reservation.ref for reservation in view.reservations))
             return next((Cause.of(ref) for ref in refs if str(ref) in wait.on), None)
         case "Address":
             return _unplaced_peer(builder)

@@ -13,13 +13,15 @@ from rmctl.controllers.kinds.job.core.view import JobView
 from rmctl.controllers.messages import counted, refused_start
 from rmctl.controllers.scheduling import placement_requests
 from rmctl.controllers.scheduling.charges import is_charged_whole
+from rmctl.controllers.scheduling.loans import earliest_return
 from rmctl.placement import FleetView, NodeView, Placed, Request, driver_label
+from rmctl.placement.loans import find_booking
 from rmctl.resources.agent_features import BATCH
 from rmctl.resources.devices import Booking
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, Refusal, TakenFrom
 from rmctl.resources.model import updated
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.allocation import Allocation, Tenure
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import are_planned
 from rmctl.resources.values import changed
@@ -73,6 +75,8 @@ def placement_request(
         now=now,
         pin=status.data_node or job.spec.data_node or _data_of_group(job, view) or view.awaiting_node,
     )
+    if job.spec.preemptible:
+        request = changed(request, returns_by=earliest_return(job.spec, now, view.protected_until))
     return changed(request, resumes=True) if status.resuming and request.pin is not None else request
 
 
@@ -174,9 +178,33 @@ def reservation_of(placed: Placed) -> TakenFrom | None:
     return None if inside is None else TakenFrom(name=inside.name, uid=inside.reservation, until=inside.end)
 
 
+def reservation_around(builder: DecisionBuilder, allocation: Allocation) -> TakenFrom | None:
+    """Return the reservation that an allocation is in now, which need not be the one that it was placed in."""
+    if allocation.inside is None or allocation.tenure == "borrowed":
+        return None
+    booking, recorded = (
+        find_booking(builder.view.fleet.node(allocation.node), allocation.inside),
+        builder.status.reservation,
+    )
+    name = "" if recorded is None else recorded.name
+    if booking is not None:
+        name = booking.owner.rpartition("/")[2]
+    return TakenFrom(name=name, uid=allocation.inside, until=allocation.reserved_until)
+
+
+def tenure_of(placed: Placed, own_end: float | None) -> tuple[Tenure | None, float | None]:
+    """Return the tenure and the end of a placement's allocation."""
+    if placed.inside is not None and not placed.inside.adopted:
+        return None, placed.inside.end
+    if placed.borrowed_until is not None:
+        return ("borrowed" if placed.inside is None else None), placed.borrowed_until
+    return (None if placed.inside is None else "adopted"), own_end
+
+
 def allocation_for(builder: DecisionBuilder, placed: Placed, instance: str) -> Allocation:
     job, spec, inside = builder.job, builder.job.spec, placed.inside
     amounts = placement_requests.amounts_of(spec)
+    tenure, ends_at = tenure_of(placed, placement_requests.estimated_end(spec, builder.now))
     return Allocation(
         id=instance,
         uid=job.uid,
@@ -192,7 +220,8 @@ def allocation_for(builder: DecisionBuilder, placed: Placed, instance: str) -> A
         exclusive=placement_requests.exclusive(spec, [sibling.job for sibling in builder.colocated]),
         devices=tuple(Booking(device.id, device.units) for device in placed.devices),
         starts_at=builder.now if placed.devices or inside or builder.queues_every_attempt else None,
-        ends_at=placement_requests.estimated_end(spec, builder.now) if inside is None else inside.end,
+        ends_at=ends_at,
+        tenure=tenure,
         inside=None if inside is None else inside.reservation,
         tenant=None if inside is None else inside.tenant,
         service=spec.node_service,

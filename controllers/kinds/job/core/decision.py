@@ -262,6 +262,7 @@ class DecisionBuilder(Builder[JobStatus]):
             return self.releasing_allocations().with_status(node=None)
         ended = self.ended_allocations
         kept = [each for each in ended if not (self.view.node(each.node).silent or is_draining_node(self, each.node))]
+        kept = [each for each in kept if each.tenure != "borrowed"]  # nothing would return it in time
         others = changed(self, ended_allocations=tuple(each for each in ended if each not in kept))
         return others.releasing_allocations().with_status(node=kept[0].node if kept else None)
 

@@ -15,6 +15,7 @@ from rmctl.controllers.fleet.volumes.image_volumes import list_in_bundle
 from rmctl.controllers.fleet.volumes.lookup import list_users
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
 from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.rivals import Rival
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.scheduling.turn import Turn
 from rmctl.controllers.workloads.address_users import read_budget
@@ -212,8 +213,12 @@ class JobView:
     """The job is pending, and a job ahead of it in the backlog may fit."""
     turn: Turn | None = None
     """The job's standing in its pool's queue. None if the pool has no `queue`, and for a node service."""
-    unbooked: Sequence[Reservation] = ()
-    """The reservations in the job's pool and project that are waiting for their first booking."""
+    reservations: Sequence[Reservation] = ()
+    """The reservations that are held for the job."""
+    rivals: Sequence[Rival] = ()
+    """The work that is waiting for capacity. Read only when the job's reservation ends."""
+    protected_until: float | None = None
+    """Read only for a preemptible job, but also while it has no instance."""
     dependencies: Sequence[Dependency] = ()
     """The state of each entry in the job's `after`."""
     replica_dependencies: Sequence[tuple[Job, str | None]] = ()
@@ -295,6 +300,10 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
         )
     if own.drains and job.spec.failover_seconds is not None:
         own = changed(own, sibling_drains=_read_drains(filter(None, (other.status.node for other in siblings)), reader))
+    for allocation in own.allocations:
+        if allocation.inside and allocation.must_vacate(reader.now + 1.0):  # the decision reads the clock again
+            own = changed(own, rivals=reader.rivals(job))
+            break
     essentials = _essentials(siblings)
     vacated = _vacated_nodes(job, own) if essentials else ()
     migrations = reader.migrations(job)
@@ -321,7 +330,8 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
         scheduling=reader.scheduling(),
         unconnected=frozenset() if all_unconnected else unconnected,
         agents_expected=all_unconnected and reader.now < reader.server_started_at + RECONNECT_SECONDS,
-        unbooked=reader.unbooked_reservations(job.spec.pool, job.project),
+        reservations=reader.reservations_for(job),
+        protected_until=reader.protected_until(job) if job.spec.preemptible else None,
         dependencies=read_dependencies(job, reader) if job.spec.after else (),
         replica_dependencies=[(other, _ready_on(other, reader)) for other in replica_dependencies(job, siblings)],
         is_placed_early=bool(job.spec.after) and _is_placed_early(job, siblings, reader),

@@ -8,7 +8,7 @@ once every member has joined it (see placement.py), and the processes start once
 from __future__ import annotations
 
 from rmctl.controllers.kinds.job.core import effects, exits, instances, messages
-from rmctl.controllers.kinds.job.core.conversions import with_placement
+from rmctl.controllers.kinds.job.core.conversions import reservation_around, with_placement
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Exited, Missing, NodeLost, Running, StartRefused
 from rmctl.controllers.kinds.job.core.restart_policy import mark_failed, recent_restarts, restart_limit, without_verdict
@@ -24,8 +24,7 @@ from rmctl.controllers.kinds.job.start.ranks import (
 )
 from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
-from rmctl.placement import NodeView
-from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobStatus, TakenFrom, Verdict
+from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobStatus, Verdict
 from rmctl.resources.kinds.job_fields.gang import GangStage
 from rmctl.resources.model import updated
 from rmctl.resources.names import job_display_name
@@ -146,15 +145,7 @@ def take_allocation(builder: DecisionBuilder, allocation: Allocation) -> Decisio
     node = builder.view.fleet.node(allocation.node)
     builder = launches.record_node(launches.charge(builder), allocation.node, is_new=node is None or not node.booted)
     tier = None if node is None else node.tier
-    return with_placement(with_stage(builder, "placed"), allocation, tier, _reservation(node, allocation))
-
-
-def _reservation(node: NodeView | None, allocation: Allocation) -> TakenFrom | None:
-    if node is None or allocation.inside is None:
-        return None
-    booking = next((c for c in node.claims.values() if c.reservation == allocation.inside and not c.inside), None)
-    name = "" if booking is None else booking.owner.rpartition("/")[2]
-    return TakenFrom(name=name, uid=allocation.inside, until=allocation.ends_at)
+    return with_placement(with_stage(builder, "placed"), allocation, tier, reservation_around(builder, allocation))
 
 
 def start_together(builder: DecisionBuilder) -> DecisionBuilder:

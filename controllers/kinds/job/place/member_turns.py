@@ -112,7 +112,7 @@ def next_check(builder: DecisionBuilder, allocation: Allocation) -> float | None
 def _deadline(builder: DecisionBuilder, allocation: Allocation) -> float:
     """An allocation from an earlier release may lack `starts_at`. One in a reservation keeps nothing from others."""
     spec, pool = builder.job.spec, builder.view.pool
-    if pool is None or allocation.inside is not None:
+    if pool is None or allocation.is_reserved:
         return math.inf
     if allocation.starts_at is None:
         return allocation.ends_at or math.inf

@@ -28,7 +28,7 @@ from rmctl.controllers.kinds.job.core.restart_policy import (
 from rmctl.controllers.kinds.job.core.transitions import to_pending
 from rmctl.controllers.kinds.job.core.view import RECONNECT_SECONDS, Sibling
 from rmctl.controllers.kinds.job.gate.gate import skip_restored_ids
-from rmctl.controllers.kinds.job.place import launches, member_turns, queueing, reservation_wait, scheduling
+from rmctl.controllers.kinds.job.place import launches, member_turns, queueing, scheduling
 from rmctl.controllers.kinds.job.place.departure import plan_departure
 from rmctl.controllers.kinds.job.place.full_instance import advise_drain
 from rmctl.controllers.kinds.job.place.idle import decide_if_idle
@@ -330,6 +330,15 @@ def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
     return _pending(builder).holding("DataLost", message, Ref("node", spec.data_node))
 
 
+def _wait_for_new_reservation(builder: DecisionBuilder) -> DecisionBuilder | None:
+    """A reservation that is applied with its holder gets one attempt first, since it may be more selective."""
+    for reservation in builder.view.reservations:
+        if not (reservation.status.conditions or builder.status.plans or builder.status.ever_ran):
+            waiting = _pending(builder).blocked_by("WaitingForReservation", str(reservation.ref))
+            return waiting.holding("Reservation", f"is waiting for {reservation.ref} to be booked", reservation.ref)
+    return None
+
+
 GATES: tuple[Callable[[DecisionBuilder], DecisionBuilder | None], ...] = (
     decide_if_idle,
     _wait_for_bundle,
@@ -340,7 +349,7 @@ GATES: tuple[Callable[[DecisionBuilder], DecisionBuilder | None], ...] = (
     _wait_for_primary,
     _wait_for_volume,
     _wait_for_data,
-    reservation_wait.wait_for_reservation,
+    _wait_for_new_reservation,
 )
 """What may keep a job from being scheduled, in order. Each returns None if it does not apply."""
 

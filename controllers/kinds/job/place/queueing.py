@@ -98,6 +98,8 @@ def check(
     charge = charges.of_placement(result.assignments) if isinstance(result, Granted) else None
     replaced = charges.of_claims(map(claim_of, builder.ended_allocations))
     inside = None if placed is None else placed.reservation
+    if placed is not None and placed.borrowed_until is not None:
+        requests = [replace(request, end=placed.borrowed_until) for request in requests]
     if (start := builder.job.spec.start_date_time) is not None and start > builder.now:
         # Leave out the wait for the start time. It shrinks continuously, and the nomination would never settle.
         requests = [replace(request, start=start) for request in requests]

@@ -100,6 +100,8 @@ def seed_of(job: Ref, attempt: int) -> int:
 def _ask(candidate: Candidate, fleet: FleetView, excluded: Mapping[str, str], *, is_move: bool) -> Ask:
     builder, status = candidate.builder, candidate.builder.status
     request = placement_request(builder.job, status, builder.view, fleet, excluded, now=builder.now)
+    if is_move:  # the target of a move cannot give way
+        request = changed(request, returns_by=None)
     identity = launches.identity(builder, status.next_attempt if is_move else status.attempt)
     return Ask(changed(request, **candidate.overrides) if candidate.overrides else request, identity, candidate.prefer)
 
@@ -128,7 +130,8 @@ def _member_inputs(candidate: Candidate, ask: Ask) -> Document:
     if status.retry is None:
         unset |= {"retry"}
     recorded = status.model_dump(mode="json", include=RECORDED_FIELDS, exclude=unset)
-    optional = {"pin": ask.request.pin, "prefer": ask.prefer, "overrides": candidate.overrides}
+    loan = {"returns_by": ask.request.returns_by} if candidate.builder.job.spec.preemptible else {}
+    optional = {"pin": ask.request.pin, "prefer": ask.prefer, "overrides": {**candidate.overrides, **loan}}
     return {"status": {name: value for name, value in recorded.items() if value != []}, **_nonempty(optional)}
 
 

@@ -37,7 +37,8 @@ def follow_allocations(builder: DecisionBuilder, allocations: Iterable[Allocatio
     if status.ended:
         builder = builder.with_status(ended=False, run_fingerprint="")  # begins a new run
     for allocation in allocations if status.observed_generation != builder.job.generation else ():
-        builder = builder if allocation.inside else _move_estimate(builder, allocation)
+        if not allocation.is_reserved and allocation.tenure != "borrowed":
+            builder = _move_estimate(builder, allocation)
     return builder.requeue_at(end)
 
 

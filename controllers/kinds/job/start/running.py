@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job.core import instances
-from rmctl.controllers.kinds.job.core.conversions import unpinned_reason
+from rmctl.controllers.kinds.job.core.conversions import reservation_around, unpinned_reason
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.core.instances import InstanceState, Running, StartSent, StartUnknown
 from rmctl.controllers.kinds.job.core.messages import delayed_start
@@ -26,7 +26,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339, whole_milliseconds
-from rmctl.resources.kinds.job import Job, JobStatus, TakenFrom
+from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
@@ -47,7 +47,7 @@ def reconcile_running(builder: DecisionBuilder, allocation: Allocation, state: I
         node=allocation.node,
         instance_id=allocation.instance,
         instance_key=current_key or builder.job.spec.role,
-        reservation=_reservation(builder, allocation),
+        reservation=reservation_around(builder, allocation),
         waiting_since=None,
         planned_at=None,
         plans=0,
@@ -80,16 +80,6 @@ def _has_launched_node_connected(builder: DecisionBuilder, name: str) -> bool:
         return False
     node, view = builder.view.node(name), builder.view.fleet.node(name)
     return node.connected and not node.machine and view is not None and view.spare is None
-
-
-def _reservation(builder: DecisionBuilder, allocation: Allocation) -> TakenFrom | None:
-    """Return the allocation's reservation with its current end time, which may have changed."""
-    recorded = builder.status.reservation
-    if allocation.inside is None or recorded is None:
-        return None
-    return (
-        recorded if recorded.until == allocation.ends_at else recorded.model_copy(update={"until": allocation.ends_at})
-    )
 
 
 def _start(builder: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
@@ -218,7 +208,9 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
     )
     if is_running and silent is None and (paused := paused_output.report(builder, allocation.node)) is not None:
         return paused
-    return builder.report(silent or _ready(builder.job, row, allocation.node), placed_on=allocation.node)
+    return builder.report(
+        silent or _ready(builder.job, builder.status, row, allocation.node), placed_on=allocation.node
+    )
 
 
 def trust_image(builder: DecisionBuilder, node: str) -> DecisionBuilder:
@@ -233,12 +225,12 @@ def _jobs_to_follow(builder: DecisionBuilder, node: str) -> tuple[Ref, ...]:
     return tuple(peer.ref for peer in builder.colocated if peer.node not in (None, node))
 
 
-def _ready(job: Job, row: Instance, node: str) -> Condition:
+def _ready(job: Job, status: JobStatus, row: Instance, node: str) -> Condition:
     detail = f": {row.not_ready_detail}" if row.not_ready_detail else ""
     match row.state:
         case "ready" if row.ready:
             elsewhere = fallback_clause(job) if job.status.fallback_directories else ""
-            return condition("Ready", True, "Running", f"is running on {node}{_in_reservation(job)}{elsewhere}")
+            return condition("Ready", True, "Running", f"is running on {node}{_in_reservation(status)}{elsewhere}")
         case "ready":
             return condition("Ready", False, "NotReady", f"is running on {node} but is not ready{detail}")
         case "running":
@@ -251,8 +243,8 @@ def _ready(job: Job, row: Instance, node: str) -> Condition:
             return _starting(f"is starting on {node}")
 
 
-def _in_reservation(job: Job) -> str:
-    reservation = job.status.reservation
+def _in_reservation(status: JobStatus) -> str:
+    reservation = status.reservation
     if reservation is None:
         return ""
     until = "" if reservation.until is None else f" until {rfc3339(reservation.until)}"

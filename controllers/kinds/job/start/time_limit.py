@@ -16,6 +16,7 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import start_of
 from rmctl.controllers.kinds.job.core.life import REPLACEABLE
 from rmctl.placement import NodeView
+from rmctl.placement.loans import bookings_on
 from rmctl.placement.request import driver_label
 from rmctl.resources.agent_features import CONTROL
 from rmctl.resources.instants import rfc3339
@@ -100,7 +101,7 @@ def _follow(
             current,
             obstacle,
         )
-    is_later = allocation.end_is_estimate and ends_at > (allocation.ends_at or math.inf)
+    is_later = allocation.has_own_end and ends_at > (allocation.ends_at or math.inf)
     sending = builder.adding(
         effects=(effects.set_time_limit(job, allocation.instance, node),),
         ledger_changes=(Prolong(allocation, ends_at),) if is_later else (),
@@ -117,8 +118,8 @@ def _find_obstacle(builder: DecisionBuilder, allocation: Allocation, ends_at: fl
 
 def find_reservation(node: NodeView, allocation: Allocation, ends_at: float) -> str | None:
     """Describe a reservation that begins between the allocation's estimated end and `ends_at`, if there is one."""
-    booked_from = (allocation.ends_at if allocation.end_is_estimate else None) or math.inf
-    for claim in node.claims.values():
-        if claim.reservation and not claim.inside and claim.start is not None and booked_from <= claim.start < ends_at:
+    booked_from = (allocation.ends_at if allocation.has_own_end else None) or math.inf
+    for claim in bookings_on(node):
+        if claim.reservation != allocation.inside and claim.start is not None and booked_from <= claim.start < ends_at:
             return f"a reservation begins on {node.name} at {rfc3339(claim.start)}"
     return None

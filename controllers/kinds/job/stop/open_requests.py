@@ -11,6 +11,7 @@ import math
 from rmctl.controllers.kinds.job.core import instances
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.providers.agent_commands import ConnectionDrain, drain_of
+from rmctl.controllers.scheduling.loans import gives_way_at
 from rmctl.controllers.workloads.disruption.policy import is_forced
 from rmctl.controllers.workloads.disruption.stop_time import longest_stop
 from rmctl.controllers.workloads.expansion.traffic_fields import backend_port, port_index
@@ -73,10 +74,11 @@ def latest_sigterm(builder: DecisionBuilder, instance: str, node: str) -> float:
     allocation = next((each for each in view.allocations if each.instance == instance), None)
     if node in view.evicting or (allocation is not None and allocation.must_vacate(builder.now)):
         return -math.inf
+    loan_due = (allocation and gives_way_at(builder.job.spec, allocation)) or math.inf
     drain = view.drains.get(node)
     if drain is None or not is_forced(drain) or drain.status.ends_at is None:
-        return math.inf
-    return drain.status.ends_at - longest_stop(builder.job).grace_seconds
+        return loan_due
+    return min(loan_due, drain.status.ends_at - longest_stop(builder.job).grace_seconds)
 
 
 def must_interrupt(builder: DecisionBuilder, instance: str, node: str) -> bool:

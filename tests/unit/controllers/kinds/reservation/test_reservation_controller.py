@@ -284,10 +284,10 @@ def test_victims_are_enqueued_and_keep_their_bookings_until_they_acknowledge() -
 WEB = Ref("job", "ch.primary.web", "default")
 
 
-def test_holders_jobs_are_enqueued_on_activation_and_rebooking() -> None:
+def test_holders_jobs_are_enqueued_on_booking_activation_and_rebooking() -> None:
     env = stage(start=rfc3339(NOW + 100), durationSeconds=50, holder="ch")
     env.holder_jobs = (WEB,)
-    assert env.run().enqueue == ()
+    assert [env.run().enqueue, env.run().enqueue] == [(WEB,), ()]
     env.now = NOW + 100
     assert [env.run().enqueue, env.run().enqueue] == [(WEB,), ()]
     env.reservation = changed_to(env.reservation, durationSeconds=80)

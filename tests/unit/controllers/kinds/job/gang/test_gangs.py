@@ -328,26 +328,20 @@ def reserve_busy_fleet(fleet: ElasticFleet) -> None:
     fleet.apply("reservation/g", {"pool": "local", "amounts": {"vcpuMilli": 2000}, "gang": {"size": 2}, "holder": "g"})
 
 
-def test_a_holders_jobs_wait_for_its_reservation_which_takes_their_priority(fleet: ElasticFleet) -> None:
+def test_a_pending_reservation_takes_its_holders_priority(fleet: ElasticFleet) -> None:
     reserve_busy_fleet(fleet)
     fleet.apply("bundle/g", a_gang() | {"priority": 7})
     fleet.delete("bundle/x")
-    assert (fleet.condition(LEADER), fleet.get("reservation/g").status.priority, nodes_held(fleet)) == (
-        ("WaitingForReservation", "is waiting for reservation/g to be booked"),
-        7,
-        [],
-    )
+    assert fleet.get("reservation/g").status.priority == 7
+    assert nodes_held(fleet) == []
     fleet.delete("bundle/y")
     assert [fleet.get(job).status.reservation.name for job in (LEADER, FOLLOWER)] == ["g", "g"]
 
 
-def test_a_job_stops_waiting_when_its_reservation_is_deleted(fleet: ElasticFleet) -> None:
+def test_a_job_does_not_wait_for_its_pending_reservation(fleet: ElasticFleet) -> None:
     reserve_busy_fleet(fleet)
     fleet.apply("bundle/g", a_bundle(a_job_entry()))
     fleet.delete("bundle/x")
-    (planned,) = fleet.plan(g=None)
-    assert (nodes_held(fleet), planned.waits_for) == ([], "reservation/g to be booked")
-    fleet.delete("reservation/g")
     assert fleet.is_running()
 
 

@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from rmctl.controllers.kinds.job.core.conversions import placement_request
-from rmctl.controllers.kinds.reservation.bookings import holder_of
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.placement_requests import policy_of
 from rmctl.placement import plan
@@ -15,7 +14,7 @@ from rmctl.placement.explain.suggestions import would_fit
 from rmctl.placement.explain.trace import describe_plan
 from rmctl.resources.devices import Booking
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.reservation import ReservationSpec
+from rmctl.resources.kinds.reservation import ReservationSpec, holder_of
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from tests.support.job_stage import START, JobStage, a_job, stage
@@ -49,6 +48,7 @@ def stored_claim(env: JobStage) -> Allocation:
 
 
 LAST = booked(devices=devices("gpu-02", "gpu-03"))
+NEXT = booked(devices=LAST.devices, name="next", holder=None, starts_at=START + 200, ends_at=START + 300)
 
 
 def test_holders_job_gets_the_booked_devices_until_the_reservation_ends() -> None:
@@ -116,7 +116,7 @@ def test_leased_node_accepts_only_its_holders_jobs() -> None:
 
 def test_job_waits_for_its_reservation_and_reports_the_start_time() -> None:
     night = booked(devices=devices("gpu-00", "gpu-01", "gpu-02"), starts_at=START + 50)
-    env = with_gpus(night)
+    env = with_gpus(night, booked(devices=night.devices, name="day", holder=None, ends_at=START + 50))
     env.run()
     begins = f"its reservation night starts at {rfc3339(START + 50)}"
     message = f"no node fits: 1 node has 1 gpu free, 2 needed; {begins}"
@@ -147,6 +147,7 @@ def test_job_is_stopped_and_rescheduled_when_its_reservation_ends() -> None:
     assert env.run().requeue_after == pytest.approx(100, abs=0.01)
     env.now = START + 100
     env.fleet.drop_claim(LAST.id)
+    env.fleet.put_claim(claim_of(NEXT))
     decision = env.run()
     assert [event.message for event in decision.events] == ["its reservation has ended, so it is leaving node-a"]
     assert ("stop/1/1" in env.effects, env.job.status.phase) == (True, "stopping")
@@ -154,6 +155,7 @@ def test_job_is_stopped_and_rescheduled_when_its_reservation_ends() -> None:
     node = env.fleet.node("node-a")
     assert node is not None
     request = placement_request(env.job, env.job.status, env.view(), env.fleet, now=env.now)
+    request = replace(request, end=NEXT.starts_at)
     assert node.over(request).free_units == (1000, 1000, 0, 0)
 
 
@@ -162,6 +164,7 @@ def test_waiting_jobs_are_placed_before_a_job_that_left_its_reservation() -> Non
     env.up()
     env.now = START + 100
     env.fleet.drop_claim(LAST.id)
+    env.fleet.put_claim(claim_of(NEXT))
     env.run()
     env.report("exited", "u-1.1.1", code=0, ran_seconds=1.0).run()
     message = "is waiting for a node: it left its reservation, and jobs that were already waiting go first"
@@ -217,7 +220,7 @@ def test_holder_is_a_bundle_a_job_or_free_text(value: str | None, holder: str | 
 
 def test_job_that_does_not_fit_its_reservation_reports_why() -> None:
     env = with_gpus(booked(devices=devices("gpu-00", "gpu-01", "gpu-02")))
-    for name in ("gpu-00", "gpu-01"):
+    for name in ("gpu-00", "gpu-01", "gpu-03"):
         env.fleet.put_claim(claim_of(replace(booked(devices=devices(name), name="late", holder=None), id=name)))
     env.run()
     condition = env.condition_tuple("Unschedulable")
