@@ -286,7 +286,8 @@ def draw_for(profile: Profile, seed: int) -> tuple[Group, ...]:
     if profile.combines_groups:
         return draw(seed)
     random = Random(f"groups {seed}")
-    return tuple(group for group in GROUPS if random.random() < profile.groups.get(group.name, 0.0))
+    known = (group for group in GROUPS if not group.first_seed or group.name in profile.groups)
+    return tuple(group for group in known if random.random() < profile.groups.get(group.name, 0.0))
 
 
 def adjust(profile: Profile, groups: Sequence[Group]) -> Profile:
