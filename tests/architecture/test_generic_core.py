@@ -17,7 +17,17 @@ COLUMNS = {column.name for table in metadata.sorted_tables for column in table.c
 SQL_FILTER = re.compile(r"WHERE.*\bkind (?:=|<>|IN) \(?'([a-z-]+)'", re.DOTALL)
 KIND_SPECIFIC = {
     *("hooks", "affected_jobs", "deletion_checks", "job_writes", "migrations", "references", "volumes"),
-    *("placement_preview", "plan", "pruning", "request_size", "task_logs", "tasks", "traffic", "uncordoning"),
+    *(
+        "placement_preview",
+        "plan",
+        "pruning",
+        "reserved_jobs",
+        "request_size",
+        "task_logs",
+        "tasks",
+        "traffic",
+        "uncordoning",
+    ),
     *("caller_limits", "deadlines", "extensions", "generated_names", "grants", "job_logs", "outdated_instances"),
     "route_logs",
 }

@@ -407,8 +407,9 @@ def _report_booking(
         booked_generation=resource.generation,
     )
     next_change = end if started else start
-    if drained or apart:  # capacity may become free elsewhere
-        next_change = earliest((next_change, now + (APART_RETRY_SECONDS if apart else RETRY_SECONDS)))
+    is_apart = apart or any(each.is_leaving for each in view.holder.residents)  # a leaving job may stay after all
+    if drained or is_apart:  # capacity may become free elsewhere
+        next_change = earliest((next_change, now + (APART_RETRY_SECONDS if is_apart else RETRY_SECONDS)))
     reported = resource.status.phase == "active" and resource.status.booked_generation == resource.generation
     return Decision(
         status,
