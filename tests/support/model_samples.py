@@ -15,7 +15,7 @@ NUMBER = "10001"
 SCALARS = (
     *(text.replace("#", NUMBER) for text in ("a#", "/a#", "#/tcp", "a#.example.com", "net.a#", "a#/primary/a")),
     *("192.0.2.1", "https://example.com", "latest", "NET_ADMIN", "nofile", "* * * * *", "2030-01-01T00:00:00Z", ""),
-    *(1, 1024, True),
+    *("0123abcd", 1, 1024, True),
 )
 """Extend this if a new type accepts none of them."""
 _model_samples: dict[type[BaseModel], list[Any]] = {}

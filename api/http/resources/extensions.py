@@ -31,7 +31,7 @@ def record_adjustment(tx: Tx, live: AnyResource, written: AnyResource, manager: 
     old, new = live.document, written.document
     names = {field.name for field in changed_fields(old, new)}
     names |= {name for name in ONE_SHOT_FIELDS if old.get(name) != new.get(name)}
-    if manager == EXTEND_MANAGER:
+    if manager == EXTEND_MANAGER and written.spec.priority < live.spec.priority:
         names.discard("priority")  # a granted one has lapsed
     if names != {"timeLimitSeconds" if manager == EXTEND_MANAGER else "priority"}:
         return written

@@ -71,7 +71,6 @@ class ReservationView:
     """The state that a reservation reconcile reads."""
 
     pool: Pool | None = None
-    instances: Sequence[Node] = ()
     allocations: Sequence[Allocation] = ()
     fleet: FleetView = field(default_factory=FleetView)
     lost: Collection[str] = ()
@@ -85,6 +84,7 @@ class ReservationView:
     """The pool's pending reservations, oldest first."""
     jobs: Sequence[Ref] = ()
     """The jobs that may use the reservation, are running in it, or may be borrowing from it."""
+    instances: Sequence[Node] = ()
     holder: Holder = NO_HOLDER
     holder_priority: int = 0
     turn: Turn | None = None

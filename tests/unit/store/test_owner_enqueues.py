@@ -126,6 +126,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "retry": Retry(at=7.0),
     "proven_version": "other",
     "probe_trial": ProbeTrial(probes="other", version="other", generation=7, state="failed"),
+    "fallback_directories": {"n": "/7"},
     "placed_with": {"exclusive": "other"},
     "wait": Wait(reason="Pool", on=("pool/local",)),
     "blocker": Blocker(reason="NoFit", message="is full"),

@@ -120,12 +120,15 @@ class Upgraded:
 
 
 def with_proxy_reload(upgraded: Upgraded, jobs: dict[Ref, tuple[Any, ...]]) -> dict[Ref, tuple[Any, ...]]:
-    """Returns the jobs after the one reload that turns on the request log of 0.3.0's HAProxy."""
+    """Returns the jobs after the one reload that turns on HAProxy's request log, or its counts per instance."""
     proxy = Ref("job", "rmctl-edge.primary.vault", "default")
-    if upgraded.name != "schema-0016":
+    last = {"schema-0016": 3, "schema-0020": 5}.get(upgraded.name)
+    if last is None:
         return jobs
     generation = jobs[proxy][1]
-    return jobs | {proxy: (*jobs[proxy][:-1], ["start/1/1", "lists/1/1/1/3", f"lists/1/1/{generation}/4"])}
+    return jobs | {
+        proxy: (*jobs[proxy][:-1], ["start/1/1", f"lists/1/1/1/{last}", f"lists/1/1/{generation}/{last + 1}"])
+    }
 
 
 def _connect_and_enqueue(tx: Tx) -> None:
@@ -356,7 +359,7 @@ def test_drills_image_volumes_route_options_and_usage_continue(
         upgraded.move_to_postgres(tmp_path / "moved")
     jobs = upgraded.jobs()
     upgraded.reconcile_everything()
-    assert upgraded.jobs() == jobs
+    assert upgraded.jobs() == with_proxy_reload(upgraded, jobs)
     with upgraded.store.read() as tx:
         pages = resources.get(tx, Ref("volume", "wiki.primary.pages", "wiki")).status
         assert [(past.action, past.phase) for past in pages.finished] == [("verify", "done"), ("backup", "done")]

@@ -81,7 +81,7 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
 
 
 def _find_older_instance(builder: DecisionBuilder) -> LiveInstance | None:
-    """Return an instance that was given up, and beside which `onDisconnect` now forbids any start."""
+    """Return an instance that was given up, and that the new `onDisconnect` makes an update wait for."""
     if builder.job.spec.on_disconnect == "replace":
         return None
     return next((live for live in blocking_instances(builder) if live.instance not in builder.states), None)
@@ -114,8 +114,6 @@ def find_target(builder: DecisionBuilder) -> DecisionBuilder:
         return move_record.end(builder, "aborted", "the job is not running and will be rescheduled automatically")
     if not isinstance(state, Running) or state.row.state not in ("running", "ready"):
         return move_record.with_fields(builder, reason="is waiting for the job to start")
-    if (older := _find_older_instance(builder)) is not None:
-        return move_record.end(builder, "aborted", f"an older instance may still be running on {older.node}")
     builder = move_record.with_fields(builder, source=builder.wanted, source_node=state.row.node)
     verdict = permits.check(builder, request_of(builder))
     if isinstance(verdict, Wait) and may_wait_indefinitely(verdict):

@@ -86,6 +86,7 @@ EXAMPLES = {
     ("POST", f"{API}/server/hold"): Example({"reason": 1}),
     ("POST", f"{API}/backup/kept"): Example({"sha256": "0" * 64, "file": "f"}),
     ("PUT", f"{roles.SECRETS}/{{name}}/{{key}}"): Example({"value": "v"}),
+    ("PATCH", f"{roles.SECRETS}/{{name}}"): Example({"values": {"k": "v"}}),
     ("PUT", roles.BLOB): Example({"not": "an archive"}),
     ("POST", f"{API}/tokens"): Example({"node": "a", "pool": "absent", "labels": {"a": "b"}}),
     ("POST", f"{API}/tokens/users"): Example({"name": "a", "role": "viewer", "projects": ["p"]}),

@@ -196,6 +196,7 @@ def test_deletion_waits_for_a_silent_node_but_not_a_lost_one() -> None:
     )
     assert env.job.blocker_for("Deleting") == f"stopping on node-a, which is not responding; {remedy}"
     lost(env).run()
+    env.respond("stop/1/1", "rejected").run()
     assert (env.gone, env.allocations) == (True, {})
 
 
@@ -206,6 +207,8 @@ def test_unanswered_stop_on_a_lost_node_does_not_block_deletion() -> None:
     env.run()
     assert silent(env).settle().cancel == ()
     assert lost(env).run().cancel == ("stop/1/1",)
+    assert not env.gone  # it has to stop the instance if the node returns before the command has been withdrawn
+    env.respond("stop/1/1", "rejected").run()
     assert env.gone
 
 
