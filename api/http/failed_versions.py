@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.workloads.rollout.spec_fields import ALWAYS_KEPT_FIELDS, changed_fields
 from rmctl.controllers.workloads.rollout.version_records import describe_failure, source_of
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.kinds.version_record import VersionRecord
@@ -37,22 +38,20 @@ class VersionHistory:
         return [record for record in self.records if generation in record.generations.get(source, ())]
 
     def list_failed(self, generation: int) -> list[VersionRecord]:
-        return [record for record in self.list_records(generation) if record.state == "failed"]
+        return [record for record in self.list_records(generation) if record.is_marked]
 
     def find_failure(self, generation: int) -> str | None:
         return next(map(describe_failure, self.list_failed(generation)), None)
 
-    def find_probe_failure(self, generation: int) -> str | None:
-        return _describe_probe_failure(self.list_records(generation))
-
     def find_new_probe_failure(self, generation: int) -> str | None:
         """Return why a probe that this very generation has changed fails on a running instance."""
         source = source_of(self.resource.ref)
-        return _describe_probe_failure(each for each in self.records if each.deployed_by.get(source) == generation)
+        deployed = (record for record in self.records if record.deployed_by.get(source) == generation)
+        return next((f"{record.entry}: {record.probe_failure}" for record in deployed if record.probe_failing), None)
 
     def history_fields(self, generation: int) -> dict[str, str]:
-        fields = {"failure": self.find_failure(generation), "probeFailure": self.find_probe_failure(generation)}
-        return {name: text for name, text in fields.items() if text is not None}
+        failure = self.find_failure(generation)
+        return {} if failure is None else {"failure": failure}
 
     def list_obstacles(self, target: Generation) -> list[VersionRecord]:
         """Return the failed versions for which an undo skips `target`.
@@ -78,5 +77,15 @@ class VersionHistory:
         return None
 
 
-def _describe_probe_failure(records: Iterable[VersionRecord]) -> str | None:
-    return next((f"{record.entry}: {record.probe_failure}" for record in records if record.probe_failure), None)
+def warn_of_failing_probes(_tx: Tx, live: Bundle | NodeService | Job, written: Bundle | NodeService | Job) -> list[str]:
+    """Warn if the write is a plain restart, which gives the jobs a probe that is known to fail."""
+    is_restart = written.spec.restarted_at not in (None, live.spec.restarted_at)
+    if not is_restart or changed_fields(live.document, written.document):
+        return []
+    if isinstance(live, Job):
+        trial = live.status.probe_trial
+        failures = [trial.message] if live.spec.active and trial is not None and trial.state == "failed" else []
+    else:
+        records = (record for record in live.status.versions or () if record.current and record.probe_failure)
+        failures = [f"{record.entry}: {record.probe_failure}" for record in records]
+    return [f"{failure}. A restarted job gets that probe, and may be down until you correct it" for failure in failures]

@@ -85,7 +85,7 @@ def _conditions(template: Template, unfinished: Users, paused: Sequence[str]) ->
 def _probe_conditions(template: Template, users: Users) -> tuple[Condition, ...]:
     """Repeat a user's warning if this template has changed the failing probe."""
     for user in users:
-        failing = (record for record in user.status.versions or () if record.current and record.probe_failure)
+        failing = (record for record in user.status.versions or () if record.current and record.probe_failing)
         message = find_failing_probe(user.status)
         if message is not None and any(source_of(template.ref) in record.deployed_by for record in failing):
             return (condition("ProbeFailing", True, "Failed", message),)

@@ -32,4 +32,10 @@ class VersionRecord(Frozen):
     failure: str = ""
     """For `failed`, how the job last exited."""
     probe_failure: str = ""
-    """Why its changed probe has failed on a running instance."""
+    """Why its changed probe has failed on a running instance. It is cleared once the probe has passed."""
+    probe_failing: bool = False
+    """Whether a job is reporting that failure for the version's latest deploy."""
+
+    @property
+    def is_marked(self) -> bool:
+        return self.state == "failed" or bool(self.probe_failure)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from rmctl.api.http.failed_versions import warn_of_failing_probes
 from rmctl.api.http.presenters import remedies
 from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
 from rmctl.api.http.presenters.node_selectors import warn_of_unselected_jobs
@@ -131,7 +132,7 @@ HOOKS = {
     "bundle": Hooks(
         check_counts=check_route_count,
         validate=validate_bundle,
-        warnings=affected_jobs.warn_of_stopped_jobs,
+        warnings=lambda *write: (*affected_jobs.warn_of_stopped_jobs(*write), *warn_of_failing_probes(*write)),
         interrupted=affected_jobs.interrupted_by_bundle,
         is_restart=lambda live, written: written.spec.restarted_at != live.spec.restarted_at,
         retry_hint=remedies.retry_bundle,
@@ -145,7 +146,7 @@ HOOKS = {
     "drain": Hooks(validate=validate_drain),
     "interruption": Hooks(validate=validate_drain),
     "job": Hooks(
-        warnings=affected_jobs.warn_of_job_write,
+        warnings=lambda *write: (*affected_jobs.warn_of_job_write(*write), *warn_of_failing_probes(*write)),
         on_create=job_writes.reject_creation,
         validate_update=job_writes.check_update,
         update_manager=job_writes.VERBS_MANAGER,
@@ -166,7 +167,11 @@ HOOKS = {
         immutable=("pool",),
         validate_deletion=deletion_checks.check_node_unused,
     ),
-    "node-service": Hooks(validate=validate_node_service, interrupted=affected_jobs.interrupted_by_node_service),
+    "node-service": Hooks(
+        validate=validate_node_service,
+        warnings=warn_of_failing_probes,
+        interrupted=affected_jobs.interrupted_by_node_service,
+    ),
     "pool": Hooks(
         validate=validate_pool, warnings=warn_of_instances, validate_deletion=deletion_checks.check_pool_unused
     ),

@@ -118,8 +118,6 @@ def _result(item: Item) -> str:
         parts = [f"ready after {format_duration(ready - written)}" if written is not None else "ready"]
     if item.get("failure"):
         parts = [f"failed: {shortened(str(item['failure']))}"]
-    elif item.get("probeFailure"):
-        parts = [shortened(str(item["probeFailure"]))]
     if item.get("undoneBy"):
         parts.append(f"undone by {item['undoneBy']}")
     return "; ".join(parts) or "-"

@@ -18,6 +18,7 @@ from rmctl.controllers.workloads.rollout.proof import (
     is_crash_looping,
     job_version,
     proof_time,
+    ready_since,
     runs_its_spec,
 )
 from rmctl.resources.canonical_json import fingerprint
@@ -90,6 +91,8 @@ def source_of(ref: Ref) -> str:
 
 
 def describe_failure(record: VersionRecord) -> str:
+    if record.state != "failed":
+        return f"{record.entry}: {record.probe_failure}"
     return f"{record.entry} kept crashing, and was never ready for a minute ({record.failure})"
 
 
@@ -134,7 +137,7 @@ def _with_current(
         if not record.current:
             sources = (source_of(owner.ref), f"template/{specs[0].template or new.entry}")
             deployed_by = {source: written[source] for source in sources if source in written}
-            record = updated(record, deployed_by=deployed_by, probe_failure="")
+            record = updated(record, deployed_by=deployed_by, probe_failing=False)
         generations = dict(record.generations)
         for source in sorted(numbers.keys() & {*generations, *record.deployed_by}):
             generations[source] = tuple(sorted({*generations.get(source, ()), numbers[source]})[-RETAINED_GENERATIONS:])
@@ -174,9 +177,7 @@ def _retained(records: Sequence[VersionRecord], numbers: Mapping[str, int]) -> I
 def _judged(record: VersionRecord, members: Sequence[Job], now: float, *, may_end: bool) -> VersionRecord:
     """`may_end` is True if this reconcile may replace the members, and their evidence with them."""
     if record.current:
-        trials = (job.status.probe_trial for job in members)
-        failures = (trial.message for trial in trials if trial is not None and trial.state == "failed")
-        record = updated(record, probe_failure=next(failures, ""))
+        record = _with_probe_results(record, members)
     if record.state == "proven":
         return record
     crash = next(filter(None, map(_find_crash_loop, members)), None)
@@ -187,6 +188,22 @@ def _judged(record: VersionRecord, members: Sequence[Job], now: float, *, may_en
     if crash is not None and record.state == "unproven":
         return updated(record, state="failed", failure=crash)
     return record
+
+
+def _with_probe_results(record: VersionRecord, members: Sequence[Job]) -> VersionRecord:
+    for job in members:
+        if (trial := job.status.probe_trial) is not None and trial.state == "failed":
+            return updated(record, probe_failure=trial.message, probe_failing=True)
+    if not record.probe_failure:
+        return record
+    has_passed = any(map(_has_passed_probes, members))
+    return updated(record, probe_failure="" if has_passed else record.probe_failure, probe_failing=False)
+
+
+def _has_passed_probes(job: Job) -> bool:
+    if job.status.probe_trial is None:
+        return ready_since(job.status) is not None
+    return job.status.probe_trial.state == "passed"
 
 
 def _vouches_for_probes(job: Job) -> bool:

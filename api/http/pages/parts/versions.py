@@ -80,7 +80,7 @@ def list_changes(tx: Tx, resource: AnyResource) -> tuple[VersionRow, ...]:
         fields = () if old is None else changed_fields(old.document, new.document)
         is_current = new.number == resource.generation
         problem = generations.problem(resource) if is_current else new.problem
-        problem = versions.find_failure(new.number) or problem or versions.find_probe_failure(new.number)
+        problem = versions.find_failure(new.number) or problem
         outcomes = (
             "" if new.repeats is None else f"restores generation {new.repeats}",
             "" if new.ready_at is None or problem else "became ready",

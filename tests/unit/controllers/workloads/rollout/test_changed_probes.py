@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from rmctl.api.http.operations.undo import history_document
+from rmctl.api.http.resources.hooks import hooks_of
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.model import updated
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.effect import PROBE_FAILED, PROBE_INCONCLUSIVE, Deferred
@@ -164,3 +167,48 @@ def test_a_probe_that_was_changed_before_the_upgrade_is_not_tried(fleet, user):
     assert pending(fleet) == [("readiness", "the new probe is untested: it was changed before the server was upgraded")]
     user.apply(SHOP, shop("another typo"))
     assert pending(fleet) == [("readiness", PROBLEM)]
+
+
+def marked_generations(fleet):
+    ref = fleet.get(SHOP).ref
+    with fleet.store.read() as tx:
+        return [item["generation"] for item in history_document(tx, ref)["items"] if "failure" in item]
+
+
+def restart_with_typo(fleet, user):
+    """Leave the first of two jobs unready, at generation 4."""
+    user.apply(SHOP, shop("check", count=2))
+    user.apply(SHOP, shop("typo", count=2))
+    fleet.becomes_ready = False
+    return user.apply(SHOP, shop("typo", count=2) | {"restartedAt": rfc3339(fleet.clock.time)})
+
+
+def test_a_restart_warns_of_a_failing_probe_and_its_undo_skips_that_probe(fleet, user):
+    (warning,) = restart_with_typo(fleet, user).warnings
+    assert PROBLEM in warning
+    assert user.undo(SHOP)["repeats"] == 2
+    assert fleet.get(WEB).spec.readiness.exec == ("check",)
+    assert marked_generations(fleet) == [4, 3]
+
+
+def test_restarting_one_job_warns_too(fleet, user):
+    user.apply(SHOP, shop("typo"))
+    before = fleet.get(WEB)
+    fleet.apply(WEB, {"restartedAt": rfc3339(fleet.clock.time)})
+    (warning,) = hooks_of("job").warnings(None, before, fleet.get(WEB))
+    assert PROBLEM in warning
+
+
+def test_a_probe_stays_marked_until_it_has_passed(fleet, user):
+    user.apply(SHOP, shop("typo"))
+    user.apply(SHOP, shop("check", env={"V": "2"}))
+    assert user.undo(SHOP)["repeats"] == 1
+    fleet.probe_result = Deferred("n1 is reconnecting", 5)
+    user.apply(SHOP, shop("typo"), 600)
+    user.settle_guards()
+    assert marked_generations(fleet) == [5, 2]
+    fleet.probe_result = None
+    fleet.advance(5)
+    user.settle_guards()
+    assert marked_generations(fleet) == []
+    assert fleet.get(SHOP).generation == 5
