@@ -20,14 +20,17 @@ REPEAT_WITHIN_SECONDS = 5.0
 """No further check of a failing probe begins after this time, which leaves the rest for the old probe."""
 CHECK_INTERVAL_SECONDS = 1.0
 RETRY_SECONDS = 60.0
+UNREADY_RETRY_SECONDS = 15.0
 
 
 async def try_probes(instance: JobInstance | None, message: wire.TryProbes) -> Outcome:
-    if instance is None or instance.facts.state != "ready":
+    if instance is None or instance.facts.state not in ("running", "ready"):
         return CommandRejected(NOT_RUNNING, "this instance is not running on this node")
     old, outcomes = instance.request, []
     try:
         with anyio.fail_after(TRIAL_SECONDS):
+            if instance.facts.state == "running":
+                return await _try_on_unready(instance, message)
             if message.HasField("readiness"):
                 outcomes.append(await _try(instance, "readiness", message.readiness, old.readiness or old.liveness))
             if message.HasField("liveness"):
@@ -38,6 +41,20 @@ async def try_probes(instance: JobInstance | None, message: wire.TryProbes) -> O
         outcomes.append(_inconclusive(f"the probes took longer than {TRIAL_SECONDS:g} seconds"))
     problems = [outcome for outcome in outcomes if outcome is not None]
     return max(problems, key=lambda problem: problem.code == PROBE_FAILED) if problems else Applied()
+
+
+async def _try_on_unready(instance: JobInstance, message: wire.TryProbes) -> Outcome:
+    """Succeed only if the old probe is all that keeps the instance from becoming ready. The server then restarts it."""
+    old = instance.request.readiness
+    if old is None or not message.HasField("readiness"):
+        reason = "the job is not ready"
+    elif await _check_repeatedly(instance, probe_from_wire(message.readiness)) is not None:
+        reason = "neither the old probe nor the new one has passed"
+    elif isinstance(await instance.check(old, instance.target), str):
+        return Applied()
+    else:
+        reason = "the job may still become ready with its old probe"
+    return CommandDeferred(reason, UNREADY_RETRY_SECONDS, PROBE_INCONCLUSIVE)
 
 
 async def _try(instance: JobInstance, name: str, new: wire.Probe, old: ProbeRequest | None) -> CommandDeferred | None:

@@ -70,6 +70,8 @@ RESTART: Stage = (
     # Before every other restart, because the instance that an update starts also picks up addresses and files.
     updates.advance,
     reloading.hold,
+    # After the update, whose instance gets the new probe too.
+    probe_trial.restart_if_stuck,
     # After the two steps that decide on the stored spec. If they have deferred it, the others act on the kept one.
     kept_spec.enter,
     # After the update, whose new run sets the attempt that the members compare.

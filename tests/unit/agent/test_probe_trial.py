@@ -46,3 +46,22 @@ async def test_a_trial_judges_the_probe_and_leaves_the_instance_alone(tmp_path: 
         finally:
             await instance.stop("stopped", "", 0)
             await node.exit_of(order.instance)
+
+
+async def test_a_starting_instance_passes_only_if_its_old_probe_is_at_fault(tmp_path: Path) -> None:
+    order = an_order(instance=f"stuck-{os.getpid()}", command=("sleep", "600"), readiness=ProbeRequest(exec=("false",)))
+    async with a_node(tmp_path) as node:
+        await node.supervisor.start(order, {})
+        instance = node.supervisor.find(order.instance)
+
+        async def trial(program: str) -> Outcome:
+            probe = wire.Probe(exec=wire.Argv(argv=[program]), period_seconds=0.01)
+            return await try_probes(instance, wire.TryProbes(readiness=probe))
+
+        try:
+            await anyio.to_thread.run_sync(until, lambda: instance.facts.state, lambda state: state == "running")
+            assert await trial("true") == Applied()
+            assert (await trial("false")).code == PROBE_INCONCLUSIVE
+        finally:
+            await instance.stop("stopped", "", 0)
+            await node.exit_of(order.instance)

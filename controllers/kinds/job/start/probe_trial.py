@@ -7,20 +7,43 @@ from __future__ import annotations
 
 from rmctl.controllers.kinds.job.core import effects
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.instances import start_of
+from rmctl.controllers.kinds.job.core.instances import Running, start_of
+from rmctl.controllers.kinds.job.gate import gate
+from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.controllers.workloads.rollout.proof import job_version, probes_of, program_version
 from rmctl.placement import driver_label
 from rmctl.resources.agent_features import BATCH
 from rmctl.resources.canonical_json import Document, fingerprint
+from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.job_fields.probe_trial import ProbeTrial, TrialState
 from rmctl.resources.model import updated
-from rmctl.resources.records.effect import PROBE_FAILED, EffectRecord
+from rmctl.resources.records.effect import PROBE_FAILED, Effect, EffectRecord
 from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
 from rmctl.resources.version import is_older
 
 FIRST_VERSION_WITH_TRIALS = "0.5.0"
 RESULT_TIMEOUT_SECONDS = 30.0
+
+
+def restart_if_stuck(builder: DecisionBuilder) -> DecisionBuilder:
+    """Restart an instance that has never been ready, once its readiness probe is removed or a new one has passed.
+
+    Without that evidence, the instance may just be slow to start.
+    """
+    job = builder.job
+    if job.generation == builder.status.run_generation or not _awaits_old_probe(builder):
+        return builder
+    trial = _resume(builder)
+    if trial.state == "skipped" or builder.active_move is not None or not job.spec.active:
+        return builder
+    if job.spec.readiness is not None:
+        record = builder.view.effects.get(_build_effect(builder, trial, _find_untried(builder)).key)
+        if record is None or record.state != "applied":
+            return builder
+    event = Event("JobUpdated", "is restarting because it never became ready with its old readiness probe")
+    return gate.end_instance(builder, Request("update"), event=event, **gate.in_place(builder)).builder
 
 
 def follow(builder: DecisionBuilder) -> DecisionBuilder:
@@ -38,20 +61,48 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         builder = builder.with_status(probe_trial=trial)
     else:
         builder, key = _try(builder, trial, untried)
+    if untried and _awaits_old_probe(builder):
+        builder = _with_restart_advice(builder)
     records = (record for record in builder.view.effects.values() if record.kind == effects.TRY_PROBES)
     return builder.adding(cancel=[r.key for r in records if r.key != key and not (r.final or r.cancelled)])
 
 
-def _find_untried(builder: DecisionBuilder) -> Document:
-    """Return the spec's probes that the desired instance lacks, unless it is about to be replaced anyway."""
+def _awaits_old_probe(builder: DecisionBuilder) -> bool:
+    """Return True if the process has yet to pass a readiness probe that the spec no longer has."""
+    state = builder.wanted_state
+    if not isinstance(state, Running) or state.row.state != "running" or builder.wanted_life != "starting":
+        return False
+    if not _read_started_spec(builder).get("readiness"):
+        return False
+    return builder.job.spec.readiness is None or "readiness" in _find_untried(builder)
+
+
+def _with_restart_advice(builder: DecisionBuilder) -> DecisionBuilder:
+    advice = f"; it keeps its old readiness probe until it restarts: run {quoted('restart', builder.job.ref)}"
+    amended = (
+        updated(each, message=each.message.removesuffix(advice) + advice) if each.type == "Ready" else each
+        for each in builder.status.conditions
+    )
+    return builder.with_status(conditions=tuple(amended))
+
+
+def _read_started_spec(builder: DecisionBuilder) -> Document:
+    """Return the desired instance's spec. It is empty if it cannot differ, or the instance is about to be replaced."""
     job = builder.job
     if job.generation == builder.status.run_generation or job.deleting or job.spec.proxy or not is_service(job.spec):
         return {}
     start = None if builder.wanted_allocation is None else start_of(builder.view, builder.wanted)
     if start is None or builder.outdated:
         return {}
-    probes = effects.with_addresses(probes_of(job.spec), job.spec)
-    return {name: probe for name, probe in probes.items() if probe != start.request["spec"].get(name)}
+    return dict(start.request["spec"])
+
+
+def _find_untried(builder: DecisionBuilder) -> Document:
+    """Return the spec's probes that the desired instance lacks."""
+    if not (started := _read_started_spec(builder)):
+        return {}
+    probes = effects.with_addresses(probes_of(builder.job.spec), builder.job.spec)
+    return {name: probe for name, probe in probes.items() if probe != started.get(name)}
 
 
 def _resume(builder: DecisionBuilder) -> ProbeTrial:
@@ -75,7 +126,7 @@ def _predates_upgrade(builder: DecisionBuilder) -> bool:
 
 def _try(builder: DecisionBuilder, trial: ProbeTrial, probes: Document) -> tuple[DecisionBuilder, str]:
     """Send the trial or read its result. Also return the key of its effect."""
-    effect = effects.try_probes(builder.job, builder.wanted, builder.status.node or "", probes, trial.generation)
+    effect = _build_effect(builder, trial, probes)
     record = builder.view.effects.get(effect.key)
     state: TrialState
     if record is not None:
@@ -94,6 +145,14 @@ def _try(builder: DecisionBuilder, trial: ProbeTrial, probes: Document) -> tuple
     return builder.with_status(probe_trial=updated(trial, state=state, message=message)), effect.key
 
 
+def _build_effect(builder: DecisionBuilder, trial: ProbeTrial, probes: Document) -> Effect:
+    """An instance that becomes ready gets another trial, since only then can a probe be found to fail."""
+    effect = effects.try_probes(builder.job, builder.wanted, builder.status.node or "", probes, trial.generation)
+    state = builder.wanted_state
+    is_unready = isinstance(state, Running) and state.row.state == "running"
+    return changed(effect, key=f"{effect.key}/unready") if is_unready else effect
+
+
 def _read_result(record: EffectRecord, now: float) -> tuple[TrialState, str]:
     if record.state == "applied":
         return "passed", ""
@@ -106,7 +165,7 @@ def _read_result(record: EffectRecord, now: float) -> tuple[TrialState, str]:
 
 def _find_obstacle(builder: DecisionBuilder, name: str) -> str | None:
     deferred = builder.status.deferred
-    if builder.wanted_life != "serving":
+    if builder.wanted_life != "serving" and not _awaits_old_probe(builder):
         return "the job is not ready"
     if deferred is not None and deferred.cause == "reload":
         return "the job has not reloaded its files yet"

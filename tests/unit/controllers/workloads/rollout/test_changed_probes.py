@@ -186,6 +186,7 @@ def restart_with_typo(fleet, user):
 def test_a_restart_warns_of_a_failing_probe_and_its_undo_skips_that_probe(fleet, user):
     (warning,) = restart_with_typo(fleet, user).warnings
     assert PROBLEM in warning
+    fleet.probe_result = None
     assert user.undo(SHOP)["repeats"] == 2
     assert fleet.get(WEB).spec.readiness.exec == ("check",)
     assert marked_generations(fleet) == [4, 3]
@@ -212,3 +213,41 @@ def test_a_probe_stays_marked_until_it_has_passed(fleet, user):
     user.settle_guards()
     assert marked_generations(fleet) == []
     assert fleet.get(SHOP).generation == 5
+
+
+@pytest.mark.parametrize("remedy", ["undo", "correct", "remove"])
+def test_a_job_that_never_became_ready_gets_the_fixed_probe(fleet, user, remedy):
+    restart_with_typo(fleet, user)
+    fleet.advance(700, step=100)
+    fleet.becomes_ready, fleet.probe_result = True, None
+    if remedy == "undo":
+        user.undo(SHOP)
+    elif remedy == "correct":
+        user.apply(SHOP, shop("fixed", count=2))
+    else:
+        user.apply(SHOP, a_bundle({"jobName": "web", "command": ["serve"], "count": 2}))
+    fleet.advance(5)
+    assert fleet.condition(SHOP)[0] == "AllRunning"
+    assert fleet.condition(SHOP, "ProbeFailing") is None
+    assert marked_generations(fleet) == [4, 3]
+
+
+@pytest.mark.parametrize("version", ["0.4.0", VERSION])
+def test_without_a_passing_trial_the_halt_is_lifted_and_returns_with_advice(fleet, user, version):
+    restart_with_typo(fleet, user)
+    fleet.advance(700, step=100)
+    set_agent_version(fleet, version)
+    fleet.probe_result = Deferred("the new probe is failing too", 600, PROBE_INCONCLUSIVE)
+    instance = fleet.get(WEB).status.instance_id
+    user.apply(SHOP, shop("fixed", count=2) | {"restartedAt": fleet.get(SHOP).document["restartedAt"]})
+    assert fleet.get(SHOP).status.rollout.halt is None
+    fleet.advance(700, step=100)
+    assert fleet.get(WEB).status.instance_id == instance
+    assert f"`rmctl restart {WEB}`" in fleet.condition(SHOP, "Stalled")[1]
+
+
+def test_an_instance_that_has_been_ready_is_not_restarted_for_a_probe(fleet, user):
+    fleet.agents["n1"].report(fleet.get(WEB).status.instance_id, ready=False)
+    fleet.probe_result = None
+    user.apply(SHOP, shop("other"))
+    assert len(fleet.agents["n1"].starts) == 1
