@@ -80,7 +80,7 @@ def _awaits_old_probe(builder: DecisionBuilder) -> bool:
 def _with_restart_advice(builder: DecisionBuilder) -> DecisionBuilder:
     advice = f"; it keeps its old readiness probe until it restarts: run {quoted('restart', builder.job.ref)}"
     amended = (
-        updated(each, message=each.message.removesuffix(advice) + advice) if each.type == "Ready" else each
+        updated(each, message=each.message + advice) if each.type == "Ready" else each
         for each in builder.status.conditions
     )
     return builder.with_status(conditions=tuple(amended))

@@ -243,7 +243,7 @@ def test_without_a_passing_trial_the_halt_is_lifted_and_returns_with_advice(flee
     assert fleet.get(SHOP).status.rollout.halt is None
     fleet.advance(700, step=100)
     assert fleet.get(WEB).status.instance_id == instance
-    assert f"`rmctl restart {WEB}`" in fleet.condition(SHOP, "Stalled")[1]
+    assert fleet.condition(SHOP, "Stalled")[1].count(f"`rmctl restart {WEB}`") == 1
 
 
 def test_an_instance_that_has_been_ready_is_not_restarted_for_a_probe(fleet, user):
