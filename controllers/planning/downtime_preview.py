@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.planning.job_history import JobHistories
 from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.controllers.workloads.disruption.policy import is_serving
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_fields.references import changed_peers
 from rmctl.resources.names import Ref
 
 
@@ -27,15 +29,42 @@ class Downtime(NamedTuple):
     """How long all of its routes hold requests. None if it has no route."""
 
 
-def list_restarted(sandbox: Sandbox) -> list[Job]:
+def list_interrupted(sandbox: Sandbox, reader: FleetReader, changed: Collection[Ref]) -> list[Job]:
+    """Return the ready jobs that are interrupted because of `changed`, which holds resources or jobs.
+
+    The sandbox also continues the rollouts and moves that were already in progress.
+    """
+    jobs = _interrupted(sandbox.jobs)
+    may_move = any(ref.kind not in ("bundle", "job", "template") for ref in changed)
+    caused = {job.ref for job in jobs if job.ref in changed or job.belongs_to in changed}
+    sources: dict[Ref, set[Ref]] = {}
+    for job in jobs:
+        after = reader.find(job.ref)
+        if job.ref in caused or not isinstance(after, Job):
+            continue
+        places = (place for key in changed_peers(after.spec.peers, job.status.peers) for place in after.spec.peers[key])
+        sources[job.ref] = {Ref("bundle", place.job.partition("/")[0], job.project) for place in places}
+        is_updated = run_fingerprint(after.spec) != job.status.run_fingerprint
+        is_moving = job.status.move is not None and not job.status.move.is_finished
+        if not (sources[job.ref] or is_updated) and (may_move or not is_moving):  # such as a preemption
+            caused.add(job.ref)
+    while True:
+        owners = {*changed, *(job.belongs_to for job in jobs if job.ref in caused)}
+        followers = {ref for ref, bundles in sources.items() if bundles & owners}
+        if followers <= caused:
+            return [job for job in jobs if job.ref in caused]
+        caused |= followers
+
+
+def list_restarted(sandbox: Sandbox, affected: Sequence[Job]) -> list[Job]:
     """Return the ready jobs that would get another instance, as they are now."""
-    return [job for job in _interrupted(sandbox.jobs) if sandbox.jobs[job.ref].allocations]
+    return [job for job in affected if sandbox.jobs[job.ref].allocations]
 
 
-def list_downtimes(sandbox: Sandbox, reader: FleetReader) -> Iterator[Downtime]:
+def list_downtimes(sandbox: Sandbox, reader: FleetReader, affected: Sequence[Job]) -> Iterator[Downtime]:
     """An entry that the change removes, stops or ends has no downtime."""
     interrupted: dict[tuple[Ref, str], list[Job]] = {}
-    for job in _interrupted(sandbox.jobs):
+    for job in affected:
         interrupted.setdefault((job.belongs_to, job.spec.entry), []).append(job)
     for (owner, name), before in interrupted.items():
         bundle = reader.find(owner)

@@ -14,7 +14,7 @@ from rmctl.api.http.sandboxes import open_full_sandbox, open_sandbox, survival_w
 from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.planning.downtime_preview import list_downtimes, list_restarted
+from rmctl.controllers.planning.downtime_preview import list_downtimes, list_interrupted, list_restarted
 from rmctl.controllers.planning.improvement.replacement_preview import ReplacementPreview
 from rmctl.controllers.planning.loss_preview import Loss, NothingToLose, preview_loss
 from rmctl.controllers.planning.preview import JobPreviews, Preview
@@ -191,9 +191,10 @@ def _read_disruptions(
     """`alsoRestarts` has the jobs that no item mentions, such as those that use the address of a job that moves."""
     written = {each.resource.ref for each in results}
     listed = {job_ref(job.job, each.resource.project) for each in results for job in each.interrupted.restarts}
+    affected = list_interrupted(sandbox, reader, written | listed)
     others: list[Document] = [
         {"project": job.project, "job": job_display_name(job.name)}
-        for job in list_restarted(sandbox)
+        for job in list_restarted(sandbox, affected)
         if job.belongs_to not in written and job.ref not in listed and caller.can_access(job.project)
     ]
     downtime: list[Document] = [
@@ -203,7 +204,7 @@ def _read_disruptions(
             "seconds": None if each.seconds is None else round(each.seconds, 1),
             "holdSeconds": each.hold_seconds,
         }
-        for each in list_downtimes(sandbox, reader)
+        for each in list_downtimes(sandbox, reader, affected)
         if caller.can_access(each.bundle.project)
     ]
     return {field: rows for field, rows in (("downtime", downtime), ("alsoRestarts", others)) if rows}

@@ -82,3 +82,14 @@ def test_a_job_in_another_bundle_restarts_if_the_address_that_it_uses_changes(fl
         "downtime: blog/web has no ready job for about 1s",
         DOWN,
     ]
+
+
+def test_another_bundles_own_rollout_is_not_blamed_on_the_change(fleet: ElasticFleet) -> None:
+    start_in_40_seconds(fleet, a_bundle(a_job_entry(node="n1")))
+    env, small = {"SHOP": "${job.shop/web.address}"}, {"requiredCapacity": 0.1}
+    for version in "12":
+        entry = a_job_entry(count=3, env={**env, "V": version}, requirements=small)
+        fleet.apply("bundle/blog", a_bundle(entry, update={"minReadySeconds": 30}))
+        fleet.advance(1)
+    assert plan(fleet, a_bundle(a_job_entry(node="n1", env={"V": "2"}))) == [DOWN]
+    assert plan(fleet, a_bundle(a_job_entry(node="n2")))[0].startswith("also restarts: blog/primary/web")
