@@ -16,7 +16,16 @@ COLUMNS = {column.name for table in metadata.sorted_tables for column in table.c
 """Some kinds, such as `node`, are also column names. They count only where they are used as a kind."""
 SQL_FILTER = re.compile(r"WHERE.*\bkind (?:=|<>|IN) \(?'([a-z-]+)'", re.DOTALL)
 KIND_SPECIFIC = {
-    *("hooks", "affected_jobs", "deletion_checks", "job_writes", "migrations", "references", "volumes"),
+    *(
+        "hooks",
+        "affected_jobs",
+        "deletion_checks",
+        "job_writes",
+        "migrations",
+        "references",
+        "unjudged_rollouts",
+        "volumes",
+    ),
     *(
         "placement_preview",
         "plan",

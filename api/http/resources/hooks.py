@@ -9,6 +9,7 @@ from rmctl.api.http.failed_versions import warn_of_failing_probes
 from rmctl.api.http.presenters import remedies
 from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
 from rmctl.api.http.presenters.node_selectors import warn_of_unselected_jobs
+from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import (
     affected_jobs,
     deletion_checks,
@@ -20,6 +21,7 @@ from rmctl.api.http.resources import (
     volumes,
 )
 from rmctl.api.http.resources.outdated_instances import warn_of_instances
+from rmctl.api.http.resources.unjudged_rollouts import warn_of_unjudged_rollout
 from rmctl.api.http.services import Caller, CrowdedFinder
 from rmctl.controllers.admission.alert import validate_alert
 from rmctl.controllers.admission.bundle import validate_bundle
@@ -88,6 +90,8 @@ class Hooks(NamedTuple):
     """Adds the other stored fields that an apply keeps to a manifest's."""
     advice: Callable[[Tx, Any, Lookups], Iterable[str]] = lambda *_: ()
     """Describes the effect of an applied spec on resources that already exist."""
+    option_warnings: Callable[[Any, WriteOptions], Iterable[str]] = lambda *_: ()
+    """Warns of an applied spec whose effect depends on the request's options."""
     has_user: bool = False
     """Whether a new resource records its creator in `metadata.user`."""
 
@@ -140,6 +144,7 @@ HOOKS = {
         kept_counts=scaled_counts.find_kept,
         with_kept_fields=pulled_images.with_live_pulls,
         advice=volumes.describe_existing_data,
+        option_warnings=warn_of_unjudged_rollout,
         revivable=True,
         has_user=True,
     ),

@@ -189,7 +189,8 @@ def apply(
     managed_fields.put_texts(tx, written.uid, merged.owners)
     warnings += [*merged.warnings, *store_warnings, *_warn_of_pause(tx, written)]
     if live is None or written.generation != live.generation:
-        warnings += hooks_of(ref.kind).advice(tx, written, lookups)
+        hooks = hooks_of(ref.kind)
+        warnings += [*hooks.advice(tx, written, lookups), *hooks.option_warnings(written, options)]
     if live is None:
         return WriteResult(written, "created", tuple(warnings))
     if written.generation != live.generation:
