@@ -48,7 +48,7 @@ from rmctl.cli.views.wire import (
 )
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quoting import ESCAPE_SEQUENCE
-from rmctl.resources.status.traffic_verdict import describe_traffic
+from rmctl.resources.status.traffic_verdict import SAMPLE_NOTE, describe_traffic, quotes_counts
 
 OWNERS = (BUNDLE.name, "node-service")
 WORKLOADS = (*OWNERS, JOB.name)
@@ -214,7 +214,8 @@ class DeployReport:
             return
         for entry, verdict in rollout_of(owner).get("traffic", {}).items():
             if text := describe_traffic(verdict):
-                print_info(f"Requests to {name(owner)}/{entry}: {text}")
+                scope = SAMPLE_NOTE if quotes_counts(verdict) else ""
+                print_info(f"Requests to {name(owner)}/{entry}: {text}{scope}")
 
     def _explain(self, unready: Sequence[Document]) -> None:
         """Tell what became of the resource that has ended the wait."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+SAMPLE_NOTE = " (a sample: at most a minute of the rollout, counted up to 15s late)"
+
 
 def describe_traffic(verdict: Mapping[str, Any]) -> str | None:
     """Describe a `TrafficVerdict` in its JSON form. Returns None if nothing was judged, and nothing was counted."""
@@ -30,3 +32,7 @@ def describe_traffic(verdict: Mapping[str, Any]) -> str | None:
             return "not judged, because no edge node is serving"
         case _:
             return new if requests else None
+
+
+def quotes_counts(verdict: Mapping[str, Any]) -> bool:
+    return bool(verdict.get("requests")) and verdict.get("outcome") not in ("NotRestarted", "OldAgent", "SilentEdge")

@@ -16,6 +16,7 @@ from tests.support.cli_runs import CliResult, Rmctl
 from tests.support.fake_api import FakeApi, Request, Response
 
 READY = ("True", "AllRunning", "1 of 1 job running")
+COUNTED = " (a sample: at most a minute of the rollout, counted up to 15s late)"
 PASSED = {"outcome": "Passed", "requests": 212, "errors": 0, "oldRequests": 600, "oldErrors": 1}
 CAUSE = {"changes": [{"kind": "bundle", "name": "shop", "restores": 1}]}
 LOG = "GET jobs/shop.primary.web/log"
@@ -54,7 +55,11 @@ def output(text: str, generation: int) -> Response:
 @pytest.mark.parametrize(
     ("outcome", "verdict", "ending"),
     [
-        ("configured", PASSED, ["the new version answered 0 of 212 requests with 5xx, and the old one 1 of 600"]),
+        (
+            "configured",
+            PASSED,
+            ["the new version answered 0 of 212 requests with 5xx, and the old one 1 of 600" + COUNTED],
+        ),
         ("configured", {"outcome": "SilentEdge"}, ["not judged, because no edge node is serving"]),
         ("unchanged", PASSED, []),
     ],
