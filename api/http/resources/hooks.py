@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from rmctl.api.http.failed_versions import warn_of_failing_probes
 from rmctl.api.http.presenters import remedies
 from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
 from rmctl.api.http.presenters.node_selectors import warn_of_unselected_jobs
+from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import (
     affected_jobs,
     deletion_checks,
@@ -19,6 +21,7 @@ from rmctl.api.http.resources import (
     volumes,
 )
 from rmctl.api.http.resources.outdated_instances import warn_of_instances
+from rmctl.api.http.resources.unjudged_rollouts import warn_of_unjudged_rollout
 from rmctl.api.http.services import Caller, CrowdedFinder
 from rmctl.controllers.admission.alert import validate_alert
 from rmctl.controllers.admission.bundle import validate_bundle
@@ -87,6 +90,8 @@ class Hooks(NamedTuple):
     """Adds the other stored fields that an apply keeps to a manifest's."""
     advice: Callable[[Tx, Any, Lookups], Iterable[str]] = lambda *_: ()
     """Describes the effect of an applied spec on resources that already exist."""
+    option_warnings: Callable[[Any, WriteOptions], Iterable[str]] = lambda *_: ()
+    """Warns of an applied spec whose effect depends on the request's options."""
     has_user: bool = False
     """Whether a new resource records its creator in `metadata.user`."""
 
@@ -131,7 +136,7 @@ HOOKS = {
     "bundle": Hooks(
         check_counts=check_route_count,
         validate=validate_bundle,
-        warnings=affected_jobs.warn_of_stopped_jobs,
+        warnings=lambda *write: (*affected_jobs.warn_of_stopped_jobs(*write), *warn_of_failing_probes(*write)),
         interrupted=affected_jobs.interrupted_by_bundle,
         is_restart=lambda live, written: written.spec.restarted_at != live.spec.restarted_at,
         retry_hint=remedies.retry_bundle,
@@ -139,13 +144,14 @@ HOOKS = {
         kept_counts=scaled_counts.find_kept,
         with_kept_fields=pulled_images.with_live_pulls,
         advice=volumes.describe_existing_data,
+        option_warnings=warn_of_unjudged_rollout,
         revivable=True,
         has_user=True,
     ),
     "drain": Hooks(validate=validate_drain),
     "interruption": Hooks(validate=validate_drain),
     "job": Hooks(
-        warnings=affected_jobs.warn_of_job_write,
+        warnings=lambda *write: (*affected_jobs.warn_of_job_write(*write), *warn_of_failing_probes(*write)),
         on_create=job_writes.reject_creation,
         validate_update=job_writes.check_update,
         update_manager=job_writes.VERBS_MANAGER,
@@ -166,7 +172,11 @@ HOOKS = {
         immutable=("pool",),
         validate_deletion=deletion_checks.check_node_unused,
     ),
-    "node-service": Hooks(validate=validate_node_service, interrupted=affected_jobs.interrupted_by_node_service),
+    "node-service": Hooks(
+        validate=validate_node_service,
+        warnings=warn_of_failing_probes,
+        interrupted=affected_jobs.interrupted_by_node_service,
+    ),
     "pool": Hooks(
         validate=validate_pool, warnings=warn_of_instances, validate_deletion=deletion_checks.check_pool_unused
     ),

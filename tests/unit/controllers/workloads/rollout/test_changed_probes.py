@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from rmctl.api.http.operations.undo import history_document
+from rmctl.api.http.resources.hooks import hooks_of
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.model import updated
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.effect import PROBE_FAILED, PROBE_INCONCLUSIVE, Deferred
@@ -164,3 +167,87 @@ def test_a_probe_that_was_changed_before_the_upgrade_is_not_tried(fleet, user):
     assert pending(fleet) == [("readiness", "the new probe is untested: it was changed before the server was upgraded")]
     user.apply(SHOP, shop("another typo"))
     assert pending(fleet) == [("readiness", PROBLEM)]
+
+
+def marked_generations(fleet):
+    ref = fleet.get(SHOP).ref
+    with fleet.store.read() as tx:
+        return [item["generation"] for item in history_document(tx, ref)["items"] if "failure" in item]
+
+
+def restart_with_typo(fleet, user):
+    """Leave the first of two jobs unready, at generation 4."""
+    user.apply(SHOP, shop("check", count=2))
+    user.apply(SHOP, shop("typo", count=2))
+    fleet.becomes_ready = False
+    return user.apply(SHOP, shop("typo", count=2) | {"restartedAt": rfc3339(fleet.clock.time)})
+
+
+def test_a_restart_warns_of_a_failing_probe_and_its_undo_skips_that_probe(fleet, user):
+    (warning,) = restart_with_typo(fleet, user).warnings
+    assert PROBLEM in warning
+    fleet.probe_result = None
+    assert user.undo(SHOP)["repeats"] == 2
+    assert fleet.get(WEB).spec.readiness.exec == ("check",)
+    assert marked_generations(fleet) == [4, 3]
+
+
+def test_restarting_one_job_warns_too(fleet, user):
+    user.apply(SHOP, shop("typo"))
+    before = fleet.get(WEB)
+    fleet.apply(WEB, {"restartedAt": rfc3339(fleet.clock.time)})
+    (warning,) = hooks_of("job").warnings(None, before, fleet.get(WEB))
+    assert PROBLEM in warning
+
+
+def test_a_probe_stays_marked_until_it_has_passed(fleet, user):
+    user.apply(SHOP, shop("typo"))
+    user.apply(SHOP, shop("check", env={"V": "2"}))
+    assert user.undo(SHOP)["repeats"] == 1
+    fleet.probe_result = Deferred("n1 is reconnecting", 5)
+    user.apply(SHOP, shop("typo"), 600)
+    user.settle_guards()
+    assert marked_generations(fleet) == [5, 2]
+    fleet.probe_result = None
+    fleet.advance(5)
+    user.settle_guards()
+    assert marked_generations(fleet) == []
+    assert fleet.get(SHOP).generation == 5
+
+
+@pytest.mark.parametrize("remedy", ["undo", "correct", "remove"])
+def test_a_job_that_never_became_ready_gets_the_fixed_probe(fleet, user, remedy):
+    restart_with_typo(fleet, user)
+    fleet.advance(700, step=100)
+    fleet.becomes_ready, fleet.probe_result = True, None
+    if remedy == "undo":
+        user.undo(SHOP)
+    elif remedy == "correct":
+        user.apply(SHOP, shop("fixed", count=2))
+    else:
+        user.apply(SHOP, a_bundle({"jobName": "web", "command": ["serve"], "count": 2}))
+    fleet.advance(5)
+    assert fleet.condition(SHOP)[0] == "AllRunning"
+    assert fleet.condition(SHOP, "ProbeFailing") is None
+    assert marked_generations(fleet) == [4, 3]
+
+
+@pytest.mark.parametrize("version", ["0.4.0", VERSION])
+def test_without_a_passing_trial_the_halt_is_lifted_and_returns_with_advice(fleet, user, version):
+    restart_with_typo(fleet, user)
+    fleet.advance(700, step=100)
+    set_agent_version(fleet, version)
+    fleet.probe_result = Deferred("the new probe is failing too", 600, PROBE_INCONCLUSIVE)
+    instance = fleet.get(WEB).status.instance_id
+    user.apply(SHOP, shop("fixed", count=2) | {"restartedAt": fleet.get(SHOP).document["restartedAt"]})
+    assert fleet.get(SHOP).status.rollout.halt is None
+    fleet.advance(700, step=100)
+    assert fleet.get(WEB).status.instance_id == instance
+    assert fleet.condition(SHOP, "Stalled")[1].count(f"`rmctl restart {WEB}`") == 1
+
+
+def test_an_instance_that_has_been_ready_is_not_restarted_for_a_probe(fleet, user):
+    fleet.agents["n1"].report(fleet.get(WEB).status.instance_id, ready=False)
+    fleet.probe_result = None
+    user.apply(SHOP, shop("other"))
+    assert len(fleet.agents["n1"].starts) == 1
