@@ -16,29 +16,10 @@ COLUMNS = {column.name for table in metadata.sorted_tables for column in table.c
 """Some kinds, such as `node`, are also column names. They count only where they are used as a kind."""
 SQL_FILTER = re.compile(r"WHERE.*\bkind (?:=|<>|IN) \(?'([a-z-]+)'", re.DOTALL)
 KIND_SPECIFIC = {
-    *(
-        "hooks",
-        "affected_jobs",
-        "deletion_checks",
-        "job_writes",
-        "migrations",
-        "references",
-        "unjudged_rollouts",
-        "volumes",
-    ),
-    *(
-        "placement_preview",
-        "plan",
-        "pruning",
-        "reserved_jobs",
-        "request_size",
-        "task_logs",
-        "tasks",
-        "traffic",
-        "uncordoning",
-    ),
-    *("caller_limits", "deadlines", "extensions", "generated_names", "grants", "job_logs", "outdated_instances"),
-    "route_logs",
+    *("hooks", "affected_jobs", "deletion_checks", "job_writes", "migrations", "references", "volumes"),
+    *("placement_preview", "plan", "pruning", "request_size", "task_logs", "tasks", "traffic", "uncordoning"),
+    *("caller_limits", "deadlines", "extensions", "generated_names", "job_logs", "outdated_instances"),
+    *("route_logs", "grants", "reserved_jobs", "unjudged_rollouts"),
 }
 """The modules in `api/http/resources` that implement hooks, or that exist only for certain kinds."""
 
