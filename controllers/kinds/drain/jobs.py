@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from rmctl.controllers.runtime.decision import Apply
 from rmctl.controllers.workloads.disruption.policy import Budget, find_start_problem, is_running_to_completion
@@ -81,7 +82,7 @@ class ObservedJob:
         spec = None if self.job is None else self.job.spec
         return spec is not None and spec.requirements.on_runtime_failure == "drop" and not spec.requeues
 
-    @property
+    @cached_property
     def active_migration(self) -> Migration | None:
         """The job's active migration, regardless of who requested it."""
         for migration in self.migrations:
