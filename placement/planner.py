@@ -170,14 +170,25 @@ class Cascade:
         return find(compliant=False)
 
     def _try_reservations_and_tiers(self, *, compliant: bool) -> Placed | Provision | None:
-        result = (
-            self._use_reservation(reserved_shares, compliant=compliant)
-            or self._use_reservation(upcoming_shares, compliant=compliant)
-            or self._try_tiers(compliant=compliant)
-        )
+        active = self._use_reservation(reserved_shares, compliant=compliant)
+        reserved = active or self._use_reservation(upcoming_shares, compliant=compliant)
+        # A reservation may be unable to follow its job, so only a job that prefers spares leaves an active one.
+        may_leave = active is None or self.request.spare == "prefer"
+        if reserved is not None and not (may_leave and reserved.node in self.chances):
+            return reserved
+        reserved_choice, self.special_choice = self.special_choice, None
+        result = self._try_tiers(compliant=compliant)
+        if reserved is not None and not self._is_ready_alternative(result):
+            self.special_choice = reserved_choice
+            return reserved
         if isinstance(result, Placed):
             return result
         return self._use_reservation(unreserved_nodes, compliant=compliant) or result
+
+    def _is_ready_alternative(self, option: Placed | Provision | None) -> bool:
+        """Return True if the option is a booted node that the job is not avoiding."""
+        node = self.fleet.node(option.node) if isinstance(option, Placed) else None
+        return node is not None and node.booted and node.name not in self.chances
 
     def _use_reservation(
         self, list_shares: Callable[[Request, FleetView], Iterator[ReservedShare]], *, compliant: bool

@@ -36,7 +36,13 @@ def reference_place(world, request):
     limits = [True, False] if any(request.forbid) else [False]
     for compliant in limits:
         within = partial(in_reservation, world, request, nodes, compliant)
-        result = within(reservation_scopes) or within(upcoming_scopes) or cascade(world, request, nodes, compliant)
+        active, unreserved = within(reservation_scopes), cascade(world, request, nodes, compliant)
+        reserved = active or within(upcoming_scopes)
+        result = reserved or unreserved
+        if reserved and reserved[1] in request.excluded and (not active or request.spare == "prefer"):
+            ready = [("placed", node.name) for node in nodes if node.booted and node.name not in request.excluded]
+            if unreserved and unreserved[:2] in ready:
+                result = unreserved
         if result is None or result[0] != "placed":
             result = within(unreserved_scopes) or within(unreserved_scopes_until_the_end) or result
         if result is not None:

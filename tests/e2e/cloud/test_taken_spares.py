@@ -325,3 +325,17 @@ def test_spares_whose_image_has_rejected_a_job_do_not_cover_it(fleet: ElasticFle
     assert survives(fleet) == "CannotStart"
     assert [job["outcome"] for job in fleet.lose("node/own")["jobs"]] == ["down"]
     assert "ffmpge: not found" in fleet.condition(SPARES, "Unusable")[1]
+
+
+@pytest.mark.parametrize("hours_ahead", [0, 168])
+def test_a_crashed_holder_takes_a_spare_and_its_reservation_follows(fleet: ElasticFleet, hours_ahead: int) -> None:
+    set_up(fleet, 1, limit=5)
+    fleet.join("own")
+    run(fleet, "a", requirements=PREFER)
+    window = {"start": rfc3339(fleet.clock.time + hours_ahead * HOUR), "durationSeconds": 3600}
+    fleet.apply("reservation/r", {"pool": "local", "holder": "a", "amounts": {"vcpuMilli": 1000}, **window})
+    for _ in range(2):
+        (spare,) = spares(fleet)
+        assert crash(fleet) == spare
+        assert [held.node for held in fleet.get("reservation/r").status.allocations] == [spare]
+        fleet.apply("node/own", {"cordoned": True})  # its tier comes before the spares

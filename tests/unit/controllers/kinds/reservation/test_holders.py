@@ -271,3 +271,16 @@ def test_a_job_that_found_its_own_place_keeps_it_after_the_reservation(stage: Qu
     assert inside(stage) == [("n1", "r")]
     stage.fleet.advance(30, step=10)
     assert inside(stage) == [("n1", None)]
+
+
+@pytest.mark.parametrize(("delay", "other_gpus", "node"), [(9000, 4, "n2"), (9000, 1, "n1"), (0, 4, "n1")])
+def test_only_an_active_reservation_keeps_a_job_on_the_node_where_it_failed(
+    stage: QueueStage, delay: int, other_gpus: int, node: str
+) -> None:
+    stage.submit("tv", 2, **SERVICE)
+    stage.reserve("r", 2, holder="tv", start=later(stage, delay))
+    stage.join("n2", other_gpus)
+    stage.fleet.exit("job/tv/primary/j", 1)
+    stage.fleet.advance(20, step=5)
+    assert inside(stage) == [(node, "r")]
+    assert booked(stage) == [node]
