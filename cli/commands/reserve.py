@@ -28,6 +28,10 @@ DECISION_TIMEOUT = "1m"
 class PlacementDecided(JsonPathGoal):
     """Reached once the reservation is placed or pending, but not while it is preempting other work."""
 
+    @property
+    def missed(self) -> str:
+        return "is still pending"
+
     def reached(self, document: Document) -> bool:
         status = document.get("status") or {}
         awaits_jobs = status.get("phase") == "pending" and status.get("allocations")

@@ -241,6 +241,7 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         return replace(_wait(resource, view, now, "NoFit", message), requeue_after=0.0)
     policy = bookings.policy_for(view.pool, view.scheduling)
     preemption_plan: PreemptionPlan | None = None
+    protection = ""
     placements = () if view.lost else bookings.current_placements(resource, view.allocations, view.fleet)
     excluded = {**dict.fromkeys(view.lost, "unreachable"), **facts.excluded}
     with view.fleet.without(_own_allocations(resource, view)) as fleet:
@@ -252,12 +253,14 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         if isinstance(outcome, Pending) and resource.spec.preempts:
             find_place = partial(_find_place, resource, view, placer)
             preemption_plan = preemption.plan_preemption(resource, context, view.occupied, find_place)
+            if preemption_plan is None:
+                protection = preemption.protection_clause(resource, context, view.occupied, find_place)
         placed = outcome if preemption_plan is None else preemption_plan.placed
         booking = placed.allocations if isinstance(placed, Placed) else ()
         with fleet.without([each.before.id for each in placed.ledger_changes if isinstance(each, Amend)]):
             verdict = queueing.check(resource, view.turn, fleet, policy, booking=booking, current=view.allocations)
     if verdict is not None:
-        return _wait_in_queue(resource, view, now, verdict)
+        return _wait_in_queue(resource, view, now, verdict, protection)
     if booking and view.outranked:
         return Decision(changes=(AwaitOffer(resource.spec.pool),), requeue_after=RETRY_SECONDS, postponed=True)
     match outcome:
@@ -265,14 +268,15 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
             return _take_over(resource, _after(view, preemption_plan.placed), preemption_plan, now)
         case Pending(reason=reason):
             victims = () if preemption_plan is None else preemption_plan.victims
-            waiting = _wait(resource, view, now, "NoFit", bookings.unschedulable_message(reason, policy), victims)
+            message = bookings.unschedulable_message(reason, policy) + protection
+            waiting = _wait(resource, view, now, "NoFit", message, victims)
             return replace(waiting, ledger_changes=outcome.ledger_changes, enqueue=(*outcome.wake, *waiting.enqueue))
         case Placed(allocations=allocations):
             return _book(view, outcome, _report_booking(resource, _after(view, outcome), allocations, now))
 
 
 def _wait_in_queue(
-    resource: Reservation, view: ReservationView, now: float, verdict: QueueStatus | TooLarge
+    resource: Reservation, view: ReservationView, now: float, verdict: QueueStatus | TooLarge, protection: str
 ) -> Decision:
     """Report that the reservation is queued, or is blocked by a limit. One that has a booking is never queued."""
     turn = view.turn
@@ -282,7 +286,7 @@ def _wait_in_queue(
     if view.allocations and verdict.limit is not None:
         message = describe_limit(turn.project, verdict.limit, turn.limits[verdict.limit])
         return _wait(resource, view, now, "ProjectLimit", message)
-    message = describe_queued(verdict, turn.project, turn.limits)
+    message = describe_queued(verdict, turn.project, turn.limits) + protection
     waiting = _wait(resource, view, now, "NoFit", message)
     assert isinstance(waiting.status, ReservationStatus)
     queued = (
@@ -325,8 +329,8 @@ def _take_over(resource: Reservation, view: ReservationView, preemption_plan: Pr
     allocations = preemption_plan.placed.allocations
     start = allocations[0].starts_at
     at = None if start is None or start <= now else start
-    stopping = len(preemption_plan.leaving) + sum(loan.after.inside is not None for loan in preemption_plan.loans)
-    waiting = _report_stopping(resource, allocations, now, stopping, names) if stopping else None
+    stopping = (*preemption_plan.leaving, *(loan.after.id for loan in preemption_plan.loans if loan.after.inside))
+    waiting = _report_stopping(resource, view, allocations, now, stopping, names) if stopping else None
     booking = _book(view, preemption_plan.placed, waiting or _report_booking(resource, view, allocations, now), names)
     preempted = tuple(Preempt(victim.ref, at) for victim in preemption_plan.victims)
     absorbed = (Absorb(preemption_plan.leaving),) if preemption_plan.leaving else ()
@@ -334,7 +338,12 @@ def _take_over(resource: Reservation, view: ReservationView, preemption_plan: Pr
 
 
 def _report_stopping(
-    resource: Reservation, allocations: Sequence[Allocation], now: float, jobs: int, victims: Sequence[str]
+    resource: Reservation,
+    view: ReservationView,
+    allocations: Sequence[Allocation],
+    now: float,
+    jobs: Sequence[str],
+    victims: Sequence[str],
 ) -> Decision:
     """Report that the reservation is booked, but is waiting for preempted jobs to stop.
 
@@ -343,10 +352,11 @@ def _report_stopping(
     nodes = _nodes(allocations)
     end = allocations[0].ends_at
     owners = f" of {format_names(victims)}" if victims else ""
-    stopping = f"{counted(jobs, 'job')}{owners} must stop"
+    stopping = f"{counted(len(jobs), 'job')}{owners} must stop"
+    details = preemption.stopping_clause(resource, jobs, view.fleet)
     status = _status(
         resource,
-        condition("Ready", False, "Preempting", f"is taking over capacity on {nodes}: {stopping} first"),
+        condition("Ready", False, "Preempting", f"is taking over capacity on {nodes}: {stopping} first{details}"),
         condition("Booked", False, "Preempting", f"{stopping} on {nodes} first"),
         phase="pending",
         allocations=tuple(map(bookings.held_amounts, allocations)),
@@ -379,7 +389,7 @@ def _report_booking(
     if resource.awaits_jobs:
         jobs = preemption.stopping_jobs(resource, allocations, view.fleet, now)
         if jobs:
-            return _report_stopping(resource, allocations, now, len(jobs), resource.status.victims)
+            return _report_stopping(resource, view, allocations, now, jobs, resource.status.victims)
     drained = bookings.drained_nodes(allocations, view.fleet)
     staying = (each.allocation.node for each in view.holder.residents if not each.is_leaving)
     if shared := sorted(set(staying).intersection(drained)):

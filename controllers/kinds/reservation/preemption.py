@@ -21,12 +21,15 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.reservation import bookings
 from rmctl.controllers.kinds.reservation.placers import Outcome, Placed, PlacerContext
 from rmctl.controllers.runtime.pausing import was_paused
+from rmctl.controllers.scheduling.placement_requests import owner_of
 from rmctl.controllers.scheduling.preemption import list_victims
+from rmctl.controllers.scheduling.queue_messages import MAX_NAMED_VICTIMS
 from rmctl.placement import FleetView
 from rmctl.placement.rebooking import preempt
 from rmctl.resources.kinds.reservation import Reservation, name_within
-from rmctl.resources.names import Ref
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.records.allocation import UNREACHABLE, Allocation
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.values import changed
 
 
@@ -49,6 +52,8 @@ class Occupied(NamedTuple):
     """Allocations of jobs that are stopping because their reservation has ended."""
     jobs: tuple[tuple[Allocation, ...], ...] = ()
     """The allocations of each preemptible job, gang or slot. They are preempted before any reservation, last first."""
+    protected: tuple[Allocation, ...] = ()
+    """The allocations of preemptible jobs that cannot be taken, because the jobs are protected."""
 
 
 NOTHING_OCCUPIED = Occupied()
@@ -95,6 +100,7 @@ def occupied(reader: FleetReader, resource: Reservation) -> Occupied:
         tuple(candidate for _, candidate in sorted(candidates, key=lambda item: item[0])),
         tuple(job.id for job in expired if job.must_vacate(reader.now)),
         _preemptible_jobs(reader, resource, allocations) if resource.preempts_jobs else (),
+        _protected_jobs(reader, resource, allocations) if resource.preempts_jobs else (),
     )
 
 
@@ -121,6 +127,17 @@ def _preemptible_jobs(
         for claims in units
         if all(claim.allocation in by_id and not claim.inside for claim in claims)
     )
+
+
+def _protected_jobs(
+    reader: FleetReader, resource: Reservation, allocations: Sequence[Allocation]
+) -> tuple[Allocation, ...]:
+    turn = reader.turn(resource)
+    if turn is None or not turn.policy.backfill:
+        return ()
+    others = (job for job in turn.preemptible.values() if not resource.is_held_for(job.ref))
+    protected = {job.uid for job in others if reader.protected_until(job)}
+    return tuple(each for each in allocations if each.uid in protected and each.inside is None)
 
 
 def preempting(reader: FleetReader, resource: Reservation) -> tuple[str, ...]:
@@ -163,12 +180,41 @@ def plan_preemption(
     )
 
 
+def protection_clause(
+    resource: Reservation, context: PlacerContext, occupied: Occupied, place: Callable[[PlacerContext], Outcome]
+) -> str:
+    """Name a job whose protection prevents the preemption. Returns "" if the reservation would not fit anyway."""
+    if not occupied.protected:
+        return ""
+    jobs = (*((job,) for job in occupied.protected), *occupied.jobs)
+    plan = plan_preemption(resource, context, occupied._replace(jobs=jobs), place)
+    for loan in () if plan is None else plan.loans:
+        if loan.before in occupied.protected:
+            return f"; it cannot preempt {_name_job(resource, owner_of(loan.before.owner))}, which is protected"
+    return ""
+
+
 def stopping_jobs(
     resource: Reservation, allocations: Sequence[Allocation], fleet: FleetView, now: float
 ) -> tuple[str, ...]:
     """Return the allocation ids of preempted or expired jobs that have not yet stopped using the booked capacity."""
     claims = map(fleet.claim, bookings.allocations_inside(resource, allocations, fleet))
     return tuple(claim.allocation for claim in claims if claim and not (claim.adopted or claim.overlaps(now, None)))
+
+
+def stopping_clause(resource: Reservation, allocation_ids: Sequence[str], fleet: FleetView) -> str:
+    """Name the jobs that have yet to stop, and a silent node that holds them up."""
+    claims = list(filter(None, map(fleet.claim, allocation_ids)))
+    names = abridged(sorted({_name_job(resource, claim.owner) for claim in claims}), MAX_NAMED_VICTIMS)
+    nodes = filter(None, (fleet.node(claim.node) for claim in claims))
+    if silent := min((node.name for node in nodes if UNREACHABLE in node.no_schedule), default=None):
+        return f" ({names}); {silent} is not responding, so the stop cannot be confirmed"
+    return f" ({names})"
+
+
+def _name_job(resource: Reservation, owner: str) -> str:
+    project, _, name = owner.partition("/")
+    return job_display_name(name) if project == resource.project else "a job in another project"
 
 
 def format_names(reservations: Sequence[str]) -> str:

@@ -332,6 +332,16 @@ def test_a_gang_size_of_zero_is_sent_unchanged(api: FakeApi, rmctl: Rmctl) -> No
     assert sent.body["documents"][0]["spec"]["gang"] == {"size": 0}
 
 
+def test_a_timeout_of_reserve_says_what_the_reservation_is_waiting_for(api: FakeApi, rmctl: Rmctl) -> None:
+    state = ("False", "Preempting", "1 job must stop first")
+    waiting = an_object("reservation", "x", state, phase="pending", allocations=[{"node": "a"}])
+    api.on("POST batch", Response({"items": [{"object": waiting}]}))
+    api.on("GET reservations/x", Response(waiting))
+    api.lists("reservations", waiting)
+    result = rmctl("reserve", "x", "--gpus", "1", "--preempts", "--timeout", "1s")
+    assert "reservation/x is still pending after 1s: Preempting, 1 job must stop first" in result.err
+
+
 def test_only_expired_reservations_are_hidden_by_default(api: FakeApi, rmctl: Rmctl) -> None:
     claims = [{"node": "node-a"}, {"node": "node-b"}, {"node": "node-a"}]
     fields = {"spec": {"pool": "local", "wholeNode": True}, "phase": "active", "allocations": claims}

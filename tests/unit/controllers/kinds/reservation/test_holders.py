@@ -146,6 +146,28 @@ def test_a_reservation_does_not_displace_a_shielded_job(stage: QueueStage, shiel
     assert booked(stage) == []
 
 
+@pytest.mark.parametrize(("bundle", "name"), [("spot", "spot/primary/j"), ("blue/spot", "a job in another project")])
+def test_a_reservation_names_its_victim_and_the_silent_node(stage: QueueStage, bundle: str, name: str) -> None:
+    stage.fleet.apply("pool/local", {"disconnect": {"silentSeconds": 10, "lostSeconds": 900}})
+    stage.submit(bundle, 4, **SPOT)
+    stage.fleet.disconnect("n1")
+    stage.reserve("r", 4, preempts=True)
+    waiting = f"is taking over capacity on n1: 1 job must stop first ({name})"
+    assert ready(stage.get("reservation", "r"))[1] == waiting
+    stage.fleet.advance(30, step=10)
+    silence = "n1 is not responding, so the stop cannot be confirmed"
+    assert stage.fleet.why_of(stage.get("reservation", "r")).headline.rstrip(".").endswith(f"{waiting}; {silence}")
+
+
+@pytest.mark.parametrize("gpus", [4, 5])
+def test_a_reservation_names_a_protected_job_only_if_that_is_its_obstacle(stage: QueueStage, gpus: int) -> None:
+    stage.submit("spot", 4, **SPOT)
+    annotate(stage, "bundle/spot", PROTECTED_UNTIL, later(stage, 900))
+    stage.reserve("r", gpus, preempts=True)
+    message = ready(stage.get("reservation", "r"))[1]
+    assert message.endswith("; it cannot preempt spot/primary/j, which is protected") == (gpus == 4), message
+
+
 def test_a_reservation_from_an_earlier_release_displaces_no_job_until_it_is_changed(stage: QueueStage) -> None:
     stage.submit("spot", 4)
     stage.reserve("r", 4, preempts=True)

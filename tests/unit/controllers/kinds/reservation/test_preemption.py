@@ -55,7 +55,8 @@ def test_capacity_is_handed_over_once_the_last_job_has_stopped(make: Make, place
     world.run_due()
     assert world.stopping_jobs() == ["one", "two"]
     stopping = "2 jobs of reservation spot must stop"
-    assert world.condition_tuple("urgent") == ("False", "Preempting", f"is taking over capacity on a: {stopping} first")
+    taking_over = f"is taking over capacity on a: {stopping} first (one, two)"
+    assert world.condition_tuple("urgent") == ("False", "Preempting", taking_over)
     assert world.condition_tuple("urgent", "Booked") == ("False", "Preempting", f"{stopping} on a first")
     message = f"was preempted by reservation urgent and is waiting for capacity: {FULL}"
     assert world.condition_tuple("spot") == ("False", "NoFit", message)
@@ -68,7 +69,7 @@ def test_capacity_is_handed_over_once_the_last_job_has_stopped(make: Make, place
     assert "PlacementDecision booked on a; preempting reservation spot" in world.events("urgent")
     world.stop("one")
     assert world.condition_tuple("urgent") == (
-        "False", "Preempting", "is taking over capacity on a: 1 job of reservation spot must stop first",
+        "False", "Preempting", "is taking over capacity on a: 1 job of reservation spot must stop first (two)",
     )  # fmt: skip
     world.stop("two")
     assert world.condition_tuple("urgent") == ("True", "Active", "is active on a")
