@@ -36,7 +36,7 @@ from rmctl.resources.kinds.job_entry import DEFAULT_STOP_GRACE_SECONDS
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import PROJECT, job_name_on
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.kinds.reservation import Reservation, ReservationStatus
 from rmctl.resources.names import Ref, job_display_name, job_ref
 from rmctl.resources.reasons import PROTECTED
 
@@ -80,7 +80,8 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
     `warnings` lists the outages that a forced drain would cause, and the reservations and volumes left behind.
     """
     terms = sandbox.read(lambda reader: [_terms(name, spec, reader) for name in nodes])
-    jobs, staying = sandbox.read(partial(_observe, terms))
+    jobs, volumes = sandbox.read(partial(_observe, terms))
+    bookings = sandbox.read(partial(_reservation_warnings, nodes))
     obstacles = {
         ref: obstacle for node in terms for ref, obstacle in find_obstacles(jobs[node.spec.node], node).items()
     }
@@ -122,7 +123,7 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
         return None, obstacle or (late if has_stayed else None)
 
     edge = sandbox.read(partial(EdgeDrainPreview, sandbox, nodes))
-    sandbox.on_reconcile.extend((note_stuck_jobs, note_victims))
+    sandbox.on_reconcile.extend((note_stuck_jobs, note_victims, partial(_drop_rebooked, bookings)))
     siblings = (other for on_node in jobs.values() for seen in on_node for other in seen.siblings)
     sandbox.enqueue(sorted({job.ref for job in siblings if _is_restarting(job)}))
     for seen in (seen for on_node in jobs.values() for seen in on_node):
@@ -138,6 +139,7 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
     ]
     planned = [_as_requeued(job) if job.seen.ref in requeued else job for job in planned]
     outages = _outage_warnings(planned, sandbox, booted) if spec.force else ()
+    staying = [*bookings.values(), *volumes]
     incomplete = {"incomplete": sandbox.problem} if sandbox.problem else {}
     previews = [asdict(_with_warnings(job, victims.get(job.seen.ref, {}))) for job in planned]
     if not spec.force:  # as a job, so that every client treats it as an obstacle
@@ -214,14 +216,14 @@ def _is_restarting(job: Job) -> bool:
 
 
 def _observe(nodes: Sequence[DrainContext], reader: FleetReader) -> tuple[dict[str, Sequence[ObservedJob]], list[str]]:
-    """Return each node's jobs, and the warnings about what would stay behind."""
+    """Return each node's jobs, and the warnings about the volumes that would stay behind."""
     jobs: dict[str, Sequence[ObservedJob]] = {}
     warnings: list[str] = []
     for terms in nodes:
         name = terms.spec.node
         owners = sorted({allocation.owner for allocation in reader.allocations(node=name) if not allocation.service})
         jobs[name] = observe_jobs([ref for ref in owners if ref.kind == "job"], (), reader)
-        warnings += (*_reservation_warnings(name, owners, reader), *_volume_warnings(terms, owners, reader))
+        warnings += _volume_warnings(terms, owners, reader)
     return jobs, warnings
 
 
@@ -240,10 +242,21 @@ def _terms(name: str, spec: DrainSpec, reader: FleetReader) -> DrainContext:
     )
 
 
-def _reservation_warnings(node: str, owners: Sequence[Ref], reader: FleetReader) -> Iterator[str]:
-    for ref in owners:
-        if ref.kind == "reservation" and isinstance(reservation := reader.find(ref), Reservation):
-            yield f"{ref} stays on {node} and {report.remaining_reservation(reservation).reason}"
+def _reservation_warnings(nodes: Sequence[str], reader: FleetReader) -> dict[tuple[str, Ref], str]:
+    """Return a warning for each booking on the nodes, in case it cannot move."""
+    return {
+        (node, ref): f"{ref} stays on {node} and {report.remaining_reservation(reservation).reason}"
+        for node in nodes
+        for ref in sorted({allocation.owner for allocation in reader.allocations(node=node)})
+        if ref.kind == "reservation" and isinstance(reservation := reader.find(ref), Reservation)
+    }
+
+
+def _drop_rebooked(warnings: dict[tuple[str, Ref], str], reconcile: Reconcile) -> None:
+    if isinstance(status := reconcile.decision.status, ReservationStatus) and status.allocations:
+        for node, ref in list(warnings):
+            if ref == reconcile.resource.ref and all(held.node != node for held in status.allocations):
+                del warnings[node, ref]
 
 
 def _volume_warnings(terms: DrainContext, owners: Sequence[Ref], reader: FleetReader) -> Iterator[str]:

@@ -306,3 +306,18 @@ def test_only_an_active_reservation_keeps_a_job_on_the_node_where_it_failed(
     stage.fleet.advance(20, step=5)
     assert inside(stage) == [(node, "r")]
     assert booked(stage) == [node]
+
+
+@pytest.mark.parametrize(("other_gpus", "node"), [(4, "n2"), (2, "n1")])
+@pytest.mark.parametrize("has_job", [True, False])
+def test_a_drain_warns_only_of_a_reservation_that_stays(
+    stage: QueueStage, other_gpus: int, node: str, has_job: bool
+) -> None:
+    stage.reserve("r", 4, holder="tv")
+    if has_job:
+        stage.submit("tv", 4, migrationStrategy="overlap", **SERVICE)
+    stage.join("n2", other_gpus)
+    warnings = stage.fleet.preview_drain("n1")["warnings"]
+    drain(stage)
+    assert booked(stage) == [node]
+    assert any("reservation/r stays on n1" in warning for warning in warnings) == (node == "n1")
