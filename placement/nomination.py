@@ -45,6 +45,12 @@ def fits_when_empty(requests: Sequence[Request], fleet: FleetView, policy: PoolP
         return _claim_all(requests, empty, policy, _place_now) is not None
 
 
+def may_fit_unschedulable_node(request: Request, fleet: FleetView) -> bool:
+    """Return True if a node that is not accepting jobs might host the request once it is schedulable and empty."""
+    nodes = (node for node in fleet.pool(request.pool) if node.no_schedule)
+    return any(may_host_with_devices(request, replace(node, no_schedule=(), claims={})) for node in nodes)
+
+
 def forecast(
     requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, current: Sequence[str] = ()
 ) -> StartForecast | None:

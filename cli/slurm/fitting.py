@@ -68,7 +68,8 @@ def fit(
         raise _refusal(answer["never"], request, options, partition, session.project)
     closed = [name(node) for node in suitable if status(node).get("noSchedule")]
     if closed and len(suitable) - len(closed) < len(request.tasks) and not partition.is_elastic:
-        options.warn(f"the job will wait, because {', '.join(closed)} is not accepting jobs; see sinfo")
+        verb = "is" if len(closed) == 1 else "are"
+        options.warn(f"the job will wait, because {', '.join(closed)} {verb} not accepting jobs; see sinfo")
     return request
 
 

@@ -20,12 +20,12 @@ def lacks(*names, reason="NoFit"):
 def sbatch(api, rmctl):
     """Takes the options and the server's answers. Returns the result, and the entry of each request."""
 
-    def run(text, *answers):
+    def run(text, *answers, **status):
         nodes = [
             {
                 "metadata": {"name": f"n{number}"},
                 "spec": {"pool": "default"},
-                "status": {"capacity": {"memory": {"cap": 100 * number}}, "gpus": [{"model": "Ax40"}]},
+                "status": {"capacity": {"memory": {"cap": 100 * number}}, "gpus": [{"model": "Ax40"}], **status},
             }
             for number in range(1, 9)
         ]
@@ -70,3 +70,9 @@ def test_all_memory_is_that_of_the_smallest_suitable_node(sbatch):
 )
 def test_a_refusal_says_what_to_change(sbatch, text, answer, advice):
     assert advice in sbatch(text, answer)[0].err
+
+
+@pytest.mark.parametrize(("nodes", "subject"), [(["n1"], "n1 is"), (["n1", "n2"], "n1, n2 are")])
+def test_a_warning_names_the_cordoned_nodes(sbatch, nodes, subject):
+    result, _ = sbatch("", fits(*nodes), noSchedule=["cordoned"])
+    assert f"because {subject} not accepting jobs" in result.err

@@ -598,3 +598,14 @@ def test_why_suggests_backfill_once_a_job_has_been_overtaken(pool, queue) -> Non
     assert suggestions("large") == []
     stage.submit("later", 1, priority=-1000)
     assert (len(suggestions("large")), suggestions("too-large")) == (1, [])
+
+
+@pytest.mark.parametrize("shape", [{}, {"gang": True, "count": 2}], ids=["plain", "gang"])
+@pytest.mark.parametrize("gpus", [1, 5])
+def test_a_cordon_alone_does_not_mean_that_a_job_never_fits(pool, fleet, gpus, shape):
+    stage = pool({})
+    fleet.apply("node/n1", {"cordoned": True})
+    stage.submit("a", gpus, **shape)
+    headline = fleet.why_of(stage.jobs("a")[0]).headline
+    assert "cordoned" in headline
+    assert ("even if the pool were empty" in headline) == (gpus == 5)

@@ -23,7 +23,7 @@ from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import NoFit
 from rmctl.controllers.workloads.expansion.bundle_jobs import INSTANCE_FINALIZER
 from rmctl.placement import FleetView, Request, plan
-from rmctl.placement.nomination import fits_when_empty
+from rmctl.placement.nomination import fits_when_empty, may_fit_unschedulable_node
 from rmctl.placement.result import NO_CAPACITY
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.kinds.job import Job, JobStatus, Refusal
@@ -184,8 +184,10 @@ def _diagnose(
     gang_of = f"its gang of {size} " + (f"needs {size} separate nodes, and " if is_spread else "")
     reason = f"{gang_of}does not fit: {no_fit.reason}"
     if never_fits and nodes and not builder.status.refusals:
-        is_small = is_spread and nodes < size and pool.spec.elastic_tier is None
-        reason = f"{gang_of}pool {pool.name} has only {nodes}" if is_small else with_never_fits(reason)
+        if is_spread and nodes < size and pool.spec.elastic_tier is None:
+            reason = f"{gang_of}pool {pool.name} has only {nodes}"
+        elif not may_fit_unschedulable_node(requests[0], fleet):
+            reason = with_never_fits(reason)
     anywhere = [changed(request, excluded={}) for request in requests]
     is_stuck = never_fits and bool(builder.status.refusals) and fits_when_empty(anywhere, fleet, policy)
     if is_stuck:  # a cordoned node may have what the others lack

@@ -39,6 +39,7 @@ from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Granted, NoFit
 from rmctl.controllers.scheduling.turn import TooLarge
 from rmctl.placement import FleetView, Placed, PoolPolicy, Provision, Request, Unschedulable, place, plan
+from rmctl.placement.nomination import may_fit_unschedulable_node
 from rmctl.placement.result import NO_CAPACITY, NOT_ADMITTED, after_lost_races
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
@@ -254,7 +255,9 @@ def _diagnose(builder: DecisionBuilder, no_fit: NoFit, fleet: FleetView, provisi
     rejection = (no_fit.pin_rejection or "cannot fit it") if is_pinned else ""
     if request.service and (advice := advise_drain(request, fleet, policy)):
         rejection = f"{rejection}; {advice}"
-    reason = messages.with_never_fits(no_fit.reason) if has_nodes and _never_fits(builder, pool) else no_fit.reason
+    reason = no_fit.reason
+    if has_nodes and _never_fits(builder, pool) and not may_fit_unschedulable_node(request, fleet):
+        reason = messages.with_never_fits(reason)
     return Failure(
         outcome.code,
         "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
