@@ -146,6 +146,28 @@ def test_a_reservation_does_not_displace_a_shielded_job(stage: QueueStage, shiel
     assert booked(stage) == []
 
 
+@pytest.mark.parametrize(("bundle", "name"), [("spot", "spot/primary/j"), ("blue/spot", "a job in another project")])
+def test_a_reservation_names_its_victim_and_the_silent_node(stage: QueueStage, bundle: str, name: str) -> None:
+    stage.fleet.apply("pool/local", {"disconnect": {"silentSeconds": 10, "lostSeconds": 900}})
+    stage.submit(bundle, 4, **SPOT)
+    stage.fleet.disconnect("n1")
+    stage.reserve("r", 4, preempts=True)
+    waiting = f"is taking over capacity on n1: 1 job must stop first ({name})"
+    assert ready(stage.get("reservation", "r"))[1] == waiting
+    stage.fleet.advance(30, step=10)
+    silence = "n1 is not responding, so the stop cannot be confirmed"
+    assert stage.fleet.why_of(stage.get("reservation", "r")).headline.rstrip(".").endswith(f"{waiting}; {silence}")
+
+
+@pytest.mark.parametrize("gpus", [4, 5])
+def test_a_reservation_names_a_protected_job_only_if_that_is_its_obstacle(stage: QueueStage, gpus: int) -> None:
+    stage.submit("spot", 4, **SPOT)
+    annotate(stage, "bundle/spot", PROTECTED_UNTIL, later(stage, 900))
+    stage.reserve("r", gpus, preempts=True)
+    message = ready(stage.get("reservation", "r"))[1]
+    assert message.endswith("; it cannot preempt spot/primary/j, which is protected") == (gpus == 4), message
+
+
 def test_a_reservation_from_an_earlier_release_displaces_no_job_until_it_is_changed(stage: QueueStage) -> None:
     stage.submit("spot", 4)
     stage.reserve("r", 4, preempts=True)
@@ -271,3 +293,31 @@ def test_a_job_that_found_its_own_place_keeps_it_after_the_reservation(stage: Qu
     assert inside(stage) == [("n1", "r")]
     stage.fleet.advance(30, step=10)
     assert inside(stage) == [("n1", None)]
+
+
+@pytest.mark.parametrize(("delay", "other_gpus", "node"), [(9000, 4, "n2"), (9000, 1, "n1"), (0, 4, "n1")])
+def test_only_an_active_reservation_keeps_a_job_on_the_node_where_it_failed(
+    stage: QueueStage, delay: int, other_gpus: int, node: str
+) -> None:
+    stage.submit("tv", 2, **SERVICE)
+    stage.reserve("r", 2, holder="tv", start=later(stage, delay))
+    stage.join("n2", other_gpus)
+    stage.fleet.exit("job/tv/primary/j", 1)
+    stage.fleet.advance(20, step=5)
+    assert inside(stage) == [(node, "r")]
+    assert booked(stage) == [node]
+
+
+@pytest.mark.parametrize(("other_gpus", "node"), [(4, "n2"), (2, "n1")])
+@pytest.mark.parametrize("has_job", [True, False])
+def test_a_drain_warns_only_of_a_reservation_that_stays(
+    stage: QueueStage, other_gpus: int, node: str, has_job: bool
+) -> None:
+    stage.reserve("r", 4, holder="tv")
+    if has_job:
+        stage.submit("tv", 4, migrationStrategy="overlap", **SERVICE)
+    stage.join("n2", other_gpus)
+    warnings = stage.fleet.preview_drain("n1")["warnings"]
+    drain(stage)
+    assert booked(stage) == [node]
+    assert any("reservation/r stays on n1" in warning for warning in warnings) == (node == "n1")
