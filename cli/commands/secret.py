@@ -50,7 +50,9 @@ def set_(
     """
     session: Session = context.obj
     output_format = session.output("json")
-    if bool(key) == bool(env_file):
+    if not (key or env_file):
+        raise UsageError("missing argument 'KEY'", hint="name a key, or use --from-env-file FILE")
+    if key and env_file:
         raise UsageError("expected either KEY or --from-env-file FILE", hint="rmctl secret set --help")
     if env_file:
         return _set_from_file(session, name, env_file, output_format)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from itertools import filterfalse
 
 from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL
 from rmctl.resources.kinds.node import Node
@@ -29,7 +30,7 @@ class Silence:
     def count(cls, nodes: int, silent: Iterable[str], spares: Iterable[str], *, is_total: bool) -> Silence:
         """A spare's silence is evidence of a common cause only if it `is_total`, with no node responding."""
         ignored = frozenset(() if is_total else spares)
-        return cls(nodes - len(ignored), tuple(name for name in silent if name not in ignored), spares=ignored)
+        return cls(nodes - len(ignored), tuple(filterfalse(ignored.__contains__, silent)), spares=ignored)
 
     def including(self, node: str) -> Silence:
         return self if node in self.spares else replace(self, names=(*self.names, node))

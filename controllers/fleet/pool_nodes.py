@@ -61,8 +61,10 @@ class PoolNodes:
 
     def silence_around(self, node: Node, now: float) -> Silence:
         """Return the number of nodes in this node's pool, and the names of the other nodes that are unresponsive."""
-        silence = self.silence_of(node.spec.pool, now, (node.name,))
-        return replace(silence, names=tuple(name for name in silence.names if name != node.name))
+        own = node.name
+        silence = self.silence_of(node.spec.pool, now, (own,))
+        others = [name for name in silence.names if name != own]
+        return replace(silence, names=tuple(others))
 
     def silence_of(self, pool: str, now: float, assumed: Collection[str] = ()) -> Silence:
         """`assumed` names further nodes to count as unresponsive."""

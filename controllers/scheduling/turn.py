@@ -203,7 +203,16 @@ class Turn:
         """A job does not wait for its own reservation to end. It cannot combine two of them, though."""
         own = fleet.held_for(requests[0].holders)
         with fleet.without([booking.allocation for booking in own if booking.reservation == own[0].reservation]):
-            return forecast(requests, fleet, policy, self.contender.nodes)
+            return forecast(requests, fleet, policy, self._preferred_nodes())
+
+    def _preferred_nodes(self) -> tuple[str, ...]:
+        """A reservation and its holder wait for the same nodes. If they disagree, the reservation follows."""
+        contender = self.contender
+        partners = (each for each in self.nominees if each.uid != contender.uid and not each.competes_with(contender))
+        shared = tuple(node for partner in partners for node in partner.nodes)
+        if contender.holder is None:
+            return contender.nodes or shared
+        return contender.nodes if set(shared) <= set(contender.nodes) else shared
 
     def exceeded_limit(
         self,

@@ -150,7 +150,7 @@ def test_the_final_output_survives_log_truncation(fleet: Fleet) -> None:
     assert fleet.rmctl("wait", job, "--for=jsonpath={.status.attempt}=2").code == 0
     logs = fleet.rmctl("logs", "chatty/main", "--previous")
     assert (logs.out, len(logs.err.splitlines())) == ("\\xff\\xfe\nthe end\n", 1)
-    assert logs.err.startswith("attempt 1, ")
+    assert logs.err.startswith("attempt 1 of generation 1, ")
     assert logs.err.endswith(" KiB more available with --since 1h or --all\n")
     assert fleet.rmctl("logs", "chatty/main", "--previous", "--tail", "1").out == "the end\n"
     assert fleet.rmctl("delete", "bundle/chatty").code == 0
