@@ -125,10 +125,10 @@ def test_a_lapse_retries_no_failed_job(stage, way):
 
 def test_a_job_says_that_it_ran_in_another_directory_until_its_next_start(stage):
     stage.submit(NAME, seconds=60, submitDir="/home/ben/d1", node="n1")
-    ended = {"state": "exited", "code": 0, "cause": "exited", "fallback_directory": "/work/a"}
+    ended = {"state": "exited", "code": 0, "cause": "exited", "fallback_directory": "/data/a"}
     stage.fleet.agents["n1"].report(stage.job(NAME).status.instance_id, **ended)
     stage.fleet.advance(1)
-    notice = "could not enter /home/ben/d1, so its files are in n1:/work/a until its bundle is deleted"
+    notice = "could not enter /home/ben/d1, so its files are in n1:/data/a until its bundle is deleted"
     assert ready(stage.job(NAME))[1].endswith(f"; it {notice}")
     assert ready(stage.get("bundle", NAME))[1].endswith(notice)
     requeue(stage)
