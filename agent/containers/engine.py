@@ -75,7 +75,7 @@ class Image(NamedTuple):
     tags: tuple[str, ...]
     repo_digests: tuple[str, ...]
     digest: str = ""
-    """The digest of this platform's manifest, reported only by Podman. It differs from that of a manifest list."""
+    """Reported only by Podman: the digest of the manifest or list that the image was first pulled by."""
 
 
 class Network(NamedTuple):

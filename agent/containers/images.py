@@ -15,6 +15,7 @@ import structlog
 from anyio import to_thread
 from anyio.abc import TaskGroup, TaskStatus
 
+from rmctl.agent.containers.digests import ImageDigests
 from rmctl.agent.containers.engine import Engine, EngineError, EngineUnreachable, Image
 from rmctl.agent.containers.logins import find_login
 from rmctl.agent.containers.pulls import PullProgress, explain, is_permanent, is_unreachable
@@ -119,6 +120,7 @@ class ImageManager:
         self._requested: set[str] = set()
         self._pulls: dict[str, Pull] = {}
         self._pulled = PulledImages(record)
+        self._digests = ImageDigests(None if record is None else record.with_name("image-digests.json"))
         self.removable: tuple[str, ...] = ()
         """References of images that could be removed to free disk space. The server decides which are still needed."""
         self._last_pulled_for: dict[str, str] = {}
@@ -140,7 +142,7 @@ class ImageManager:
     def _find(self, reference: str) -> Image | None:
         digest = digest_of(reference)
         if digest:
-            matches = (image for image in self._images if digest in (image.digest, *map(digest_of, image.repo_digests)))
+            matches = (image for image in self._images if self._digests.has(image, digest))
         else:
             matches = (image for image in self._images if reference in image.tags)
         return next(matches, None)
@@ -151,15 +153,24 @@ class ImageManager:
         pinned = self._find(f"@{digest}") if digest else None
         return short_reference(reference) if pinned is None else pinned.id
 
-    async def container_digest(self, container: str, reference: str) -> str:
-        """Return the digest of the image that a container was created from, or an empty string if it has none."""
-        image_id, images = await self.call(lambda engine: (engine.image_of(container), engine.list_images()))
-        image = next((candidate for candidate in images if candidate.id == image_id), None)
-        return next(iter(_digests(image, reference)), "")
+    async def container_digest(self, container: str, reference: str, pinned: str = "") -> str:
+        """Return the digest of the image that a container was created from, or an empty string if it has none.
+
+        An image can have several digests, so it is reported by the `pinned` one if that is among them.
+        """
+        image_id = await self.call(lambda engine: engine.image_of(container))
+        await self._list()
+        image = next((candidate for candidate in self._images if candidate.id == image_id), None)
+        if image is None:
+            return ""
+        if (pinned := pinned or digest_of(reference)) and self._digests.has(image, pinned):
+            return pinned
+        return next(iter(self._digests.of(image, reference)), "")
 
     def list_digests(self, reference: str) -> list[str]:
-        """Return the digests of a local image, beginning with the one that its containers report."""
-        return _digests(self._find(short_reference(reference)), reference)
+        """Return the digests of a local image. A manifest list's comes first, since it is valid on every platform."""
+        image = self._find(short_reference(reference))
+        return [] if image is None else self._digests.of(image, reference)
 
     async def watch(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """List images periodically until cancelled. Signals startup once the first listing finishes or times out."""
@@ -172,10 +183,10 @@ class ImageManager:
                 await anyio.sleep(LIST_INTERVAL_SECONDS)
                 await self._list()
                 removable = await self._find_removable()
-                self.removable = tuple(sorted({name for image in removable for name in references_of(image)}))
+                self.removable = tuple(sorted({name for image in removable for name in self._references_of(image)}))
 
     async def refresh(self) -> None:
-        """Refresh the image list before a container starts, in case images were removed or replaced externally."""
+        """Refresh the image list before relying on it, in case images were removed or replaced externally."""
         with anyio.move_on_after(INITIAL_LIST_TIMEOUT_SECONDS):
             await self._list()
 
@@ -222,13 +233,16 @@ class ImageManager:
 
     async def _remove(self, unneeded: Collection[str]) -> None:
         for image in await self._find_removable():
-            if references_of(image) <= {*unneeded} and await self._is_full():
-                log.info("removing an image because the disk is nearly full", image=min(references_of(image)))
+            if self._references_of(image) <= {*unneeded} and await self._is_full():
+                log.info("removing an image because the disk is nearly full", image=min(self._references_of(image)))
                 try:
                     await self.call(partial(Engine.remove_image, image=image.id))
                 except EngineError as error:
                     log.warning("cannot remove an image", reason=str(error))
         await self._list()
+
+    def _references_of(self, image: Image) -> frozenset[str]:
+        return references_of(image, self._digests.of(image))
 
     async def _find_removable(self) -> tuple[Image, ...]:
         """If the disk is nearly full, return the unused images that this agent pulled, oldest first."""
@@ -308,6 +322,7 @@ class ImageManager:
             self._problem = str(error)
             return
         self._problem = ""
+        self._digests.update(images, {*map(digest_of, self._requested)})
         self._images = tuple(
             image._replace(
                 tags=tuple(map(short_reference, image.tags)),
@@ -329,15 +344,6 @@ class ImageManager:
         if path is None:
             raise EngineUnreachable(NO_ENGINE)
         return await _call(Engine(path), work)
-
-
-def _digests(image: Image | None, reference: str) -> list[str]:
-    """A manifest list's digest comes first, because it is the same on every platform."""
-    if image is None:
-        return []
-    name = name_of(reference)
-    digests = [digest_of(repo_digest) for repo_digest in image.repo_digests if name_of(repo_digest) == name]
-    return [digest for digest in digests if digest != image.digest] + ([image.digest] if image.digest else [])
 
 
 def _get_version_and_images(engine: Engine) -> tuple[str, tuple[Image, ...]]:

@@ -54,9 +54,9 @@ class PulledImages:
             log.warning("cannot record the pulled images", error=str(error))
 
 
-def references_of(image: Image) -> frozenset[str]:
-    """Return all references to an image. An image whose tag has moved may have only its digest."""
-    return frozenset((*image.tags, *image.repo_digests)) or frozenset((image.digest,))
+def references_of(image: Image, digests: Sequence[str]) -> frozenset[str]:
+    """Return all references to an image. An image whose tag has moved may have only its digests, or its ID."""
+    return frozenset((*image.tags, *image.repo_digests)) or frozenset(digests or [f"sha256:{image.id}"])
 
 
 def is_disk_nearly_full(engine: Engine) -> bool:

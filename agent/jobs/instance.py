@@ -467,7 +467,8 @@ class JobInstance:
         if self._engine is None:
             return None
         with suppress(EngineError):
-            return await self._engine.container_digest(self.request.instance, self.request.image) or None
+            pinned = self.request.container.image_digest
+            return await self._engine.container_digest(self.request.instance, self.request.image, pinned) or None
         return None
 
 

@@ -225,7 +225,12 @@ class CommandExecutor:
             return CommandRejected(INVALID_SPEC, "files: expected a digest such as sha256:… in each file")
         if (download := await self._supervisor.blobs.ensure(pull.project, files_from_wire(pull.files))) is not None:
             return download
-        return self._images.pull(_image_request(command)) if pull.image or not pull.files else Applied()
+        if pull.files and not pull.image:
+            return Applied()
+        if not isinstance(outcome := self._images.pull(_image_request(command)), Applied):
+            return outcome
+        await self._images.refresh()  # an update stops the old instance on this answer
+        return self._images.pull(_image_request(command))
 
     async def _check(self, start: wire.Start) -> Outcome:
         try:

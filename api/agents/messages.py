@@ -375,7 +375,7 @@ def _start(command: StartJob) -> wire.Start:
         instance_key=command.instance_key,
         attempt=command.attempt,
         command=spec.command or (),
-        image=spec.image or "",
+        image=command.image,
         working_dir=spec.working_dir,
         env={
             **_gang_variables(command),

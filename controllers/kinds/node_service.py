@@ -260,7 +260,9 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
         texts = {**good.texts, **texts}
     written = (*missing, *batch.release)
     current = (view.jobs[member.name] for member in members if member.state not in ("missing", "outdated"))
-    written += tuple(job.name for job in current for pin in images if job.spec.image_digest != pin.digest)
+    for pin in images:
+        wanted = pin.digest, pin.exact
+        written += tuple(job.name for job in current if (job.spec.image_digest, job.spec.exact_image) != wanted)
     applied = (_job_on(service, nodes[name], jobs.get(name), expected, version, images) for name in written)
     children: tuple[Apply | Delete, ...] = (*applied, *copies, *_leaving(view, nodes))
     owned = view.jobs.values()

@@ -77,7 +77,8 @@ class StartRequest:
     pulled: bool = False
     """True if the node has just pulled the image for this run."""
     image_digest: str = ""
-    """The image digest that the instance must run."""
+    """The image digest that the instance runs. If that is gone, it runs the tag, unless `exact_image` is set."""
+    exact_image: bool = False
     run_time: str = ""
     """The scheduled time of a cron run."""
     leader_address: str = ""
@@ -89,6 +90,12 @@ class StartRequest:
     """For a job with `requiredPaths`: its earlier attempts never ran, because nodes have rejected them."""
     owner_generation: int = 0
     """The release that the instance runs, for logs and reports. It is not sent to the agent."""
+
+    @property
+    def image(self) -> str:
+        """The reference that the agent receives. Empty for a process."""
+        image = self.spec.image or ""
+        return f"{name_of(image)}@{self.image_digest}" if self.exact_image and self.image_digest else image
 
     def to_document(self) -> Document:
         """Defaults are omitted, so a new field does not change the fingerprint of existing effects."""

@@ -143,6 +143,8 @@ class JobSpec(EntryFields, Work, Spec):
     image_digest: Annotated[Text | None, Use("nextStart", "derived", runtime=True)] = None
     """The digest that `image` resolves to for this version of the entry. New instances use it, but a running instance
     is not restarted when it changes."""
+    exact_image: Annotated[Bool, Use("nextStart", "derived", runtime=True)] = False
+    """Set by an undo of the image: the job does not fall back to the tag if its digest is gone."""
     node: Text | None = None
     """The node that the job is pinned to."""
     peers: Annotated[dict[Text, tuple[Place, ...]], Use("live", "derived", runtime=True)] = Field(default_factory=dict)

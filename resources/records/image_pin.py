@@ -34,3 +34,5 @@ class ImagePin(Frozen):
     """A fingerprint of the fields that restart the entry's jobs when changed."""
     restarted_at: Instant | None = None
     """When the whole entry was last restarted. A later restart resolves the tag again."""
+    exact: bool = False
+    """An undo has restored the digest, so the tag may name the image that was undone, and is no fallback."""

@@ -69,9 +69,11 @@ class Site:
         self.socket = directory / "engine.sock"
         self.login = directory / "logins"
         """The directory to use as DOCKER_CONFIG."""
+        backend = os.environ.get("RMCTL_PODMAN_NETWORK", "cni")  # Podman 5 has only netavark
+        settings = ENGINE.format(directory=directory).replace('"cni"', f'"{backend}"')
         self.environment = {
             **os.environ,
-            "CONTAINERS_CONF": self._file("containers.conf", ENGINE.format(directory=directory)),
+            "CONTAINERS_CONF": self._file("containers.conf", settings),
             "CONTAINERS_STORAGE_CONF": self._file("storage.conf", STORAGE.format(directory=directory)),
             "CONTAINERS_REGISTRIES_CONF": self._file(
                 "registries.conf",
@@ -228,11 +230,29 @@ def running_engine(
 
 
 @contextmanager
+def running_docker(directory: Path, *, containerd_store: bool) -> Iterator[Path]:
+    """Start a Docker engine that leaves the machine's network and /run alone, and yield its socket."""
+    path = directory / "docker.sock"
+    settings = {
+        "hosts": [f"unix://{path}"],
+        "data-root": str(directory / "data"),
+        "features": {"containerd-snapshotter": containerd_store},
+        "bridge": "none",
+        **dict.fromkeys(("iptables", "ip6tables", "ip-forward", "ip-masq"), False),
+    }
+    (directory / "daemon.json").write_text(json.dumps(settings))
+    script = "mount -t tmpfs tmpfs /run && exec dockerd --config-file daemon.json"
+    with running_process(["unshare", "--mount", "sh", "-c", script], dict(os.environ), directory / "log") as process:
+        wait_for_engine(process, path)
+        yield path
+
+
+@contextmanager
 def _registry(directory: Path, *, login: bool = False) -> Iterator[Registry]:
     directory.mkdir()
     settings: dict[str, Any] = {
         "version": 0.1,
-        "storage": {"filesystem": {"rootdirectory": str(directory / "images")}},
+        "storage": {"filesystem": {"rootdirectory": str(directory / "images")}, "delete": {"enabled": True}},
         "http": {"addr": "127.0.0.1:0"},  # another worker could take a port that was chosen in advance
     }
     if login:

@@ -14,8 +14,9 @@ from rmctl.resources.instants import latest
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.model import updated
 from rmctl.resources.records.image_pin import ImagePin
-from rmctl.resources.records.images import LOCAL_BUILDS, digest_of
+from rmctl.resources.records.images import HUB, LOCAL_BUILDS, digest_of, registry_of
 
 
 class JobPair(NamedTuple):
@@ -45,12 +46,13 @@ def pin_bundle(
         slots = list(slots_by_name.values())
         sole = slots[0].job if len(slots) == 1 else None
         restarted_at = latest((bundle.spec.restarted_at, None if sole is None else sole.spec.restarted_at))
-        pin = _pin(entry, slots[0].desired, slots, restarted_at, stored, origin.restorable)
-        pins.append(pin)
+        pin = _pin(entry, slots[0].desired, slots, restarted_at, _retried(stored, sole), origin.restorable)
+        pins.append(pin := _mark_exact(pin, bundle.status.images, origin))
         # A single job keeps the digest in its status, not its spec, so `rmctl restart JOB` resolves the tag again.
         # But the new run that follows a postponed end begins without that status.
-        if sole is None or sole.status.ended or _reported_digest(slots[0], restarted_at) is None:
-            pinned |= {name: with_digest(documents[name], (pin,)) for name in slots_by_name}
+        if sole is not None and not sole.status.ended and _reported_digest(slots[0], restarted_at) is not None:
+            pin = pin.model_copy(update={"digest": None})
+        pinned |= {name: with_digest(documents[name], (pin,)) for name in slots_by_name}
     return tuple(pins), pinned
 
 
@@ -62,13 +64,17 @@ def pin_service(
         return ()
     slots = [JobPair(desired, job) for job in jobs]
     stored = (*restored_pins(origin.trail), *service.status.images)
-    return (_pin(service.name, desired, slots, service.spec.restarted_at, stored, origin.restorable),)
+    pin = _pin(service.name, desired, slots, service.spec.restarted_at, stored, origin.restorable)
+    return (_mark_exact(pin, service.status.images, origin),)
 
 
 def with_digest(document: Document, pins: Sequence[ImagePin]) -> Document:
     """Add the entry's digest to a job document. `pins` is empty or contains only that entry's pin."""
-    digest = pins[0].digest if pins else None
-    return document if digest is None else {**document, "imageDigest": digest}
+    if pins and pins[0].digest is not None:
+        document = document | {"imageDigest": pins[0].digest}
+    if pins and pins[0].exact:
+        document = document | {"exactImage": True}
+    return document
 
 
 def _has_mutable_tag(spec: JobSpec) -> bool:
@@ -103,6 +109,29 @@ def _pin(
         return pin
     reports = [report for slot in slots if (report := _reported_digest(slot, pin.restarted_at)) is not None]
     return pin.model_copy(update={"digest": min(reports)[1]}) if reports else pin
+
+
+def _retried(stored: Sequence[ImagePin], sole: Job | None) -> Sequence[ImagePin]:
+    """Until an undo has got its image, restarting the job retries the pull instead of resolving the tag again."""
+    if sole is None or not (sole.spec.exact_image and sole.spec.image_digest):
+        return stored
+    return [updated(pin, restarted_at=latest((pin.restarted_at, sole.spec.restarted_at))) for pin in stored]
+
+
+def _mark_exact(pin: ImagePin, current: Sequence[ImagePin], origin: RolloutOrigin) -> ImagePin:
+    """Rule out the tag once an undo has returned to another digest.
+
+    An image without a registry in its name may have been built on each node, with a different digest each time. Its tag
+    therefore remains a fallback, unless it is known to name the image that was undone.
+    """
+    previous = next((each for each in current if each.entry == pin.entry), None)
+    if previous is None or pin.digest is None:
+        return pin
+    if previous.digest == pin.digest:
+        return pin.model_copy(update={"exact": previous.exact})
+    is_restored = any(each.digest == pin.digest for each in (*origin.restorable, *restored_pins(origin.trail)))
+    has_moved = previous.image == pin.image and previous.digest is not None
+    return pin.model_copy(update={"exact": is_restored and (has_moved or registry_of(pin.image) not in HUB)})
 
 
 def _newly_pulled_digest(desired: JobSpec, slots: Iterable[JobPair]) -> str | None:

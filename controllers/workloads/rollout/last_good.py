@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob, expand
 from rmctl.controllers.workloads.expansion.service_jobs import expand_service
+from rmctl.controllers.workloads.rollout.image_pins import with_digest
 from rmctl.controllers.workloads.rollout.spec_fields import KEPT_IN_ROLLOUT_FIELDS, with_current_values
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
@@ -73,8 +74,8 @@ def expand_good_version(bundle: Bundle, good: GoodVersion) -> dict[str, Expected
         jobs = expand(bundle.name, spec, _parse_templates(good), account_of(bundle))
     except Invalid:
         return {}
-    digests = {pin.entry: pin.digest for pin in good.images}
-    return {job.key.wire: _with_digest(job, digests.get(job.spec.entry)) for job in jobs}
+    pins = {pin.entry: pin for pin in good.images}
+    return {job.key.wire: _with_digest(job, pins.get(job.spec.entry)) for job in jobs}
 
 
 def expand_good_service(service: NodeService, good: GoodVersion) -> ExpectedJob | None:
@@ -100,7 +101,8 @@ def _parse_templates(good: GoodVersion) -> dict[str, TemplateSpec]:
     return {name: parse(TemplateSpec, document) for name, document in good.templates.items()}
 
 
-def _with_digest(job: ExpectedJob, digest: str | None) -> ExpectedJob:
-    if digest is None:
+def _with_digest(job: ExpectedJob, pin: ImagePin | None) -> ExpectedJob:
+    if pin is None:
         return job
-    return replace(job, document=job.document | {"imageDigest": digest}, spec=updated(job.spec, image_digest=digest))
+    spec = updated(job.spec, image_digest=pin.digest, exact_image=pin.exact)
+    return replace(job, document=with_digest(job.document, (pin,)), spec=spec)

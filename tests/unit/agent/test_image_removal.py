@@ -29,5 +29,6 @@ def test_an_image_that_was_removed_and_pulled_manually_is_no_longer_managed(tmp_
 
 
 def test_an_untagged_image_is_referenced_by_its_digest() -> None:
-    assert references_of(Image("a", (), (), "sha256:7")) == {"sha256:7"}
-    assert references_of(an_image("a")) == {"a:1", "a@sha256:0"}
+    assert references_of(Image("a", (), (), "sha256:7"), ["sha256:7", "sha256:8"]) == {"sha256:7", "sha256:8"}
+    assert references_of(Image("7", (), ()), []) == {"sha256:7"}
+    assert references_of(an_image("a"), ["sha256:0"]) == {"a:1", "a@sha256:0"}

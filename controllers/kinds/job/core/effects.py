@@ -70,6 +70,7 @@ def start(
         takes_over=takes_over,
         pulled=status.next_node == node,
         image_digest=job.spec.image_digest or status.image_digest or "",
+        exact_image=job.spec.exact_image,
         run_time="" if run is None else rfc3339(run.time),
         leader_address="" if leader is None else leader.address,
         leader_port=None if leader is None else leader.port,

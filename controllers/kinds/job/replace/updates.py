@@ -388,7 +388,8 @@ def _ensure_image(
     if node_view is None or (spec.image is None and not has_blobs):
         return builder, None
     always_pulls = spec.container is not None and spec.container.pull == "always"
-    if has_pulled or (not has_blobs and not always_pulls and short_reference(spec.image or "") in node_view.images):
+    tag_suffices = not (has_blobs or always_pulls or spec.exact_image)
+    if has_pulled or (tag_suffices and short_reference(spec.image or "") in node_view.images):
         return builder, node
     pull_effect = pull(builder.job, node_view.name)
     pulling_now = builder.deferring(cause, "Pulling", _describe_pull(spec), Ref("node", node_view.name))

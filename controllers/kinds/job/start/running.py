@@ -32,6 +32,7 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.images import SHORT_DIGEST
 from rmctl.resources.status.fallback_directories import fallback_clause
 
 MISPLACED_SECONDS = 1.0
@@ -172,6 +173,8 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
         builder = trust_image(builder, allocation.node).transition(to_running)
     else:
         builder = builder.transition(to_stopping if row.state == "stopping" else to_starting)
+    if row.image_digest and row.image_digest != builder.status.image_digest:
+        builder = _warn_of_fallback(builder, row.image_digest, allocation.node)
     before = builder.job.status
     is_new = before.instance_id != allocation.instance or before.started_at is None
     builder = builder.with_status(
@@ -259,6 +262,15 @@ def _became_ready(row: Instance) -> str:
     if row.ready_at is None or row.started_at is None:
         return "is running and ready"
     return f"became ready after {format_duration(row.ready_at - row.started_at)}"
+
+
+def _warn_of_fallback(builder: DecisionBuilder, digest: str, node: str) -> DecisionBuilder:
+    pinned = builder.job.spec.image_digest or builder.status.image_digest
+    if pinned is None or pinned == digest or builder.outdated:
+        return builder
+    message = f"is running {node}'s {builder.job.spec.image}, which is {digest[:SHORT_DIGEST]}"
+    event = Event("ImageDiffers", f"{message}, instead of this version's {pinned[:SHORT_DIGEST]}", "Warning")
+    return builder.adding(events=(event,))
 
 
 def _image_volumes(builder: DecisionBuilder, row: Instance) -> tuple[str, ...]:

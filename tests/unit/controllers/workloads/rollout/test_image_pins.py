@@ -195,3 +195,27 @@ def test_a_node_service_pins_its_digest_for_new_nodes_and_for_an_undo(site: Site
     site.ready("n1", V1).ready("n2", V1).apply(SERVICE, service(env={"A": "1"}))
     assert site.requested() == {"n1": None, "n2": V1}
     assert site.ready("n1", V2).undo(SERVICE, 1).requested()["n1"] == V1
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "new_digest", "is_exact"),
+    [
+        ("app:latest", "app:latest", V2, True),
+        ("registry.example/app:1", "registry.example/app:2", V2, True),
+        ("registry.example/app:1", "registry.example/app:1", V1, False),
+        ("built-on-each-node:1", "built-on-each-node:2", V2, False),
+    ],
+)
+def test_an_undo_to_another_image_rules_out_its_tag_until_the_next_change(site, old, new, new_digest, is_exact):
+    site.apply(BUNDLE, bundle(image=old)).ready("web", V1)
+    site.apply(BUNDLE, bundle(image=new, env={"A": "1"})).ready("web", new_digest)
+    assert site.undo(BUNDLE, 1).jobs()["web"].spec.exact_image == is_exact
+    assert site.ready("web", V1).jobs()["web"].spec.exact_image == is_exact
+    assert site.apply(BUNDLE, bundle(2, image=old)).jobs()["web-2"].spec.exact_image == is_exact
+    assert not site.apply(BUNDLE, bundle(image=old, env={"A": "2"})).ready("web", V2).jobs()["web"].spec.exact_image
+
+
+def test_restarting_a_sole_job_retries_an_undo_that_has_not_got_its_image(site):
+    site.apply(BUNDLE, bundle()).ready("web", V1).apply(BUNDLE, bundle(env={"A": "1"})).ready("web", V2)
+    assert site.undo(BUNDLE, 1).restart_job("web").requested() == {"web": V1}
+    assert site.apply(BUNDLE, bundle(spec={"restartedAt": "2031-01-01T00:00:00Z"})).requested() == {"web": None}

@@ -304,3 +304,18 @@ def test_the_digest_of_a_version_is_pulled_and_started_but_is_not_in_the_agents_
     env.report("exited", f"{env.job.uid}.1.1", code=0).run()
     start = env.effects["start/3/1"].request
     assert (start["imageDigest"], "imageDigest" in start["spec"]) == ("sha256:8", False)
+
+
+def test_an_exact_image_is_pulled_although_the_node_has_its_tag() -> None:
+    env = with_cached_images(container_job("node-a").up(), "node-a", OLD)
+    env.report("ready", image_digest="sha256:8").run()
+    env.spec(env={"A": "b"}, imageDigest="sha256:7", exactImage=True).run()
+    assert (env.effects[pull_on(env, "node-a")].request["image"], env.job.status.phase) == ("nginx@sha256:7", "running")
+
+
+@pytest.mark.parametrize(("digest", "warnings"), [("sha256:7", 0), ("sha256:8", 1)])
+def test_a_fallback_to_the_tag_is_a_warning(digest: str, warnings: int) -> None:
+    env = container_job(imageDigest="sha256:7").up()
+    env.report("ready", image_digest=digest).run()
+    env.run()
+    assert [event.type for event in env.events].count("ImageDiffers") == warnings

@@ -1,0 +1,62 @@
+"""Runs the tests of image digests on Docker's two image stores and on a current Podman: `./dev night engines`.
+
+The engines come from Debian's unstable packages. They are unpacked into `.engines`, and nothing is installed on the
+machine. Delete that directory to get newer ones. Needs root.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.proxy_versions import ROOT, download, output_of
+
+CACHE = ROOT / ".engines"
+TESTS = "tests/e2e/agent/containers/test_image_stores.py"
+# The patchelf in unstable breaks Go programs. The later release's libraries overwrite the earlier one's.
+PACKAGES = {"bookworm": ["patchelf"], "sid": ["docker.io", "podman"]}
+PROGRAMS = ("dockerd", "docker-proxy", "containerd", "containerd-shim-runc-v2", "podman")
+DOCKER_STORES = {"Docker, containerd store": "containerd", "Docker, classic store": "classic", "Podman": ""}
+
+
+def main() -> int:
+    programs = ensure_programs()
+    print(output_of(programs / "dockerd", "--version"), output_of(programs / "podman", "--version"), sep="", flush=True)
+    variables = {"PATH": f"{programs}:{os.environ['PATH']}", "RMCTL_WHOLE": "1", "RMCTL_PODMAN_NETWORK": "netavark"}
+    outcomes = {}
+    for name, store in DOCKER_STORES.items():
+        command = [sys.executable, "-m", "pytest", "-q", "-n", "0", "--all", TESTS]
+        environment = os.environ | variables | {"RMCTL_DOCKER_STORE": store}
+        outcomes[name] = (
+            "FAILED" if subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode else "ok"
+        )
+    print("; ".join(f"{name} {outcome}" for name, outcome in outcomes.items()))
+    return 1 if "FAILED" in outcomes.values() else 0
+
+
+def ensure_programs() -> Path:
+    """The engines execute themselves again, so a wrapper cannot give them their libraries: they are patched instead."""
+    programs, root = CACHE / "programs", CACHE / "files"
+    if (programs / PROGRAMS[-1]).exists():
+        return programs
+    for release, packages in PACKAGES.items():
+        for package in download(release, packages, CACHE / "apt"):
+            output_of("dpkg-deb", "--extract", package, root)
+        shutil.rmtree(CACHE / "apt")
+    loader = next(root.glob("usr/lib/*-linux-gnu/ld-linux*"))
+    patchelf = (loader, "--library-path", loader.parent, root / "usr/bin/patchelf")
+    programs.mkdir(exist_ok=True)
+    shutil.copy(root / "usr/bin/tini-static", programs / "docker-init")
+    for name in PROGRAMS:
+        path = next(root.glob(f"usr/*bin/{name}"))
+        if subprocess.run(["ldd", path], capture_output=True, check=False).stdout.count(b"not found"):
+            output_of(*patchelf, "--set-interpreter", loader, "--force-rpath", "--set-rpath", loader.parent, path)
+        path.rename(programs / name)
+    return programs
+
+
+if __name__ == "__main__":
+    sys.exit(main())
