@@ -57,7 +57,15 @@ def except_phases(tx: Tx, kind: str, first: str, second: str) -> tuple[Any, ...]
 
 def labelled(tx: Tx, kind: str, key: str, value: str, project: str | None = None) -> tuple[Any, ...]:
     """Return the rows of a kind that have a label, ordered by project and name."""
-    rows = read_rows(tx, tx.execute(BY_LABEL, {"k": kind, "l": key, "v": value}), verified)
+    return _in_project(read_rows(tx, tx.execute(BY_LABEL, {"k": kind, "l": key, "v": value}), verified), project)
+
+
+def with_uids(tx: Tx, uids: Sequence[str], project: str | None) -> tuple[Any, ...]:
+    """Return the rows of these resources, ordered by project and name."""
+    return _in_project(read_rows(tx, rows_of(tx, uids), verified), project)
+
+
+def _in_project(rows: Sequence[Any], project: str | None) -> tuple[Any, ...]:
     matches = [row for row in rows if project is None or row.project == project]
     return tuple(sorted(matches, key=lambda row: (row.project, row.name)))
 

@@ -34,6 +34,13 @@ def _rows(table: Table, *where: ColumnElement[bool]) -> tuple[Table, Statement]:
     return table, prepared(select(*columns).where(*where))
 
 
+def _resource_rows(has_uid: Callable[[ColumnElement[str]], ColumnElement[bool]]) -> list[tuple[Table, Statement]]:
+    specs = (tables.resources, tables.labels, tables.applied, tables.generations)
+    runs = (tables.effects, tables.instances, tables.task_counts, tables.task_slots)
+    tasks = _rows(tables.tasks, has_uid(tables.tasks.c.uid), tables.tasks.c.state != "completed")
+    return [*(_rows(table, has_uid(table.c.uid)) for table in (*specs, *runs)), tasks]
+
+
 FLEET_ROWS = (
     *map(_rows, (tables.allocations, tables.device_bookings, tables.devices, tables.machines, tables.meta)),
     *map(_rows, (tables.move_slots, tables.node_blocks, tables.node_facts, tables.node_scalars, tables.pool_rollup)),
@@ -42,19 +49,10 @@ FLEET_ROWS = (
 )
 """History, blobs and credentials are left out."""
 DUE_KEYS = _rows(tables.queue, _queue.lane == queue.MAIN, _queue.errors == 0, _queue.available_at <= bindparam("now"))
-RESOURCE_ROWS = (
-    *(
-        _rows(table, table.c.uid == bindparam("u"))
-        for table in (tables.resources, tables.labels, tables.applied, tables.generations, tables.effects)
-    ),
-    *(
-        _rows(table, table.c.uid == bindparam("u"))
-        for table in (tables.instances, tables.task_counts, tables.task_slots)
-    ),
-    _rows(tables.tasks, tables.tasks.c.uid == bindparam("u"), tables.tasks.c.state != "completed"),
-)
 _uids = select(_resources.uid)
 _of_kind = _uids.where(_resources.kind == bindparam("k"))
+RESOURCE_ROWS = _resource_rows(lambda uid: uid == bindparam("u"))
+KIND_ROWS = _resource_rows(lambda uid: uid.in_(_of_kind.correlate(None)))
 _by_kind = prepared(_of_kind)
 _by_ref = prepared(_of_kind.where(_resources.name == bindparam("n"), _resources.project == bindparam("p")))
 _by_owner = prepared(_uids.where(_resources.owner == bindparam("o")))
@@ -82,7 +80,7 @@ def open_copy(snapshot: Tx, environment: Environment, kinds: Iterable[str]) -> S
         driver.execute(statement)
     loader.copy([DUE_KEYS], now=snapshot.now)
     for kind in kinds:
-        loader.load_matches(_by_kind, k=kind)
+        loader.load_kind(kind)
     driver.execute("COMMIT")
     return Store(engine, environment, snapshot.watches, cache=loader)
 
@@ -151,6 +149,12 @@ class _LoadingCache(Cache):
         self._known.difference_update(loaded)
         for uid in loaded:
             self._load(str(uid))
+
+    def load_kind(self, kind: str) -> None:
+        """Call it before the first transaction, since a rollback would not load these rows again."""
+        if uids := [uid for (uid,) in self._snapshot.execute(_by_kind, {"k": kind}).all()]:
+            self._known.update(uids)
+            self.copy(KIND_ROWS, k=kind)
 
     def load_matches(self, query: Statement, **parameters: str) -> None:
         if (lookup := (query, *parameters.values())) not in self._known:

@@ -15,7 +15,7 @@ from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.resource import KEY_ANNOTATION, Spec, Status, Unchanged
 from rmctl.resources.values import changed
 from rmctl.store import changes, effects, events, queue, referrers
-from rmctl.store.db import meta
+from rmctl.store.db import meta, tables
 from rmctl.store.db.cached_resources import BY_LABEL
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import resources as table
@@ -43,6 +43,12 @@ _all = select(table).where(table.c.kind == bindparam("k")).order_by(table.c.proj
 _all_of_kind = prepared(_all, key=["kind"])
 _all_in_project = prepared(_all.where(table.c.project == bindparam("p")))
 _with_field = prepared(_all.where(table.c.spec.like(bindparam("pattern"))))
+_in_effects = select(tables.effects.c.uid).where(tables.effects.c.request.like(bindparam("pattern")))
+_mentioning = prepared(
+    _all.where(
+        table.c.project == bindparam("p"), table.c.spec.like(bindparam("pattern")) | table.c.uid.in_(_in_effects)
+    )
+)
 _pending = prepared(
     _all.where(
         func.json_extract(table.c.status, "$.phase") == "pending",
@@ -100,6 +106,11 @@ def list_with_field(tx: Tx, kind: str, field: str) -> tuple[AnyResource, ...]:
     """Return at least the resources whose spec has a field at any depth, without loading most others."""
     rows = tx.execute(_with_field, {"k": kind, "pattern": f'%"{field}":%'})
     return with_drafted(tx, kind, RESOURCES.load_all(tx, rows), lambda _: True)
+
+
+def list_mentioning(tx: Tx, kind: str, project: str, pattern: str) -> tuple[AnyResource, ...]:
+    """Return the resources whose spec, or the request of one of whose effects, matches a LIKE pattern as JSON."""
+    return RESOURCES.load_all(tx, tx.execute(_mentioning, {"k": kind, "p": project, "pattern": pattern}))
 
 
 def list_pending(tx: Tx, kind: str, pool: str) -> tuple[AnyResource, ...]:

@@ -58,6 +58,8 @@ class ListQuery:
     """The first page's revision. Set only on subsequent pages."""
     query_id: str = ""
     """Identifies the query, so that a continue token from a different query is rejected."""
+    uids: tuple[str, ...] | None = None
+    """If set, only these resources can match."""
 
 
 def write_options(query: Query, user_agent: str) -> WriteOptions:

@@ -70,12 +70,19 @@ def explain_instance(tx: Tx, fleet: Fleet | None, node: Node) -> tuple[tuple[str
     return tuple(improvement.explain_instance(Planner(tx, fleet, pool, _time_limit(tx)), pool, node))
 
 
-def preview_drain(tx: Tx, fleet: Fleet | None, nodes: Sequence[str], spec: DrainSpec) -> Document:
+def preview_drain(
+    tx: Tx, fleet: Fleet | None, nodes: Sequence[str], spec: DrainSpec, *, warnings_only: bool = False
+) -> Document:
     if fleet is None:
         return {"jobs": [], "warnings": []}
     with open_sandbox(tx, fleet) as sandbox:
+        if warnings_only and (preview := drain_preview.preview_without_moves(sandbox, nodes, spec)):
+            return preview
         preview = drain_preview.preview_drain(sandbox, nodes, spec)
-        return preview | {"warnings": [*preview["warnings"], *survival_warnings(sandbox)]}
+        warnings = survival_warnings(sandbox)
+        if sandbox.problem and not isinstance(tx, Draft):
+            warnings.append(f"the check for outages was cut short, so warnings may be missing: {sandbox.problem}")
+        return preview | {"warnings": [*preview["warnings"], *warnings]}
 
 
 def survival_warnings(sandbox: Sandbox) -> list[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from itertools import compress
 from typing import Annotated, Any
 from urllib.parse import urlencode
@@ -177,9 +176,10 @@ def apply(
         _print_changes(response, output_format, f" ({dry_run} dry run)" if dry_run else "")
     for entry in admission.get("admission", {}).get("unplaceable", ()):
         warn(f"{_unschedulable_name(entry)} would be unschedulable: {entry.get('reason')}")
+    if problem := admission.get("admission", {}).get("incomplete"):
+        warn(f"the check for unschedulable jobs was cut short: {problem}")
     if since := response.get("checkSurvivalSince"):
-        with suppress(CliError):  # the change has been applied, and the response carries only warnings
-            session.client.send("GET", paths.SURVIVAL, query={"since": since})
+        _check_survival(session, since)
     if wait and not dry_run:
         _await_apply(session, response, timeout_seconds, compose, undo_on_failure=undo_on_failure)
     if output_format or dry_run:
@@ -267,6 +267,14 @@ def _await_apply(
         raise Stalled(error.message, hint=error.hint) from None
     if pruned := [_target(session, item) for item in pruned_items(response)]:
         await_goal(session, pruned, DeletedGoal(), max(1, round(deadline - session.now())))
+
+
+def _check_survival(session: Session, since: str) -> None:
+    """The change has been applied, and the response carries only warnings."""
+    try:
+        session.client.send("GET", paths.SURVIVAL, query={"since": since})
+    except CliError as error:
+        warn(f"the change was not checked against `survive`: {error}")
 
 
 def _admission(response: Document) -> Document:

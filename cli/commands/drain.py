@@ -115,6 +115,8 @@ def drain(
         refuse_incomplete(preview)
         return 0 if all(job["fits"] for job in preview["jobs"]) else UNSCHEDULABLE
     _print_job_warnings(preview)
+    if preview.get("incomplete"):
+        print_info("--dry-run=server allows more time for the check")
     return _start(session, body, output_format, wait=wait)
 
 
@@ -217,7 +219,7 @@ def _targets(session: Session, names: Sequence[str], selector: str) -> list[Targ
 
 def _preview(session: Session, body: Mapping[str, Any], *, is_brief: bool = True) -> Document:
     """A brief preview takes at most a few seconds, so that it cannot hold up the drain itself."""
-    query = {"dryRun": "All", **({"brief": "true"} if is_brief else {})}
+    query = {"dryRun": "All", **({"brief": "true", "warningsOnly": "true"} if is_brief else {})}
     return session.client.send("POST", paths.DRAIN, dict(body), query=query)
 
 

@@ -79,14 +79,15 @@ def list_resources(
             session, requested, query, output_format, layout, problems=problems, finished=named or everything
         )
     revision = ""
+    sent = (query | {"omitSettled": "true"}) if problems else query  # older servers ignore it
     if output_format in ("", "wide"):
-        results = fetch_summaries(session, requested, query, full_objects=bool(output_format or sort_by))
+        results = fetch_summaries(session, requested, sent, full_objects=bool(output_format or sort_by))
         if all_projects and not (query or problems or sort_by) and _is_workload(session, requested):
             from rmctl.cli.commands.workload import list_workload
 
             return list_workload(session, ended=everything, headers=not no_headers)
     else:
-        documents, revision = _documents(session, requested, query)
+        documents, revision = _documents(session, requested, sent)
         results = list(map(summary_from_condition, documents))
 
     def select(summaries: list[Summary]) -> list[Summary]:
@@ -109,7 +110,7 @@ def list_resources(
         if on_terminal() and not (named or all_projects):
             other_targets = [target._replace(project=ALL_PROJECTS) for target in requested if target.kind.namespaced]
             report_other_projects(
-                len(select(fetch_summaries(session, other_targets, {**query, **other_projects_query(session, fields)})))
+                len(select(fetch_summaries(session, other_targets, {**sent, **other_projects_query(session, fields)})))
             )
         return 0
     documents = [summary.document for summary in results]

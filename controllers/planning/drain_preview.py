@@ -41,6 +41,7 @@ from rmctl.resources.names import Ref, job_display_name, job_ref
 from rmctl.resources.reasons import PROTECTED
 
 MIN_OUTAGE_SECONDS = 5.0
+NOT_SIMULATED = "is undecided: no warning depends on where it goes"
 CANNOT_RESTART: Mapping[ObstacleReason | None, str] = {
     "NoFit": "no other node fits",
     "Pinned": "pinned to a drained node",
@@ -72,6 +73,31 @@ class _Planned:
     start_problem: str | None
     """Why the job would stay down once a forced drain has evicted it."""
     is_requeued: bool = False
+
+
+def preview_without_moves(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Document | None:
+    """Return the jobs and warnings of `preview_drain`, or None if a warning depends on where the jobs would go."""
+    terms = sandbox.read(lambda reader: [_terms(name, spec, reader) for name in nodes])
+    if any(_affects_others(sandbox, node) for node in terms) or sandbox.read(partial(_reservation_warnings, nodes)):
+        return None
+    jobs, volumes = sandbox.read(partial(_observe, terms))
+    previews = []
+    for node in terms:
+        if find_obstacles(jobs[node.spec.node], node):
+            return None
+        for seen in jobs[node.spec.node]:
+            if seen.job is not None and (describe_move(seen.job) or _slow_stop_warning(seen, node)):
+                return None
+            previews.append(DrainedJobPreview(node.spec.node, name_of(seen), seen.ref.project, reason=NOT_SIMULATED))
+    return {"jobs": list(map(asdict, previews)), "warnings": volumes}
+
+
+def _affects_others(sandbox: Sandbox, terms: DrainContext) -> bool:
+    """Return True if the drain could evict, preempt, break `survive`, or take a proxy out of service."""
+    pool, proxy = terms.pool, Ref("job", job_name_on(SERVICE, terms.spec.node), PROJECT)
+    if terms.forced or pool is None or pool.spec.survive is not None or sandbox.fleet.backlog(pool.name).preemptible:
+        return True
+    return sandbox.read(lambda reader: reader.find(proxy)) is not None
 
 
 def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Document:

@@ -182,5 +182,5 @@ def find_new_failures(
         outcomes = [check.test(case) for case in cases if has_time()]
         if failed := sorted((LossForecast.estimate(each) for each in outcomes if each.reason), key=_severity):
             yield f"{pool.ref} {describe_failures(failed)}"
-        elif len(outcomes) < len(cases) and since == math.inf:
+        elif len(outcomes) < len(cases):
             yield f"{pool.ref}: only {len(outcomes)} of {len(cases)} losses were checked against `survive`"

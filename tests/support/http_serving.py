@@ -107,7 +107,7 @@ def serving(**services: Any) -> Iterator[ApiServer]:
         try:
             with httpx.Client(transport=transport, base_url="http://rmctl", timeout=30) as client:
                 served = ApiServer(store, client, app, sockets[1].getsockname()[1])
-                served.stopped = stopped
+                served.stopped, served.socket = stopped, directory / "rmctl.sock"
                 yield served
         finally:
             app.state.hub.close()

@@ -87,16 +87,18 @@ class CoreEventRoutes(RouteGroup):
             )
             return StreamingResponse(lines, media_type=messages.JSON)
 
-        def read(tx: Tx) -> tuple[list[Document], int]:
+        def read(tx: Tx) -> Response:
             stored = events.list_for(tx, ref, project=None if ref else project, limit=limit, within=caller.projects)
             selected = map(select, map(event_document, reversed(stored)))
-            return [event for event in selected if event is not None], changes.head(tx)
+            items, head = [event for event in selected if event is not None], changes.head(tx)
+            metadata: Document = {"resourceVersion": str(head)}
+            if as_table:
+                return messages.json_response(_table(items, self._services.now(), include, metadata))
+            return messages.json_response(
+                {"kind": "EventList", "apiVersion": "v1", "metadata": metadata, "items": items}
+            )
 
-        items, head = await self._threads.read(read)
-        metadata: Document = {"resourceVersion": str(head)}
-        if as_table:
-            return messages.json_response(_table(items, self._services.now(), include, metadata))
-        return messages.json_response({"kind": "EventList", "apiVersion": "v1", "metadata": metadata, "items": items})
+        return await self._threads.read(read)
 
 
 def core_event(document: Document) -> Document:

@@ -82,18 +82,20 @@ class CoreNodeRoutes(RouteGroup):
         revision = queries.revision(request.query_params)
         exact = request.query_params.get("resourceVersionMatch") == "Exact"
 
-        def read(tx: Tx) -> lists.Page:
+        def read(tx: Tx) -> Response:
             lists.check_revision(tx, revision, exact=exact)
-            return lists.page(tx, BY_NAME["node"], None, listing)
+            page = lists.page(tx, BY_NAME["node"], None, listing)
+            metadata: Document = {"resourceVersion": str(page.revision)}
+            if page.token:
+                metadata["continue"] = page.token
+            if tables.accepts_table(request.headers.get("accept", "")):
+                return messages.json_response(self._table(request, page.documents, metadata))
+            items = [core_node(item) for item in page.documents]
+            return messages.json_response(
+                {"kind": "NodeList", "apiVersion": "v1", "metadata": metadata, "items": items}
+            )
 
-        page = await self._threads.read(read)
-        metadata: Document = {"resourceVersion": str(page.revision)}
-        if page.token:
-            metadata["continue"] = page.token
-        if tables.accepts_table(request.headers.get("accept", "")):
-            return messages.json_response(self._table(request, page.documents, metadata))
-        items = [core_node(item) for item in page.documents]
-        return messages.json_response({"kind": "NodeList", "apiVersion": "v1", "metadata": metadata, "items": items})
+        return await self._threads.read(read)
 
     async def node(self, request: Request) -> Response:
         ref = Ref("node", request.path_params["name"])

@@ -46,7 +46,9 @@ class DrainRoutes(RouteGroup):
         def preview(tx: Tx) -> Document:
             fleet = copy_fleet(tx, self._services)
             check_nodes(tx, nodes)
-            return {"kind": "DrainPreview", "apiVersion": "rmctl/v1", **preview_drain(tx, fleet, nodes, spec)}
+            warnings_only = queries.flag(request.query_params, "warningsOnly")
+            outcome = preview_drain(tx, fleet, nodes, spec, warnings_only=warnings_only)
+            return {"kind": "DrainPreview", "apiVersion": "rmctl/v1", **outcome}
 
         def drain(tx: Tx) -> tuple[Document, tuple[str, ...]]:
             check_nodes(tx, nodes)

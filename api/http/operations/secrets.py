@@ -58,8 +58,9 @@ class SecretRoutes(RouteGroup):
         files = self._files()
 
         def read(tx: Tx) -> list[Document]:
-            users = _jobs_by_secret(tx, project)
-            holders = [each for each in find_holders(tx, _list_jobs(tx, project)) if each.is_certain]
+            jobs = _list_jobs(tx, project)
+            users = _jobs_by_secret(tx, jobs)
+            holders = [each for each in find_holders(tx, jobs) if each.is_certain]
             routes = _list_routes(tx, project)
             return [
                 _secret_document(secret, files, users)
@@ -118,8 +119,8 @@ class SecretRoutes(RouteGroup):
             return items
 
         def read_users(tx: Tx) -> Document:
-            drift = _drift(tx, find_holders(tx, _list_jobs(tx, project)), name, values, request)
-            return drift | _route_users(_list_routes(tx, project), name, values)
+            drift = _drift(tx, find_holders(tx, _list_jobs(tx, project, name)), name, values, request)
+            return drift | _route_users(_list_routes(tx, project, name), name, values)
 
         return await self._threads.write(write), await self._threads.read(read_users)
 
@@ -131,13 +132,14 @@ class SecretRoutes(RouteGroup):
 
         def write(tx: Tx) -> tuple[Document, list[str]]:
             stored = {secret.key for secret in secrets.list_all(tx, project) if secret.name == name}
-            held = list_held_keys(tx, _list_jobs(tx, project), name)
+            jobs = _list_jobs(tx, project, name)
+            held = list_held_keys(tx, jobs, name)
             deleted = secrets.remove(tx, project, name, key, held=held)
             if not deleted:
                 raise Problem(404, "NotFound", (f"key {key} of " if key else "") + f'secret "{name}" not found')
             secret_changed(tx, project, name)
             audit.record_server_action(tx, f"deleted secret {project}/{name}" + (f" {key}" if key else ""), by=by)
-            users = _jobs_by_secret(tx, project)
+            users = _jobs_by_secret(tx, jobs)
             used = {
                 deleted_key: users[name, deleted_key]
                 for deleted_key in sorted({key} if key else stored)
@@ -145,10 +147,10 @@ class SecretRoutes(RouteGroup):
             }
             details = {"name": name, "keys": deleted}
             status = {"kind": "Status", "apiVersion": "v1", "status": "Success", "details": details}
-            warnings = [_deletion_warning(project, name, deleted_key, jobs) for deleted_key, jobs in used.items()]
+            warnings = [_deletion_warning(project, name, deleted_key, refs) for deleted_key, refs in used.items()]
             if key is None or stored == {key}:
                 warnings += _lockout_warnings(tx, project, name)
-                if importers := [str(job.ref) for job in _list_jobs(tx, project) if job.spec.secret_env_from == name]:
+                if importers := [str(job.ref) for job in jobs if job.spec.secret_env_from == name]:
                     warnings.append(_deletion_warning(project, name, None, importers))
             return status, warnings
 
@@ -234,7 +236,7 @@ def _deletion_warning(project: str, name: str, key: str | None, users: list[str]
 
 def _lockout_warnings(tx: Tx, project: str, name: str) -> list[str]:
     """Warn about the routes that lose their last user with this secret."""
-    routes = [str(route.ref) for route in _list_routes(tx, project) if _has_users_in(route, name)]
+    routes = [str(route.ref) for route in _list_routes(tx, project, name) if _has_users_in(route, name)]
     if not routes:
         return []
     remedy = set_secret(project, name, "USER")
@@ -256,18 +258,25 @@ def _has_users_in(route: EdgeRoute, secret: str) -> bool:
     return route.spec.basic_auth is not None and route.spec.basic_auth.secret == secret
 
 
-def _jobs_by_secret(tx: Tx, project: str) -> dict[tuple[str, str], list[str]]:
+def _jobs_by_secret(tx: Tx, jobs: Iterable[Job]) -> dict[tuple[str, str], list[str]]:
     """Map each (secret, key) to the jobs that use it."""
     users: dict[tuple[str, str], list[str]] = {}
-    for job in resources.list_all(tx, "job", project):
-        for _, secret, key in list_used_keys(tx, project, job.spec):
+    for job in jobs:
+        for _, secret, key in list_used_keys(tx, job.project, job.spec):
             users.setdefault((secret, key), []).append(printable(str(job.ref)))
     return users
 
 
-def _list_jobs(tx: Tx, project: str) -> list[Job]:
-    return [job for job in resources.list_all(tx, "job", project) if isinstance(job, Job)]
+def _list_jobs(tx: Tx, project: str, name: str = "%") -> list[Job]:
+    """Return at least the jobs that use the secret, or were started with it. By default, that is any secret."""
+    return [job for job in resources.list_mentioning(tx, "job", project, _pattern(name)) if isinstance(job, Job)]
 
 
-def _list_routes(tx: Tx, project: str) -> list[EdgeRoute]:
-    return [route for route in resources.list_all(tx, "route", project) if isinstance(route, EdgeRoute)]
+def _list_routes(tx: Tx, project: str, name: str = "%") -> list[EdgeRoute]:
+    routes = resources.list_mentioning(tx, "route", project, _pattern(name))
+    return [route for route in routes if isinstance(route, EdgeRoute)]
+
+
+def _pattern(name: str) -> str:
+    """A secret is named by the field `secret` or `secretEnvFrom`."""
+    return f'%"secret%"{name}"%'

@@ -74,27 +74,21 @@ class ResourceRoutes(RouteGroup):
         listing = projects.restrict(listing, caller, kind)
         if queries.flag(request.query_params, "watch"):
             return await self._watch(request, kind, project, listing)
-        revision = queries.revision(request.query_params)
-        exact = request.query_params.get("resourceVersionMatch") == "Exact"
+        return await self._threads.read(lambda tx: self._list(tx, request, kind, project, listing))
+
+    def _list(self, tx: Tx, request: Request, kind: Kind, project: str | None, listing: queries.ListQuery) -> Response:
+        """Build the whole response on a reader thread, because the event loop also serves the heartbeats."""
+        caller, query = messages.caller(request), request.query_params
+        corrupt = tx.corrupt_rows = {}
+        lists.check_revision(tx, queries.revision(query), exact=query.get("resourceVersionMatch") == "Exact")
+        if queries.flag(query, "omitSettled"):
+            listing = lists.without_settled(listing, kind, self._services.status_index.read(tx))
+        page = lists.page(tx, kind, project, listing)
+        if caller.is_limited and not kind.namespaced:
+            page = replace(page, items=tuple(messages.dumps(projects.redact(item, caller)) for item in page.documents))
         as_table = tables.accepts_table(request.headers.get("accept", ""))
-
-        needs_tiers = as_table and presenter_class(kind.name).needs_tiers
-
-        def read(tx: Tx) -> tuple[lists.Page, Tiers, Warnings]:
-            tx.corrupt_rows = corrupt
-            lists.check_revision(tx, revision, exact=exact)
-            tiers = read_tiers(tx) if needs_tiers else NO_TIERS
-            notices = (*pause_warnings(tx), *list_warnings(tx, kind.name, project)) if as_table else ()
-            page = lists.page(tx, kind, project, listing)
-            if caller.is_limited and not kind.namespaced:
-                page = replace(
-                    page, items=tuple(messages.dumps(projects.redact(item, caller)) for item in page.documents)
-                )
-            return page, tiers, notices
-
-        corrupt: dict[Ref, None] = {}
-        page, tiers, notices = await self._threads.read(read)
-        warnings = list(notices)
+        tiers = read_tiers(tx) if as_table and presenter_class(kind.name).needs_tiers else NO_TIERS
+        warnings = [*pause_warnings(tx), *list_warnings(tx, kind.name, project)] if as_table else []
         omitted = [ref for ref in corrupt if caller.can_access(ref.project)]
         warnings += [f"{ref} was omitted: {presentation.CORRUPT}; {presentation.recovery_hint(ref)}" for ref in omitted]
         metadata: Document = {"resourceVersion": str(page.revision)}
@@ -102,19 +96,16 @@ class ResourceRoutes(RouteGroup):
             metadata["continue"] = page.token
         if page.remaining:
             metadata["remainingItemCount"] = page.remaining
-        if as_table:
-            now, include = self._services.now(), included_objects(request)
-            table = tables.table(
-                page.documents,
-                now=now,
-                include=include,
-                metadata=metadata,
-                tiers=tiers,
-                measured=await self._measured(kind),
-            )
-            return messages.json_response(table, warnings=warnings)
-        list_envelope = {"kind": f"{kind.name}List", "apiVersion": API_VERSION, "metadata": metadata}
-        return messages.list_response(list_envelope, page.items, warnings=warnings)
+        if not as_table:
+            list_envelope = {"kind": f"{kind.name}List", "apiVersion": API_VERSION, "metadata": metadata}
+            return messages.list_response(list_envelope, page.items, warnings=warnings)
+        is_measured = presenter_class(kind.name).measured_columns and listing.uids != ()
+        measured = tables.read_measured(tx, kind.name) if is_measured else tables.UNMEASURED
+        now, include = self._services.now(), included_objects(request)
+        table = tables.table(
+            page.documents, now=now, include=include, metadata=metadata, tiers=tiers, measured=measured
+        )
+        return messages.json_response(table, warnings=warnings)
 
     async def resource(self, request: Request) -> Response:
         ref = ref_of(request)

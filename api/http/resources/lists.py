@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from rmctl.api.http import messages
 from rmctl.api.http.presentation import add_agent_facts, doubted, read_unheard
 from rmctl.api.http.problems import expired
 from rmctl.api.http.queries import MAX_LIMIT, NODE_FIELD, ListQuery, continue_token
+from rmctl.controllers.fleet.status_index import StatusSnapshot
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
 from rmctl.resources.names import Ref, to_wire_name
@@ -53,6 +54,12 @@ def page(tx: Tx, kind: Kind, project: str | None, query: ListQuery) -> Page:
     return Page(_to_json(tx, kind, rows), revision, continue_token(query, *last, revision), remaining)
 
 
+def without_settled(query: ListQuery, kind: Kind, statuses: StatusSnapshot) -> ListQuery:
+    """Narrow a query to the resources that may have a problem. Corrupt ones stay, so that the list warns of them."""
+    unsettled = (uid for uid, entry in statuses.unsettled.items() if entry.kind == kind.name)
+    return replace(query, uids=(*unsettled, *(uid for uid, ref in statuses.corrupt.items() if ref.kind == kind.name)))
+
+
 def _rows_after(tx: Tx, kind: Kind, project: str | None, query: ListQuery) -> tuple[list[Any], bool]:
     """Return the next page's rows and whether more remain, reading only as many rows as needed."""
     limit = query.limit or MAX_LIMIT
@@ -79,15 +86,18 @@ def _select(rows: Iterable[Any], query: ListQuery) -> list[Any]:
 
 def _uses_index(query: ListQuery) -> bool:
     """Return True if an index can narrow the query to a few candidates."""
-    return any(expression.exact for expression in (*query.labels.expressions, *query.fields.expressions))
+    expressions = (*query.labels.expressions, *query.fields.expressions)
+    return query.uids is not None or any(expression.exact for expression in expressions)
 
 
 def _has_selectors(query: ListQuery) -> bool:
-    return bool(query.labels.expressions or query.fields.expressions)
+    return bool(query.labels.expressions or query.fields.expressions) or query.uids is not None
 
 
 def candidates(tx: Tx, kind: Kind, project: str | None, query: ListQuery) -> tuple[Any, ...]:
     """Return the rows that might match: the result of a name or label index lookup, or else all rows of the kind."""
+    if query.uids is not None:
+        return listing.with_uids(tx, query.uids, project)
     by_name = next((e for e in query.fields.expressions if e.key in NAME_FIELDS and e.exact), None)
     if by_name is not None and (project is not None or not kind.namespaced):
         row = listing.find(tx, Ref(kind.name, to_wire_name(str(by_name.values[0])), project or ""))
@@ -106,7 +116,7 @@ def _to_json(tx: Tx, kind: Kind, rows: Sequence[Any]) -> tuple[str, ...]:
 
 def documents(tx: Tx, kind: Kind, rows: Sequence[Any]) -> tuple[Document, ...]:
     """Convert rows to wire format, as `presentation.show` does."""
-    facts = {reported.node: reported for reported in nodes.all_facts(tx)} if kind.has_agent else {}
+    facts = {reported.node: reported for reported in nodes.all_facts(tx)} if kind.has_agent and rows else {}
     unheard = read_unheard(tx, kind.name)
     stored = (add_agent_facts(json.loads(listing.text_of(row)), facts.get(row.name)) for row in rows)
     return tuple(doubted(document, unheard) for document in stored)

@@ -153,7 +153,8 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     If this job has stopped serving, enqueue the siblings with pending stops, since they may no longer need to wait.
     """
     job, status = builder.job, builder.status
-    waiting = tuple(other.ref for other in _same_entry(builder) if other.status.pending_stops)
+    stopping = (other for other in builder.view.sibling_jobs if other.status.pending_stops)
+    waiting = tuple(other.ref for other in stopping if other.spec.entry == job.spec.entry)
     if waiting and is_serving(job) and not is_listed_as_ready(changed(job, status=status)):
         builder = builder.adding(enqueue=waiting)
     if not status.pending_stops:
