@@ -22,7 +22,12 @@ class OwnedRoute(NamedTuple):
 
 def host_settings(route: RouteEntry) -> dict[str, Hashable]:
     """Return the fields on which all routes of a host must agree."""
-    return {"tls": route.has_tls, "certificate": route.certificate, "basicAuth": route.basic_auth}
+    return {
+        "tls": route.has_tls,
+        "certificate": route.certificate,
+        "basicAuth": route.basic_auth,
+        "allowFrom": frozenset(route.allow_from or ()),
+    }
 
 
 class RouteIndex:
@@ -31,7 +36,7 @@ class RouteIndex:
     def __init__(self, bundles: Mapping[Ref, BundleSpec]) -> None:
         self.bundles = bundles
         self.claims: Counter[str] = Counter()
-        self.error_pages: Counter[str] = Counter()
+        self.file_texts: Counter[str] = Counter()
         self._by_claim: dict[tuple[str, str], dict[Ref, OwnedRoute]] = {}
         self._by_entrance: dict[str, dict[str, OwnedRoute]] = {}
         self._by_wildcard: dict[str, dict[str, OwnedRoute]] = {}
@@ -40,13 +45,12 @@ class RouteIndex:
         self._routes = [(ref, route) for ref, spec in bundles.items() for _, route in spec.routes()]
         for position, (ref, route) in enumerate(self._routes):
             self._add(OwnedRoute(position, ref, route))
-        self.error_page_bytes = sum(len(page.encode()) for page in self.error_pages)
+        self.file_bytes = sum(len(text.encode()) for text in self.file_texts)
 
     def _add(self, owned: OwnedRoute) -> None:
         _, ref, route = owned
         self.claims[route.claim] += 1
-        if route.error_page:
-            self.error_pages[route.error_page] += 1
+        self.file_texts.update(route.file_texts)
         self._by_claim.setdefault((ref.project, route.claim), {}).setdefault(ref, owned)
         self._by_entrance.setdefault(route.entrance, {}).setdefault(ref.project, owned)
         if route.host:

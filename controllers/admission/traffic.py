@@ -20,7 +20,7 @@ from rmctl.resources.kinds.route import CHAIN_KEY, MAX_HOSTS, PRIVATE_KEY, Route
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import CLAIMED, FieldError, Invalid, parse
 
-MAX_FLEET_ERROR_PAGE_BYTES = 1024 * 1024
+MAX_FLEET_FILE_BYTES = 1024 * 1024
 """All of a proxy's files are sent to its agent in one message, which is limited to 4 MiB."""
 SEE_OWNER = "an administrator sees which with: rmctl get routes -A"
 
@@ -147,15 +147,15 @@ def _route_warnings(path: str, route: RouteEntry, edge: EdgeSpec | None) -> Iter
 def _check_limits(
     own: Collection[RouteEntry], before: Collection[RouteEntry], routes: RouteIndex
 ) -> Iterator[FieldError]:
-    """A fleet over a limit only refuses a claim or a page that is new to this bundle, and that no other one has."""
+    """A fleet over a limit only refuses a claim or a text that is new to this bundle, and that no other one has."""
     claims = {route.claim for route in own} - {route.claim for route in before}
     if len(routes.claims) > MAX_HOSTS and any(routes.claims[claim] == 1 for claim in claims):
         yield _too_many_routes(len(routes.claims))
-    known, total = {route.error_page for route in before}, routes.error_page_bytes
-    pages = Counter(route.error_page for route in own if route.error_page and route.error_page not in known)
-    if total > MAX_FLEET_ERROR_PAGE_BYTES and any(routes.error_pages[page] == uses for page, uses in pages.items()):
-        problem = f"the fleet's error pages would have {total} bytes; the limit is {MAX_FLEET_ERROR_PAGE_BYTES}"
-        yield FieldError("spec.jobs", problem, "identical pages count once")
+    known, total = {text for route in before for text in route.file_texts}, routes.file_bytes
+    texts = Counter(text for route in own for text in route.file_texts if text not in known)
+    if total > MAX_FLEET_FILE_BYTES and any(routes.file_texts[text] == uses for text, uses in texts.items()):
+        problem = f"the fleet's errorPage, allowFrom and responseHeaders settings would have {total} bytes"
+        yield FieldError("spec.jobs", f"{problem}; the limit is {MAX_FLEET_FILE_BYTES}", "identical values count once")
 
 
 def _find_edge(lookups: Lookups) -> EdgeSpec | None:

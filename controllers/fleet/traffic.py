@@ -170,6 +170,9 @@ def table_entry(route: Route, certificate: StoredCertificate | None, users: User
         "plain": spec.tls is False,
         "http2": spec.http2,
         "errorPage": spec.error_page,
+        "stripPrefix": spec.strip_prefix,
+        "allowFrom": list(spec.allow_from or ()),
+        "responseHeaders": spec.response_headers,
     }
     return entry | {name: value for name, value in settings.items() if value}
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from hashlib import sha256
 
-from rmctl.controllers.providers import proxy_hold, proxy_log
+from rmctl.controllers.providers import proxy_hold, proxy_log, proxy_rules
 from rmctl.controllers.providers.agent_commands import File
 from rmctl.controllers.providers.volume_commands import Secrets
 from rmctl.resources.canonical_json import Document, digest_of
@@ -120,6 +120,7 @@ def backend_section(route: HostRoute, table: Document) -> str:
 
 def _access_rules(route: HostRoute, table: Document) -> Iterator[str]:
     """Require HTTPS first, so that a browser is never asked for a password over plain HTTP."""
+    yield from proxy_rules.backend_rules(table["routes"][route.name])
     if route.has_tls:
         yield "acl plain req.hdr(X-Forwarded-Proto) -m str http"
         if route.certificate is None:
@@ -140,6 +141,7 @@ def _forwarding(route: HostRoute, table: Document) -> Iterator[str]:
         return
     if route.users is not None:
         yield "http-request del-header Authorization"
+    yield from proxy_rules.forwarding_rules(table["routes"][route.name])
     failures = "502 503" if route.http2 else "502"  # a failed HTTP/2 handshake counts as a failed connection
     yield from TRACK_CREDIT.format(credit=route.credit, full=FULL_CREDIT, failures=failures).splitlines()
     for number, endpoint in enumerate(route.endpoints):

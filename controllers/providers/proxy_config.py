@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from rmctl.controllers.providers import proxy_hold, proxy_log
+from rmctl.controllers.providers import proxy_hold, proxy_log, proxy_rules
 from rmctl.controllers.providers.agent_commands import File
 from rmctl.controllers.providers.proxy_backends import FULL_CREDIT, HostRoute, backend_section, endpoints
 from rmctl.controllers.providers.volume_commands import Secrets
@@ -25,7 +25,7 @@ global
     hard-stop-after 24h
     tune.bufsize 65536
     ssl-default-bind-options ssl-min-ver TLSv1.2
-{hold}
+{rules}{hold}
 defaults
     mode http
     option idle-close-on-response
@@ -126,6 +126,7 @@ def proxy_files(table: Document, secrets: Secrets) -> tuple[File, ...]:
         forwarded=READ_FORWARDED if trusted else "",
         trust=KEEP_FORWARDED if trusted else "",
         routing="\n".join(_routing(routes)),
+        rules=proxy_rules.global_lines(table),
         hold=proxy_hold.global_lines(table),
         log=proxy_log.frontend_lines(table),
         challenge=CHALLENGE.format(thumbprint=table["thumbprint"]) if table["thumbprint"] else "",
@@ -141,6 +142,7 @@ def proxy_files(table: Document, secrets: Secrets) -> tuple[File, ...]:
         File(CONFIG, config),
         *(File(path, "".join(f"{line}\n" for line in lines)) for path, lines in lists.items()),
         *{file.path: file for route in routes for file in route.files}.values(),
+        *proxy_rules.files(table),
         *proxy_hold.files(table),
     )
 

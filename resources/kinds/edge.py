@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from ipaddress import ip_network
 from typing import Annotated
 
 from pydantic import AfterValidator, Field, model_validator
 
 from rmctl.resources.errors import InvalidField
-from rmctl.resources.kinds.route import HTTP, Name, PortNumber, RouteEntry, check_host, check_listen
+from rmctl.resources.kinds.route import HTTP, Name, Network, PortNumber, RouteEntry, check_host, check_listen
 from rmctl.resources.model import Bool, Frozen, Text
 from rmctl.resources.names import route_name
 from rmctl.resources.quoting import quoted
@@ -33,15 +32,6 @@ def _pattern(value: str) -> str:
     except ValueError:
         raise ValueError(f"{quoted(value)} must be a host name, *.DOMAIN, PORT/tcp, PORT/udp or *") from None
     return value.lower()
-
-
-def _network(value: str) -> str:
-    try:
-        if "%" not in value:  # an IPv6 zone may be any text
-            return str(ip_network(value))
-    except ValueError:
-        pass
-    raise ValueError(f"{quoted(value)} must be an IP address, or a network such as 10.0.0.0/8 without host bits")
 
 
 class Acme(Frozen):
@@ -74,7 +64,7 @@ class EdgeSpec(Spec):
     """The port on which host names are served."""
     ipv6: Bool = False
     """Whether the proxies also listen on IPv6. Check first that the nodes' firewall rules cover it."""
-    trusted_proxies: Annotated[tuple[Annotated[Text, AfterValidator(_network)], ...], Field(max_length=1000)] = ()
+    trusted_proxies: Annotated[tuple[Network, ...], Field(max_length=1000)] = ()
     """The addresses or networks of the load balancers or CDN in front of the edge. For their requests, the last address
     in `X-Forwarded-For` is the client's, and `X-Forwarded-Proto: https` counts as HTTPS."""
     acme: Acme | None = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
+from ipaddress import ip_network
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field, model_validator
@@ -21,6 +22,14 @@ MAX_HOSTS = 200
 MAX_PATH_LENGTH = 200
 MAX_ERROR_PAGE_BYTES = 16 * 1024
 MAX_USERS = 100
+MAX_ALLOWED_NETWORKS = 100
+MAX_HEADERS = 20
+MAX_HEADER_BYTES = 4096
+HEADER_NAME = re.compile(r"[A-Za-z0-9][-_A-Za-z0-9]{0,63}", re.ASCII)
+CONNECTION_HEADERS = frozenset(
+    {"connection", "content-length", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"}
+)
+"""Changing one would corrupt a client's connection, which may also carry the requests of other routes."""
 WILDCARD = "*."
 PATH_SEGMENT = re.compile(r"[-A-Za-z0-9._~@]+", re.ASCII)
 DEFAULT_HOLD_SECONDS = 30
@@ -77,6 +86,31 @@ def _error_page(value: str) -> str:
     return value
 
 
+def _network(value: str) -> str:
+    try:
+        if "%" not in value:  # an IPv6 zone may be any text
+            return str(ip_network(value))
+    except ValueError:
+        pass
+    raise ValueError(f"{quoted(value)} must be an IP address, or a network such as 10.0.0.0/8 without host bits")
+
+
+def check_headers(headers: dict[str, str]) -> dict[str, str]:
+    names = [name.lower() for name in headers]
+    for name, value in headers.items():
+        if not HEADER_NAME.fullmatch(name):
+            raise ValueError(f"{quoted(name)} must be a header name, with at most 64 letters, digits, - and _")
+        if name.lower() in CONNECTION_HEADERS:
+            raise ValueError(f"{quoted(name)} cannot be changed, because the edge manages the connection")
+        if names.count(name.lower()) > 1:
+            raise ValueError(f"{quoted(name)} is set more than once; header names ignore case")
+        if not (value.isascii() and value.isprintable()):
+            raise ValueError(f"the value of {quoted(name)} must be one line of printable ASCII, got {quoted(value)}")
+    if (size := sum(len(name) + len(value) for name, value in headers.items())) > MAX_HEADER_BYTES:
+        raise ValueError(f"names and values must have at most {MAX_HEADER_BYTES} bytes in total, got {size}")
+    return headers
+
+
 def check_listen(value: str) -> str:
     if (match := LISTEN.fullmatch(value)) is None or int(match[1]) > 65535:
         raise ValueError(f"{quoted(value)} must be PORT/tcp or PORT/udp, with PORT from 1 to 65535")
@@ -90,6 +124,7 @@ def _label(value: str) -> str:
 
 
 Name = Annotated[Text, AfterValidator(_label)]
+Network = Annotated[Text, AfterValidator(_network)]
 PortNumber = Annotated[Int, Field(ge=1, le=65535)]
 
 
@@ -121,7 +156,9 @@ class RouteEntry(Frozen):
     """A host name, which the edge serves over HTTPS. The job receives plain HTTP. `*.example.com` stands for every name
     one level below that domain that has no route of its own."""
     path: Annotated[Text, AfterValidator(check_path)] | None = None
-    """Limits the route to this path and those below it. The longest match wins, and the job receives the whole path."""
+    """Limits the route to this path and those below it. The longest match wins."""
+    strip_prefix: Bool | None = None
+    """If true, `path` is removed from each request, and sent in `X-Forwarded-Prefix`."""
     listen: Annotated[Text, AfterValidator(check_listen)] | None = None
     """A port that the edge opens, as `PORT/tcp` or `PORT/udp`."""
     port: PortNumber | None = None
@@ -140,6 +177,12 @@ class RouteEntry(Frozen):
     """If true, the job receives HTTP/2 without TLS, as gRPC servers expect. Defaults to HTTP/1.1."""
     basic_auth: BasicAuth | None = None
     """Requires a user name and password for the whole host. The job does not receive the `Authorization` header."""
+    allow_from: Annotated[tuple[Network, ...], Field(min_length=1, max_length=MAX_ALLOWED_NETWORKS)] | None = None
+    """The addresses or networks that may access the whole host. Other clients get 403."""
+    response_headers: (
+        Annotated[dict[Text, Text], Field(max_length=MAX_HEADERS), AfterValidator(check_headers)] | None
+    ) = None
+    """Headers to set on every response, replacing the job's. An empty value removes one. At most 4 KiB."""
     error_page: Annotated[Text, AfterValidator(_error_page)] | None = None
     """The HTML that is served with status 503 while the route has no job. At most 16 KiB."""
 
@@ -151,9 +194,11 @@ class RouteEntry(Frozen):
             raise InvalidField("certificate", "requires host; a port is forwarded unchanged")
         if self.hold_seconds and self.host is None:
             raise InvalidField("holdSeconds", "requires host; a port's connections cannot be held")
-        for field in ("path", "redirect", "tls", "http2", "basic_auth", "error_page"):
+        for field in ("path", "redirect", "tls", "http2", "basic_auth", "error_page", "allow_from", "response_headers"):
             if getattr(self, field) is not None and self.host is None:
                 raise InvalidField(to_camel(field), "requires host; a port is forwarded unchanged")
+        if self.strip_prefix and not self.prefix:
+            raise InvalidField("stripPrefix", "requires a path to strip, such as /api")
         return self
 
     @model_validator(mode="after")
@@ -172,7 +217,7 @@ class RouteEntry(Frozen):
             return self
         if self.redirect == self.host:
             raise InvalidField("redirect", f'must differ from host, got "{self.host}" for both')
-        for field in ("http2", "error_page", "hold_seconds"):
+        for field in ("http2", "error_page", "hold_seconds", "strip_prefix"):
             if getattr(self, field):
                 raise InvalidField(to_camel(field), "cannot be combined with redirect, which bypasses the job")
         return self
@@ -193,6 +238,12 @@ class RouteEntry(Frozen):
     @property
     def forwards_http(self) -> bool:
         return self.host is not None and self.redirect is None
+
+    @property
+    def file_texts(self) -> list[str]:
+        """The settings that reach the proxy as files, for the fleet's limit on their size."""
+        headers = "\n".join(map(" ".join, sorted((self.response_headers or {}).items())))
+        return list(filter(None, (self.error_page, "\n".join(self.allow_from or ()), headers)))
 
     @property
     def max_hold_seconds(self) -> int:

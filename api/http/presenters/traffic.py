@@ -52,6 +52,8 @@ class RoutePresenter(Presenter[Route]):
         route = self.resource
         if route.spec.host not in (None, route.name):
             yield Fact("Matches", route.spec.claim)
+        if route.spec.allow_from:
+            yield Fact("Allowed from", joined(*route.spec.allow_from))
         yield Fact("Bundle", route.spec.bundle, Ref("bundle", route.spec.bundle, route.project))
         for backend in route.spec.backends:
             yield Fact("Backend", f"{backend.job} at {backend}", job_ref(backend.job, route.project))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 
 from rmctl.cli.compose.findings import ComposeFinding
@@ -12,7 +12,9 @@ from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.keys import LABELS, check_keys
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.cli.compose.translation.traefik import Router
+from rmctl.cli.compose.translation.traefik_middlewares import Middleware, route_settings
 from rmctl.cli.compose.translation.traefik_rules import Match
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job_entry import LOOPBACK, MAX_JOBS_PER_BUNDLE, container_port, host_port
 from rmctl.resources.kinds.route import check_host, check_path
 from rmctl.resources.ports import MAX_PORT, port_numbers
@@ -37,12 +39,14 @@ def translate_routes(bundle: BundleDraft) -> None:
     proxies = traefik.proxy_networks(bundle.document)
     for network in proxies:
         bundle.warn(network["external"], "ignored: the edge replaces Traefik, and serves its hosts over HTTPS")
-    redirects = traefik.https_redirects(bundle.document) if proxies else set()
+    middlewares = traefik.middlewares_of(bundle.document) if proxies else {}
+    settings: dict[Match, Document] = {}
     backends: dict[Match, tuple[str, int]] = {}
     for job in sorted(bundle.jobs.values(), key=lambda job: job.name):  # reordering the file must not change a port
         if traefik.IMAGE.fullmatch(job.entry.get("image", "")):
             _warn_of_traefik(bundle, job, is_replaced=bool(proxies))
-        for router in _routers(bundle, job, redirects, has_traefik=bool(proxies)):
+        routers = list(_routers(bundle, job, middlewares, has_traefik=bool(proxies)))
+        for router in routers:
             with bundle.reporting():
                 target = _target_port(job, router)
                 for match in _matches(router):
@@ -51,7 +55,27 @@ def translate_routes(bundle: BundleDraft) -> None:
                         problem = f'"{match.host}{match.path}" already leads to port {port} of "{service}"'
                         raise SettingRejected(router.rule, f"{problem}; use another host")
                     route = {"host": match.host} | ({"path": match.path} if match.path else {})
-                    job.add("routes", {**route, "port": _publish(bundle, job, target, router.rule)}, router.rule)
+                    own = route_settings(_deciding_router(router, match, routers).middlewares, match.path)
+                    _check_agreement(router, match, own, settings)
+                    settings[match] = own
+                    job.add("routes", {**route, "port": _publish(bundle, job, target, router.rule), **own}, router.rule)
+
+
+def _deciding_router(router: Router, match: Match, routers: Sequence[Router]) -> Router:
+    """The edge redirects HTTP, so the HTTPS router for the same requests speaks for a plain one without middlewares."""
+    if router.middlewares or not router.receives_only_http:
+        return router
+    return next((other for other in routers if other.middlewares and match in _matches(other)), router)
+
+
+def _check_agreement(router: Router, match: Match, own: Document, earlier: Mapping[Match, Document]) -> None:
+    if earlier.get(match, own) != own:
+        problem = f'"{match.host}{match.path}" already has a router with other middlewares'
+        raise SettingRejected(router.rule, f"{problem}; give both the same, or remove one")
+    for other, settings in earlier.items():
+        if other.host == match.host and settings.get("allowFrom") != own.get("allowFrom"):
+            problem = f'an IP allowlist applies to a whole host, but "{other.host}{other.path}" allows other clients'
+            raise SettingRejected(router.rule, f"{problem}; give its routers the same list, or use another host")
 
 
 def _warn_of_traefik(bundle: BundleDraft, job: JobDraft, *, is_replaced: bool) -> None:
@@ -62,10 +86,11 @@ def _warn_of_traefik(bundle: BundleDraft, job: JobDraft, *, is_replaced: bool) -
         bundle.warn(job.service, f"Traefik will find no routers, because rmctl does not set labels; {remedy}")
 
 
-def _routers(bundle: BundleDraft, job: JobDraft, redirects: Collection[str], *, has_traefik: bool) -> Iterator[Router]:
+def _routers(
+    bundle: BundleDraft, job: JobDraft, middlewares: Mapping[str, Middleware], *, has_traefik: bool
+) -> Iterator[Router]:
     labels = traefik.labels_of(job.service)
-    converted = {name for name in labels if has_traefik and traefik.CONVERTED.fullmatch(name)}
-    converted |= traefik.defining_labels(labels, redirects)
+    converted = {name for name in labels if has_traefik and traefik.is_converted(name)}
     with bundle.reporting():
         if (hosts := labels.get(HOST_LABEL)) is not None and hosts.text:
             converted |= {HOST_LABEL, PORT_LABEL}
@@ -73,7 +98,7 @@ def _routers(bundle: BundleDraft, job: JobDraft, redirects: Collection[str], *, 
             yield Router(hosts, [Match(host) for host in hosts.text.split(",")], port)
     for name in traefik.router_names(labels) if has_traefik else ():
         with bundle.reporting():
-            if (router := traefik.read_router(job.service, labels, name, redirects)) is not None:
+            if (router := traefik.read_router(job.service, labels, name, middlewares)) is not None:
                 for label in traefik.unusual_entry_points(labels, name):
                     bundle.warn(label, f"{label.quoted} is ignored: {PUBLIC}")
                 yield router

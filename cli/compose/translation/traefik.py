@@ -6,11 +6,13 @@ Source: https://doc.traefik.io/traefik/routing/providers/docker/
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.cli.compose.nodes import entries_of, value_of
+from rmctl.cli.compose.translation import traefik_middlewares
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
+from rmctl.cli.compose.translation.traefik_middlewares import Middleware
 from rmctl.cli.compose.translation.traefik_rules import Match, UnsupportedRule, parse_rule
 
 Labels = dict[str, Setting]
@@ -25,20 +27,9 @@ CONVERTED = re.compile(
 """The labels that are translated or rejected, or whose purpose the edge serves by itself."""
 FALSE = ("false", "f", "0")
 IMAGE = re.compile(r"(docker\.io/)?(library/)?traefik([:@].*)?")
-MIDDLEWARE = re.compile(r"traefik\.http\.middlewares\.([^.]+)\.(.+)")
-HTTPS_REDIRECT = {
-    "redirectscheme.scheme": ("https",),
-    "redirectscheme.port": ("443",),
-    "redirectscheme.permanent": ("true", "false"),
-}
-"""The values with which a middleware does what the edge does by itself."""
 PLAIN_ENTRY_POINTS = frozenset({"web", "http"})
 PUBLIC_ENTRY_POINT = re.compile(r"web([-_]?secured?)?|https?")
 PLAIN_HTTP = "the edge sends plain HTTP to the container; serve HTTP on the port, and remove the label"
-NO_MIDDLEWARES = (
-    "the edge has no middlewares, except for a redirect to HTTPS that this file defines; "
-    "move any other behavior, such as authentication, into the service, and remove it from the label"
-)
 UNSUPPORTED = {
     "tls.options": ("default", "the edge has no TLS options, such as client certificates; remove the label"),
     "server.scheme": ("http", PLAIN_HTTP),
@@ -53,6 +44,8 @@ class Router(NamedTuple):
     rule: Setting
     matches: list[Match]
     port: Setting
+    middlewares: Sequence[Middleware] = ()
+    receives_only_http: bool = False
 
 
 def labels_of(service: Setting) -> Labels:
@@ -82,25 +75,14 @@ def proxy_networks(document: Setting) -> list[Setting]:
     return list(proxies.values())
 
 
-def https_redirects(document: Setting) -> set[str]:
-    """Return the names of the middlewares that only redirect to HTTPS. Any service of the file can define one."""
-    redirects, others = set(), set()
-    for service in document["services"].children:
-        labels = labels_of(service)
-        for name, key, value in ((*match.groups(), _value(labels, match[0])) for match in _middleware_labels(labels)):
-            if value.lower() not in HTTPS_REDIRECT.get(key, ()):
-                others.add(name)
-            elif key == "redirectscheme.scheme":
-                redirects.add(name)
-    return redirects - others
+def middlewares_of(document: Setting) -> dict[str, Middleware]:
+    return traefik_middlewares.read_definitions(map(labels_of, document["services"].children))
 
 
-def defining_labels(labels: Labels, middlewares: Collection[str]) -> set[str]:
-    return {match[0] for match in _middleware_labels(labels) if match[1] in middlewares}
-
-
-def _middleware_labels(labels: Labels) -> Iterator[re.Match[str]]:
-    return filter(None, map(MIDDLEWARE.fullmatch, labels))
+def is_converted(label: str) -> bool:
+    if match := traefik_middlewares.LABEL.fullmatch(label):
+        return traefik_middlewares.is_supported(match[2])
+    return CONVERTED.fullmatch(label) is not None
 
 
 def unusual_entry_points(labels: Labels, router: str) -> Iterator[Setting]:
@@ -109,7 +91,7 @@ def unusual_entry_points(labels: Labels, router: str) -> Iterator[Setting]:
     return (label for name, label in entry_points.items() if not PUBLIC_ENTRY_POINT.fullmatch(name))
 
 
-def read_router(service: Setting, labels: Labels, name: str, redirects: Collection[str]) -> Router | None:
+def read_router(service: Setting, labels: Labels, name: str, definitions: Mapping[str, Middleware]) -> Router | None:
     """Return None for a router that only redirects.
 
     Raises SettingRejected unless the edge can do all that the router does.
@@ -125,11 +107,10 @@ def read_router(service: Setting, labels: Labels, name: str, redirects: Collecti
         raise SettingRejected(
             first, f"the router has no rule; add the label {name}.rule=Host(`NAME`), or remove the router"
         )
-    middlewares = _list(labels, f"{name}.middlewares")
-    for middleware, label in middlewares.items():
-        if _without_provider(middleware) not in redirects:
-            raise SettingRejected(label, NO_MIDDLEWARES)
-    if middlewares and _receives_only_http(labels, name):
+    definitions = {**definitions, **traefik_middlewares.read_definitions([labels])}  # its own service's win
+    names, is_plain = _list(labels, f"{name}.middlewares"), _receives_only_http(labels, name)
+    middlewares = [traefik_middlewares.get(definitions, _without_provider(each), user) for each, user in names.items()]
+    if is_plain and any(traefik_middlewares.SCHEME in middleware for middleware in middlewares):
         return None
     try:
         matches = parse_rule(rule.text)
@@ -141,7 +122,7 @@ def read_router(service: Setting, labels: Labels, name: str, redirects: Collecti
     for label, problem in _unsupported(labels, name, balancer):
         raise SettingRejected(label, problem)
     port = f"{balancer}.server.port"
-    return Router(rule, matches, labels.get(port, service["labels"][port]))
+    return Router(rule, matches, labels.get(port, service["labels"][port]), middlewares, is_plain)
 
 
 def _receives_only_http(labels: Labels, router: str) -> bool:

@@ -155,6 +155,73 @@ def test_a_redirect_does_not_excuse_other_behavior(shop: Shop, label: str) -> No
     assert [finding.path[-1] for finding in conversion.findings if finding.is_error] == [f"{ROUTER}.middlewares"]
 
 
+def with_middlewares(shop: Shop, *definitions: str, others: tuple[str, ...] = ()) -> Conversion:
+    names = ",".join(dict.fromkeys(each.partition(".")[0] for each in definitions))
+    labels = (f"traefik.http.middlewares.{each}" for each in definitions)
+    return behind_traefik(shop, *others, f"{RULE} && PathPrefix(`/Api`)", f"{ROUTER}.middlewares={names}", *labels)
+
+
+@pytest.mark.parametrize(
+    ("definitions", "settings"),
+    [
+        (["m.stripPrefix.prefixes=/other, /Api/", "m.stripPrefix.forceSlash=false"], {"stripPrefix": True}),
+        (["m.stripprefix.prefixes=/other"], {}),
+        (["m.ipAllowList.sourceRange=10.1.2.3/8, ::1"], {"allowFrom": ["10.0.0.0/8", "::1/128"]}),
+        (["m.ipwhitelist.sourcerange[0]=10.0.0.0/8"], {"allowFrom": ["10.0.0.0/8"]}),
+        (
+            ["m.headers.customResponseHeaders.X-Robots-Tag=None, x", "m.headers.customresponseheaders.server="],
+            {"responseHeaders": {"X-Robots-Tag": "None, x", "Server": ""}},
+        ),
+        (
+            ["m.headers.stsSeconds=60", "m.headers.stsPreload=true", "m.headers.frameDeny=false"],
+            {"responseHeaders": {"Strict-Transport-Security": "max-age=60; preload"}},
+        ),
+        (
+            ["m.headers.frameDeny=true", "n.headers.customFrameOptionsValue=SAMEORIGIN", "o.stripprefix.prefixes=/Api"],
+            {"responseHeaders": {"X-Frame-Options": "DENY"}, "stripPrefix": True},
+        ),
+    ],
+)
+def test_a_middleware_becomes_a_route_setting(shop: Shop, definitions: list[str], settings: dict) -> None:
+    conversion = with_middlewares(shop, *definitions, others=(f"{ROUTER}.entrypoints=web",))
+    assert findings(conversion) == [IGNORED_PROXY]
+    assert fields(conversion)["routes"] == [{"host": "a.example.com", "path": "/Api", "port": WEB_PORT, **settings}]
+
+
+@pytest.mark.parametrize(
+    ("definitions", "problem"),
+    [
+        (["m.stripprefix.prefixes=/Api/v1"], "can strip only a route's whole path"),
+        (["m.stripprefix.prefixes=/A,/Api"], "can strip only a route's whole path"),
+        (["m.ipallowlist.sourcerange=lan"], "expected IP addresses or networks"),
+        (["m.ipallowlist.sourcerange="], "expected IP addresses or networks"),
+        (["m.ipallowlist.sourcerange=::1", "m.ipallowlist.ipstrategy.depth=2"], "ipallowlist.ipstrategy.depth"),
+        (["m.ipallowlist.sourcerange=::1", "n.ipallowlist.sourcerange=::2"], "merge them"),
+        (["m.headers.customrequestheaders.a=b"], "headers.customrequestheaders.a"),
+        (["m.headers.customresponseheaders.Connection=close"], "cannot be changed"),
+        (["m.headers.stsSeconds=long"], "expected a number"),
+        (["m.basicauth.users=a:b"], "basicauth.users"),
+    ],
+)
+def test_a_middleware_that_would_behave_differently_is_rejected(
+    shop: Shop, definitions: list[str], problem: str
+) -> None:
+    (error,) = [finding for finding in with_middlewares(shop, *definitions).findings if finding.is_error]
+    assert problem in error.message
+
+
+@pytest.mark.parametrize(("path", "problem"), [("/", "applies to a whole host"), ("/Api", "with other middlewares")])
+def test_routers_of_one_host_must_agree(shop: Shop, path: str, problem: str) -> None:
+    other = f"{RULE.replace('app', 'public')} && PathPrefix(`{path}`)"
+    assert problem in findings(with_middlewares(shop, "m.ipallowlist.sourcerange=::1", others=(other,)))[0]
+
+
+def test_the_https_router_decides_since_the_edge_redirects_http(shop: Shop) -> None:
+    others = (f"{RULE.replace('app', 'plain')} && PathPrefix(`/Api`)", f"{ROUTER}.tls=true")
+    conversion = with_middlewares(shop, "m.ipallowlist.sourcerange=::1", others=others)
+    assert [route["allowFrom"] for route in fields(conversion)["routes"]] == [["::1/128"]]
+
+
 @pytest.mark.parametrize(("names", "warnings"), [("lan", 1), ("https,vpn", 1), ("web, web-secure", 0)])
 def test_an_unusual_entry_point_draws_a_warning(shop: Shop, names: str, warnings: int) -> None:
     conversion = behind_traefik(shop, RULE, f"{ROUTER}.entryPoints={names}")
@@ -184,9 +251,9 @@ def test_a_disabled_service_gets_no_route(shop: Shop) -> None:
 @pytest.mark.parametrize(
     ("label", "problem"),
     [
-        (f"{ROUTER}.middlewares=auth", "the edge has no middlewares"),
+        (f"{ROUTER}.middlewares=auth", 'middleware "auth" is not defined in this file'),
         (f"{ROUTER}.tls.options=mtls@file", "the edge has no TLS options"),
-        (f"{ROUTER}.middlewares[0]=auth", "the edge has no middlewares"),
+        (f"{ROUTER}.middlewares[0]=auth", 'middleware "auth" is not defined in this file'),
         (f"{ROUTER}.rule=Host(`a.example.com`) && Path(`/api`)", "only Host(`NAME`) rules are supported"),
         (f"{ROUTER}.rule=Host(`a.example.com`) && !PathPrefix(`/api`)", "only Host(`NAME`) rules are supported"),
         (f"{ROUTER}.rule=Host(`a.example.com`) || PathPrefix(`/api`)", "only Host(`NAME`) rules are supported"),

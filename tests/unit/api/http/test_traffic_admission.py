@@ -139,6 +139,29 @@ def test_an_invalid_document_is_refused(server, document, code, text):
     assert [item["metadata"]["name"] for item in server.get("namespaces/default/bundles")["items"]] == ["shop"]
 
 
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"stripPrefix": True}, "requires a path"),
+        ({"stripPrefix": True, "path": "/"}, "requires a path"),
+        ({"stripPrefix": True, "path": "/a", "redirect": "b.example.com"}, "cannot be combined with redirect"),
+        ({"allowFrom": []}, "allowFrom"),
+        ({"allowFrom": ["10.0.0.1/8"]}, "without host bits"),
+        ({"allowFrom": ["fe80::1%a\nb"]}, "must be an IP address"),
+        ({"allowFrom": ["::1"], "host": None, "listen": "9000/tcp"}, "requires host"),
+        ({"responseHeaders": {"A b": "c"}}, "must be a header name"),
+        ({"responseHeaders": {"A": "b\n"}}, "printable ASCII"),
+        ({"responseHeaders": {"A": "b", "a": "c"}}, "more than once"),
+        ({"responseHeaders": {"Content-Length": "0"}}, "cannot be changed"),
+        ({"responseHeaders": {"A": "b" * 4096}}, "at most 4096 bytes"),
+    ],
+)
+def test_an_unusable_route_setting_is_refused(server, fields, text):
+    response = server.apply(a_site("x", routes=[{"host": "a.example.com", **fields}]))
+    assert response.status_code == 422
+    assert text in response.text
+
+
 def test_one_apply_may_move_a_host_but_not_claim_it_twice(server):
     dry = {"dryRun": True}
     assert server.apply(to("a.example.com", "x"), to("a.example.com", "y"), **dry).status_code == 409
@@ -157,6 +180,12 @@ def test_one_apply_may_move_a_host_but_not_claim_it_twice(server):
         (plain("*.example.com", "x"), a_site("secret-name", "other"), 200),
         (to("a.example.com", "x"), to("a.example.com", "y", path="/api", **STAFF), 422),
         (to("shop.example.com", "shop", **STAFF), to("shop.example.com", "y", path="/api", **STAFF), 200),
+        (to("a.example.com", "x"), to("a.example.com", "y", path="/api", allowFrom=["::1"]), 422),
+        (
+            to("a.example.com", "x", allowFrom=["10.0.0.1", "::1"]),
+            to("a.example.com", "y", path="/api", allowFrom=["::1", "10.0.0.1/32"], responseHeaders={"A": "${b}"}),
+            200,
+        ),
         (an_edge(), plain("*.new.example.com"), 422),
         (an_edge(), to("*.new.example.com", certificate={"secret": "star"}), 200),
     ],
@@ -173,7 +202,7 @@ def test_all_error_pages_together_must_fit_into_a_message_to_the_agent(server, d
         return a_site(name, routes=routes)
 
     response = server.apply(pages("x", 32), pages("y", distinct), dryRun=True)
-    assert (response.status_code, "error pages would have 1064960 bytes" in response.text) == (code, code == 422)
+    assert (response.status_code, "would have 1064960 bytes" in response.text) == (code, code == 422)
 
 
 def test_an_error_page_must_be_valid_unicode(server):

@@ -42,6 +42,9 @@ PASSWORDS = {"alice": "s3cret", "bob": f"a:b,c {AWKWARD}"}
 BALANCER, CLIENT = "127.0.0.2", "198.51.100.7"
 STAR, STAFF = {"certificate": {"secret": "star"}}, {"basicAuth": {"secret": "staff"}}
 HOLD = {"holdUntil": "2030-01-01T00:00:00Z", "holdSeconds": 0}
+OFFICE = {"allowFrom": ["127.0.0.3", "198.51.100.0/24", "2001:db8::/32"]}
+HEADERS = {"X-Text": "# %[env(HOME)] ${HOME} $HOME {host} \\n \"' if  TRUE \\", "Cache-Control": "no-store"}
+LARGEST_HEADERS = {f"X-{number:02}": "%" * 200 for number in range(20)}
 CHAIN, PRIVATE_KEY = a_certificate("example.com", "*.example.com", "*.apps.example.com")
 SECRETS = {(PROJECT, "own", KEY): CHAIN + PRIVATE_KEY} | {
     ("default", "staff", user): password for user, password in PASSWORDS.items()
@@ -62,6 +65,11 @@ ROUTES = [
     ("site", {"host": "wiki.example.com", **STAFF}),
     ("site", {"host": "locked.example.com", "basicAuth": {"secret": "gone"}}),
     (None, {"host": "held.example.com", "errorPage": "soon", **HOLD, **STAFF}),
+    ("api", {"host": "shop.example.com", "path": "/v1.0/", "stripPrefix": True}),
+    ("site", {"host": "office.example.com", **OFFICE}),
+    ("site", {"host": "vault.example.com", "responseHeaders": HEADERS, **OFFICE, **STAFF}),
+    ("site", {"host": "headers.example.com", "responseHeaders": HEADERS | {"server": ""}}),
+    ("site", {"host": "many.example.com", "responseHeaders": LARGEST_HEADERS}),
     ("grpc", {"host": "rpc.example.com", "http2": True}),
     (None, {"host": "down.example.com", "errorPage": AWKWARD}),
     (None, {"host": "large.example.com", "errorPage": LARGEST_PAGE}),
@@ -77,6 +85,10 @@ class Echo(BaseHTTPRequestHandler):
             return
         if self.path == "/bad-gateway":
             self.send_error(502)
+            return
+        if self.path == "/download":
+            head = b"HTTP/1.1 200 OK\r\nServer: echo\r\nCache-Control: public\r\nContent-Length: 500000\r\n\r\n"
+            self.wfile.write(head + b"x" * 500_000)
             return
         headers = {name.lower(): ",".join(self.headers.get_all(name)) for name in self.headers}
         body = json.dumps({"job": self.server.job, "path": self.path, **headers}).encode()
@@ -258,7 +270,7 @@ def test_a_host_without_tls_is_served_over_http_only(edge):
         connect(edge, "printer.lan")
 
 
-@pytest.mark.parametrize("host", ["www.example.com", "wiki.example.com", "only.apps.example.com"])
+@pytest.mark.parametrize("host", ["www.example.com", "wiki.example.com", "only.apps.example.com", "office.example.com"])
 def test_no_setting_gets_in_the_way_of_a_challenge(edge, host):
     assert get(edge, host, "/.well-known/acme-challenge/token", secure=False).body == "token.thumb"
 
@@ -291,6 +303,56 @@ def test_a_route_without_basic_auth_passes_the_header_on(edge):
 def test_an_error_page_is_served_verbatim(edge, host, page):
     response = get(edge, f"{host}.example.com", headers=login("alice", "s3cret"))
     assert (response.status, response.headers["Content-Type"], response.body) == (503, "text/html; charset=utf-8", page)
+
+
+@pytest.mark.parametrize(
+    ("path", "stripped"),
+    [("/v1.0", "/"), ("/v1.0/", "/"), ("/v1.0?q=/v1.0", "/?q=/v1.0"), ("/v1.0/v1.0/a%2Fb?c", "/v1.0/a%2Fb?c")],
+)
+def test_a_prefix_is_stripped_once(edge, path, stripped):
+    seen = get(edge, "shop.example.com", path, {"X-Forwarded-Prefix": "/other"}).seen
+    assert (seen["job"], seen["path"], seen["x-forwarded-prefix"]) == ("api", stripped, "/v1.0")
+
+
+@pytest.mark.parametrize(
+    ("source", "named", "status"),
+    [
+        ("127.0.0.3", "192.0.2.1", 200),
+        ("127.0.0.1", CLIENT, 403),
+        (BALANCER, CLIENT, 200),
+        (BALANCER, "2001:db8::1", 200),
+        (BALANCER, "2001:db9::1", 403),
+        (BALANCER, f"{CLIENT}, 192.0.2.1", 403),
+        (BALANCER, "unknown", 403),
+    ],
+)
+def test_only_clients_from_the_allowed_networks_get_in(edge, source, named, status):
+    headers = {"X-Forwarded-For": named, "X-Real-IP": CLIENT}
+    assert get(edge, "office.example.com", "/", headers, source=source).status == status
+
+
+@pytest.mark.parametrize("secure", [True, False])
+def test_the_path_of_challenges_does_not_lead_past_the_allowed_networks(edge, secure):
+    assert get(edge, "office.example.com", "/.well-known/acme-challenge/a/b", secure=secure).status == 403
+
+
+def test_response_headers_are_sent_verbatim_and_replace_the_jobs_own(edge):
+    headers = get(edge, "headers.example.com", "/download").headers
+    assert {name.title(): ",".join(headers.get_all(name)) for name in headers} == HEADERS | {"Content-Length": "500000"}
+    assert get(edge, "example.com", "/download").headers["Cache-Control"] == "public"
+
+
+@pytest.mark.parametrize(
+    ("source", "secure", "status"), [("127.0.0.1", True, 403), ("127.0.0.3", False, 308), ("127.0.0.3", True, 401)]
+)
+def test_the_edges_own_responses_have_the_headers_too(edge, source, secure, status):
+    response = get(edge, "vault.example.com", source=source, secure=secure)
+    assert (response.status, response.headers["X-Text"]) == (status, HEADERS["X-Text"])
+
+
+def test_the_largest_headers_fit_beside_a_large_body(edge):
+    response = get(edge, "many.example.com", "/download", {"Cookie": "c" * 60_000})
+    assert {name: response.headers[name] for name in LARGEST_HEADERS} == LARGEST_HEADERS
 
 
 def test_a_grpc_stream_passes_through(edge):
