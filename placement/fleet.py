@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import NamedTuple
 
 from rmctl.placement.index.pool_index import PoolIndex
 from rmctl.placement.node import Claim, NodeView, with_new_claim, without_claim
@@ -13,6 +14,16 @@ from rmctl.placement.usage import PoolUsage
 
 _NO_CLAIMS: Mapping[str, Claim] = {}
 _NO_NODES: Mapping[str, int] = {}
+
+
+class ProxyTarget(NamedTuple):
+    """A host port to which an edge node may send a bundle's traffic."""
+
+    port: str
+    nodes: tuple[str, ...]
+    """The nodes that have the address."""
+    edge_node: str
+    bundle_tag: str
 
 
 class FleetView:
@@ -24,7 +35,7 @@ class FleetView:
 
     __slots__ = (
         "_claims", "_claims_by_holder", "_claims_by_node", "_emptied", "_indexes", "_nodes", "_owners", "_pools",
-        "_usage", "revision", "services",
+        "_usage", "proxy_targets", "revision", "services",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -42,6 +53,8 @@ class FleetView:
         self.revision = 0
         self.services: tuple[Service, ...] = ()
         """The node services. See `put_services`."""
+        self.proxy_targets: Mapping[str, Sequence[ProxyTarget]] = {}
+        """By port. Placement does not read them: a request excludes the nodes that it has to avoid."""
 
     def put_services(self, services: Iterable[Service]) -> None:
         """Replace the node services. Every node that a service selects sets capacity aside for it."""
@@ -147,6 +160,14 @@ class FleetView:
             else:
                 self.put_node(before)
 
+    @contextmanager
+    def without_proxy_targets(self) -> Iterator[FleetView]:
+        targets, self.proxy_targets = self.proxy_targets, {}
+        try:
+            yield self
+        finally:
+            self.proxy_targets = targets
+
     def node(self, name: str) -> NodeView | None:
         return self._nodes.get(name)
 
@@ -211,6 +232,7 @@ class FleetView:
         clone._claims_by_holder = dict(self._claims_by_holder)
         clone.revision = self.revision
         clone.services = self.services
+        clone.proxy_targets = self.proxy_targets
         return clone
 
     def __eq__(self, other: object) -> bool:

@@ -37,6 +37,10 @@ class Meaning(NamedTuple):
     """The volume and its jobs are working, but it may be impossible to restore."""
     stays_ready: bool = False
     """It is only the verdict: the Ready condition is True, and `wait` succeeds."""
+    alert_seconds: int | None = None
+    """When it alerts by default. The problems of `TRAFFIC_KINDS` alert even without this; see `list_alerting`."""
+    alerts_as: str = ""
+    """The alert rule that covers it, if that has another name. A rule applies to all kinds that use its name."""
 
     # The rest applies to jobs.
     for_owner: str = ""
@@ -65,6 +69,14 @@ class Meaning(NamedTuple):
     """It is a normal step, but takes so long that `wait` reports it."""
     awaits_turn: bool = False
     """A disruption is waiting until another job has had its turn, or the bundle has switched."""
+
+
+class AlertingReason(NamedTuple):
+    kind: str
+    reason: str
+    rule: str
+    """The key in an alert's `after`."""
+    seconds: int
 
 
 HEALTHY, CHANGING, WAITING = Meaning("healthy"), Meaning("changing"), Meaning("waiting")
@@ -98,6 +110,7 @@ JobReason = (
     | Annotated[Literal["Stopping"], Meaning("changing", is_collateral=True)]
     | Annotated[Literal["Busy", "Active"], Meaning("changing", awaits_turn=True)]
     | Annotated[Literal["Provisioning"], Meaning("changing", is_slow=True)]
+    | Annotated[Literal["WaitingForEdge"], Meaning("changing", is_slow=True, alert_seconds=300)]
     | Annotated[Literal["WaitingForVolume"], Meaning("changing", holds_back=True)]  # Stalled unless it ends by itself
     | Annotated[Literal["Queued"], Meaning("waiting", is_quiet=True, needs_capacity=True, slurm="Resources")]
     | Annotated[Literal["WaitingForJob"], Meaning("waiting", holds_back=True, cannot_start=True, slurm="Dependency")]
@@ -159,18 +172,28 @@ VolumeReason = (
 )
 EdgeReason = (
     Annotated[Literal["Serving"], HEALTHY]
-    | Annotated[Literal["Starting"], CHANGING]
-    | Annotated[Literal["NotReady", "NoHolder"], BLOCKED]
-    | Annotated[Literal["NoNodes"], NEEDS_OPERATOR]
+    | Annotated[Literal["Starting"], Meaning("changing", alerts_as="NoEdge")]
+    | Annotated[Literal["NotReady"], Meaning("blocked", alert_seconds=300)]
+    | Annotated[Literal["NoHolder"], BLOCKED]
+    | Annotated[Literal["NoNodes"], Meaning("needsOperator", alert_seconds=300, alerts_as="NoEdge")]
 )
 AddressReason = (
-    Annotated[Literal["Held", "Unused"], HEALTHY] | Annotated[Literal["NoBackend", "Moving", "Contested"], BLOCKED]
+    Annotated[Literal["Held", "Unused"], HEALTHY]
+    | Annotated[Literal["NoBackend", "Contested"], BLOCKED]
+    | Annotated[Literal["Moving"], Meaning("blocked", alerts_as="NoHolder")]
 )
 RouteReason = (
     Annotated[Literal["Serving"], HEALTHY]
-    | Annotated[Literal["Reloading", "Holding"], CHANGING]
-    | Annotated[Literal["NoEdge", "Unreachable", "NoCertificate", "NoUsers", "NoBackend"], BLOCKED]
-    | Annotated[Literal["NotRenewed", "ServerErrors"], Meaning("blocked", stays_ready=True)]
+    | Annotated[Literal["Reloading"], Meaning("changing", alerts_as="NoEdge")]
+    | Annotated[Literal["Holding"], CHANGING]
+    | Annotated[Literal["NoEdge", "NoCertificate"], Meaning("blocked", alert_seconds=300)]  # a new route begins so
+    | Annotated[Literal["Unreachable"], Meaning("blocked", alerts_as="NoHolder")]
+    | Annotated[Literal["NoUsers", "NoBackend"], BLOCKED]
+    | Annotated[
+        Literal["NotRenewed"], Meaning("blocked", stays_ready=True, alert_seconds=3600, alerts_as="CertificateFailed")
+    ]
+    | Annotated[Literal["ServerErrors"], Meaning("blocked", stays_ready=True)]
+    | Annotated[Literal["StaleEdge"], Meaning("blocked", stays_ready=True, alert_seconds=300)]
     | Annotated[Literal["NotAllowed"], NEEDS_OPERATOR]
     | Annotated[Literal["Ended"], ENDED]
 )
@@ -272,7 +295,7 @@ DetailType = Literal[
     "ResilienceDegraded", "NoStandby", "BackupOverdue", "WritesLost", "Contested", "CertificateFailed", "NoHolder",
     "Schedulable", "Unhealthy", "DevicesUnhealthy", "Interrupted", "ImagesPrefetched", "Retained",
     "CapacityShort", "CatalogDegraded", "ProviderDegraded", "RemediationHeld", "Survives", "Churn",
-    "Underflow", "Flapping", "Unusable", "Abortable", "Booked", "IdleCost", "Preempted", "ServerErrors",
+    "Underflow", "Flapping", "Unusable", "Abortable", "Booked", "IdleCost", "Preempted", "ServerErrors", "StaleEdge",
 ]
 DetailReason = Literal[
     # jobs and bundles
@@ -299,6 +322,10 @@ DetailReason = Literal[
 ]
 # fmt: on
 Reason: TypeAlias = "ReadyReason | DetailReason"
+
+TRAFFIC_KINDS = ("route", "edge", "address")
+"""The kinds on a client's path to a job."""
+TRAFFIC_ALERT_SECONDS: Mapping[Nature, int] = {"blocked": 30, "needsOperator": 30, "changing": 300}
 
 QUEUED: Final = "Queued"
 PROTECTED: Final = "Protected"
@@ -357,6 +384,19 @@ def severity_of(nature: Nature, job_reason: str) -> tuple[int, int]:
 def is_ready_reason(kind: str, reason: str) -> bool:
     """Return the Ready status that goes with a reason, for a kind whose reasons each have only one status."""
     return nature_of(kind, reason) in ("healthy", "ended")
+
+
+def list_alerting() -> list[AlertingReason]:
+    """Return the Ready reasons from which an alert's defaults and the Prometheus rules are derived."""
+    alerting: list[AlertingReason] = []
+    for kind, declaration in DECLARATIONS.items():
+        for names, meaning in rows_of(declaration):
+            seconds = meaning.alert_seconds
+            if seconds is None and kind in TRAFFIC_KINDS:
+                seconds = TRAFFIC_ALERT_SECONDS.get(meaning.nature)
+            if seconds is not None:
+                alerting += (AlertingReason(kind, name, meaning.alerts_as or name, seconds) for name in names)
+    return alerting
 
 
 def list_names() -> frozenset[str]:

@@ -44,6 +44,7 @@ OPTIONAL_FACTS = (
     "address_problem",
     "agent_address",
     "earlier_addresses",
+    "stray_proxies",
 )
 """Facts that are also stored in the inventory column, if they are set."""
 

@@ -12,6 +12,7 @@ from rmctl.api.agents.old_agents import retry_refused_jobs
 from rmctl.api.agents.volumes import forgets_volumes, store_copies
 from rmctl.controllers.cloud.instance_description import permission_labels
 from rmctl.controllers.fleet import refused_agents, restart_audit
+from rmctl.controllers.fleet.proxy_targets import surviving_strays
 from rmctl.controllers.fleet.traffic import enqueue_addresses, enqueue_routes
 from rmctl.controllers.providers import slot_reports
 from rmctl.controllers.providers.instance_reports import Ownership, enqueue_job, ownership_of, put_instance, put_newer
@@ -264,6 +265,7 @@ def _store_facts(
         address_problem=address_problem,
         agent_address=hello.inventory.address,
         earlier_addresses=_find_earlier_addresses(hello, before),
+        stray_proxies=surviving_strays(before, hello.instances) if before and before.stray_proxies else {},
     )
     nodes.put_facts(tx, facts)
     enqueue_addresses(tx, (*hello.ranks, *(before.ranks if before else ())))

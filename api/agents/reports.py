@@ -16,6 +16,7 @@ from rmctl.api.agents.messages import Hello, JobDirectory, stop_stray
 from rmctl.api.agents.volumes import store_copies
 from rmctl.controllers.fleet import edge_responses, interruptions
 from rmctl.controllers.fleet.liveness.overdue import WatchedNodes, note_gaps
+from rmctl.controllers.fleet.proxy_targets import forget_stray
 from rmctl.controllers.fleet.traffic import enqueue_addresses, enqueue_routes
 from rmctl.controllers.providers import slot_reports
 from rmctl.controllers.providers.agent_commands import StopJob
@@ -323,6 +324,8 @@ def _store_report(tx: Tx, report: SequencedReport) -> StopJob | None:
     ownership = ownership_of(tx, instance)
     if ownership.ours:
         put_newer(tx, instance, ownership.known, report.progress)
+    elif not instance.alive:
+        forget_stray(tx, instance)
     may_run = not instance.alive or (ownership.ours and ownership.claimed)
     return None if may_run or pauses.find_hold(tx) is not None else stop_stray(instance.id)
 

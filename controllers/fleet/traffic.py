@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.scheduling.stale_ports import bundle_tag
 from rmctl.resources import spec_index
 from rmctl.resources.canonical_json import Document, digest_of, fingerprint, without
 from rmctl.resources.commands import quoted
@@ -200,6 +201,13 @@ def read_table(job: JobSpec, reader: Reader) -> Document:
     if edge is not None and job.proxy == HTTP:
         table["log"] = _log_settings(edge, routes)
     return table | {"revision": revision_of(table)}
+
+
+def read_bundle_tags(reader: Reader) -> dict[str, str]:
+    """Return the bundle of each route. The table omits them, since a change of owner alone needs no reload."""
+    edge = find_edge(reader)
+    routes = (*reader.list_all(Route), *(served_routes(reader, edge) if edge else ()))
+    return {route.name: bundle_tag(route.project, route.spec.bundle) for route in routes}
 
 
 def with_ports(table: Document, ports: Sequence[int]) -> Document:

@@ -11,6 +11,7 @@ from typing import Any
 
 from rmctl.controllers.fleet.edge_ports import EdgePorts
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
+from rmctl.controllers.fleet.proxy_targets import index_by_port
 from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.fleet.waiters import Waiters
 from rmctl.controllers.scheduling.backlog import Backlog, Pending
@@ -29,6 +30,7 @@ from rmctl.resources.kinds.node_service import Needs, NodeService, NodeServiceSp
 from rmctl.resources.kinds.pool import Pool, PoolSpec
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.kinds.route import Route
+from rmctl.resources.labels import PROXY_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation, is_available
@@ -95,6 +97,8 @@ class Fleet:
         self._services: dict[str, tuple[NodeServiceSpec, Needs]] = {}
         """The node services whose requirements have been computed, keyed by name."""
         self._edge_ports = EdgePorts()
+        self._proxies: dict[str, Job] = {}
+        """The edge's jobs, keyed by uid."""
         self._preempting: dict[str, Reservation] = {}
         """The reservations that are preempting others, keyed by uid."""
         self.held: dict[tuple[str, str], tuple[Reservation, ...]] = {}
@@ -215,6 +219,10 @@ class Fleet:
             assert isinstance(node, Node)
             self.nodes.put(node)
             self._refresh_node(node.name)
+        for proxy in resources.labelled(tx, "job", PROXY_LABEL, "true"):
+            assert isinstance(proxy, Job)
+            self._proxies[proxy.uid] = proxy
+        self._index_proxy_targets()
         for job in (*resource_rows.list_pending(tx, "job"), *resources.list_all(tx, "reservation")):
             assert isinstance(job, Job | Reservation)
             self._update_backlog(job)
@@ -299,7 +307,10 @@ class Fleet:
         node = self.nodes.by_name.get(facts.node)
         if node is not None and facts.node in self._unconnected:
             self._offer_capacity(node.spec.pool)
-        self._facts[facts.node] = facts
+        before, self._facts[facts.node] = self._facts.get(facts.node), facts
+        has_new_address = before is None or before.inventory.address != facts.inventory.address
+        if (has_new_address and self.view.proxy_targets) or (before and before.stray_proxies != facts.stray_proxies):
+            self._index_proxy_targets()
         self._unconnected.discard(facts.node)
         self._refresh_node(facts.node)
         self.waiters.wake(Ref("node", facts.node))
@@ -308,9 +319,14 @@ class Fleet:
         match resource:
             case Job() | Reservation():
                 self._update_backlog(resource)
+                if isinstance(resource, Job) and resource.spec.proxy:
+                    self._update_proxy(resource)
             case Node():
+                before = self.nodes.by_name.get(resource.name)
                 self.nodes.put(resource)
                 self._refresh_node(resource.name)
+                if before is not None and before.status.given_up != resource.status.given_up:
+                    self._index_proxy_targets()
             case Pool():
                 self._update_pool(resource)
             case NodeService():
@@ -348,6 +364,19 @@ class Fleet:
         before, self._edge_ports = self._edge_ports, self._edge_ports.after(resource, exists=exists)
         if before != self._edge_ports:
             self._put_services(self._pools)
+
+    def _update_proxy(self, proxy: Job) -> None:
+        before, self._proxies[proxy.uid] = self._proxies.get(proxy.uid), proxy
+        if before is None or before.status.proxy_targets != proxy.status.proxy_targets:
+            self._index_proxy_targets()
+
+    def _index_proxy_targets(self) -> None:
+        """A port that no proxy points to any longer is new capacity."""
+        before, known = self.view.proxy_targets, self.nodes.by_name
+        after = self.view.proxy_targets = index_by_port(self._proxies.values(), self._facts, known)
+        gone = (target for port, targets in before.items() for target in set(targets).difference(after.get(port, ())))
+        for pool in sorted({known[name].spec.pool for target in gone for name in target.nodes if name in known}):
+            self._offer_capacity(pool)
 
     def _put_services(self, changed_pools: Iterable[str]) -> None:
         services = [service_of(name, spec, needs) for name, (spec, needs) in sorted(self._services.items())]
@@ -395,6 +424,8 @@ class Fleet:
                 self._blocks.pop(resource.name, None)
                 self._devices.pop(resource.name, None)
                 self.view.remove_node(resource.name)
+                if self.view.proxy_targets:
+                    self._index_proxy_targets()
                 self.touched.add(("pool", resource.spec.pool))
                 if resource.spec.provider != "agent":  # a replacement can now be launched
                     self.backlog(resource.spec.pool).unblock()
@@ -413,6 +444,8 @@ class Fleet:
                 else:
                     self._index_holder(resource, exists=False)
                 self._preempting.pop(resource.uid, None)
+                if self._proxies.pop(resource.uid, None) is not None:
+                    self._index_proxy_targets()
                 self.touched.add(("pool", resource.spec.pool))
             case _:
                 pass

@@ -116,7 +116,8 @@ def _ask(job: Job, bundle: Sequence[Job], own: Mapping[str, Any], inputs: Mappin
     siblings = tuple(Sibling(other.ref, SiblingSpec.of(other)) for other in bundle if other is not job)
     recorded = JobStatus.model_validate(own["status"])
     status = job.status.model_copy(update={name: getattr(recorded, name) for name in RECORDED_FIELDS})
-    request = placement_request(job, status, JobView(siblings=siblings), view, inputs["excluded"], now=inputs["now"])
+    excluded = inputs["excluded"] | own.get("stalePorts", {})
+    request = placement_request(job, status, JobView(siblings=siblings), view, excluded, now=inputs["now"])
     if job.spec.role == "primary" and is_older(inputs.get("version", "0"), PRIMARY_AVOIDS_BACKUP_SINCE):
         request = replace(request, forbid=NO_FORBID)
     return Ask(replace(request, **own.get("overrides", {}) | {"pin": own.get("pin")}), job.uid, own.get("prefer"))

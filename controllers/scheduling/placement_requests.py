@@ -9,6 +9,7 @@ from functools import cached_property
 from rmctl.controllers.cloud.instance_description import GPU, planned_shape
 from rmctl.controllers.cloud.instance_types import is_declared
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
+from rmctl.controllers.scheduling import stale_ports
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.placement import (
@@ -131,7 +132,7 @@ def request_for(
         )
     required_nodes = (job_spec.node for job_spec in (spec, *(member.spec for member in group)))
     pin = pin or spec.data_node or next(filter(None, required_nodes), None)
-    return Request(
+    request = Request(
         owner=owner_of(ref),
         pool=spec.pool,
         bundle=spec.bundle,
@@ -168,6 +169,9 @@ def request_for(
         service=spec.node_service,
         holders=frozenset({f"{ref.project}/{spec.bundle}", owner_of(ref)}),
     )
+    if fleet.proxy_targets and (stale := stale_ports.exclusions(request, fleet)):
+        return replace(request, excluded={**request.excluded, **stale}, second_chance=second_chance.difference(stale))
+    return request
 
 
 def _selector(*group: JobSpec) -> tuple[Expression, ...]:

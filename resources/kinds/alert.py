@@ -12,6 +12,7 @@ from pydantic import AfterValidator, Field, model_validator
 from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.model import Bool, BrokenRule, Frozen, Instant, Int, Number, Text
 from rmctl.resources.quoting import quoted
+from rmctl.resources.reasons import list_alerting
 from rmctl.resources.resource import ManagedResource, Spec, Status
 from rmctl.resources.selectors import valid_selector
 
@@ -26,12 +27,7 @@ DEFAULT_DELAYS: dict[str, float] = {
     "BackupOverdue": 0,
     "DrillFailed": 0,
     "DrillOverdue": 0,
-    "Contested": 30,
-    "NoHolder": 30,
-    "ServerErrors": 30,
     "NoStandby": 60,
-    "NoEdge": 300,
-    "CertificateFailed": 3600,
     "RunOverdue": 300,
     "Stalled": 300,
     "Survives": 300,
@@ -40,6 +36,7 @@ DEFAULT_DELAYS: dict[str, float] = {
     "Underflow": 600,
     "ResilienceDegraded": 900,
     "BackupFailed": 900,
+    **{reason.rule: reason.seconds for reason in list_alerting()},
 }
 """How long each condition or reason must persist before it is reported, in seconds.
 

@@ -670,9 +670,10 @@ WaitReason = Literal[
     "Gang",
     "Address",
     "Straggler",
+    "Edge",
     "Instance",
 ]
-CAPACITY_WAITS: frozenset[WaitReason] = frozenset({"Capacity", "NoFit", "NoImage", "NoProgram"})
+CAPACITY_WAITS: frozenset[WaitReason] = frozenset({"Capacity", "Edge", "NoFit", "NoImage", "NoProgram"})
 """The waits that may end when any node of the pool changes."""
 
 
@@ -683,8 +684,8 @@ class Wait(Frozen):
     """`Capacity`: a node that fits. `Pool`: its pool to exist. `Agents`: agents to connect after a server start.
     `Turn`: other jobs to go first. `Primary`: its primary to be scheduled. `BundleBroken`: an essential job to recover.
     `Volume`, `DataLost`: its data. `Reservation`: a booking. `Gang`: the other members. `Address`: a peer's address.
-    `Straggler`: the rest of its replica to leave another node. `Instance`: its own instance to start or stop. The other
-    values are those of `deferred.reason`."""
+    `Straggler`: the rest of its replica to leave another node. `Instance`: its own instance to start or stop.
+    `Edge`: a proxy to stop using its port. The other values are those of `deferred.reason`."""
     on: tuple[str, ...] = ()
     """The resources that the job depends on, such as `node/a` or `job/shop/primary/db`."""
     until: Instant | None = None
@@ -797,6 +798,9 @@ class JobStatus(Status):
     is sent until the instance has been signalled with a list that omits it."""
     proxied: dict[Text, Text] = Field(default_factory=dict)
     """For a job of the edge, the revision of each route that its proxy is known to be using."""
+    proxy_targets: dict[Text, dict[Text, Text]] | None = None
+    """While a proxy of the edge may be running: by route, each `ADDRESS:PORT/PROTOCOL` that it may send traffic to,
+    with a digest of that backend's bundle. The scheduler keeps other bundles away from them."""
     active_instance: str | None = None
     """With `onDemotion: restart`, the latest instance that has run while its replica was active."""
     pending_stops: tuple[PendingStop, ...] = ()

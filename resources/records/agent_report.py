@@ -110,6 +110,8 @@ class NodeFacts:
     """The agent's `--address`, which its new instances listen on. Empty until the agent connects to 0.4.0 or later."""
     earlier_addresses: Mapping[str, str] = field(default_factory=dict)
     """The address of each instance that was started with another `--address`, by instance ID, at the last Hello."""
+    stray_proxies: Mapping[str, Mapping[str, Mapping[str, str]]] = field(default_factory=dict)
+    """The `status.proxyTargets` of the deleted jobs whose proxies may still be running on the node, by job UID."""
 
     def address_of(self, instance: str) -> str:
         """Return the address that a live instance was started with."""

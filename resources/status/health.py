@@ -24,6 +24,8 @@ NOT_RENEWED: Final = "NotRenewed"
 """The verdict on a route that is still serving, although it needs a new certificate."""
 SERVER_ERRORS: Final = "ServerErrors"
 """The condition of a route whose jobs are ready but are failing most requests, and the verdict on it."""
+STALE_EDGE: Final = "StaleEdge"
+"""The condition of a route whose latest change has not reached an unresponsive edge node, and the verdict on it."""
 
 
 class WireCondition(NamedTuple):
@@ -114,6 +116,8 @@ def assess(
     if kind == "route" and renewal is not None and renewal.status == "True" and ready.reason == "Serving":
         problem = "its certificate" if renewal.reason == "Expiring" else "cannot renew its certificate:"
         return ResourceHealth(kind, "False", NOT_RENEWED, f"is serving, but {problem} {on_one_line(renewal.message)}")
+    if kind == "route" and STALE_EDGE in by_type and ready.reason == "Serving":
+        return ResourceHealth(kind, "False", STALE_EDGE, f"is serving, but {by_type[STALE_EDGE].message}")
     return ResourceHealth(kind, ready.status, ready.reason, message, stalled)
 
 

@@ -88,6 +88,8 @@ class Incident(NamedTuple):
 def state_of(resource: ManagedResource[Any, Any], now: float) -> State:
     health, by_type = health_of(resource), {each.type: each for each in resource.status.conditions}
     ready, available = by_type.get("Ready"), by_type.get("Available")
+    if health.is_warning:
+        ready = by_type.get(health.reason, ready)
     is_current = ready is not None and not is_outdated(resource)
     since = resource.deletion_timestamp or (ready.last_transition_time if ready is not None and is_current else 0.0)
     cause = ready.cause if ready is not None and is_current else None

@@ -30,7 +30,7 @@ ALLOWED = {
     "controllers/kinds/bundle/failover.py": {"Exited NotReady Overdue"},
     "controllers/kinds/job/core/causes.py": {"WaitingForJob DependencyFailed"},
     "controllers/workloads/one_offs.py": {"DependencyFailed InvalidSpec"},
-    "resources/kinds/job.py": {"Capacity NoFit NoImage NoProgram"},
+    "resources/kinds/job.py": {"Capacity Edge NoFit NoImage NoProgram"},
     # Steps of one controller.
     "controllers/kinds/address/view.py": {"Pulling Busy Replacing Moving"},
     "controllers/kinds/route/controller.py": {"NoEdge Unreachable"},

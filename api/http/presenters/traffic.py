@@ -83,6 +83,7 @@ class RoutePresenter(Presenter[Route]):
         steps = {
             "NoBackend": command("why", Ref("bundle", route.spec.bundle, route.project)),
             "NoEdge": "rmctl get edges",
+            "StaleEdge": "rmctl get edges",
             "Unreachable": "rmctl get addresses",
             "Serving": command("logs", route.ref if route.spec.host else proxy),
         }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
@@ -27,6 +27,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import latest, rfc3339, whole_milliseconds
 from rmctl.resources.kinds.alert import Alert, AlertStatus, Delivery, Destination, WatchedProblem
+from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.problem import ProblemCondition
@@ -118,10 +119,20 @@ def _watched_problems(
 
     A problem is omitted if another problem that describes the same failure is due, or will be by the next poll.
     """
-    delays = ((after.get(problem.reason, after.get(problem.condition)), problem) for problem in problems)
+    keys = set(map(key, problems))
+    delays = ((_find_delay(problem, after, keys), problem) for problem in problems)
     watched = [(problem.since + seconds, problem) for seconds, problem in delays if seconds is not None]
     imminent = {key(problem) for at, problem in watched if at <= now + POLL_SECONDS}
     return [(at, problem) for at, problem in watched if imminent.isdisjoint(covered_by(problem))]
+
+
+def _find_delay(problem: ProblemCondition, after: Mapping[str, float], keys: Collection[object]) -> float | None:
+    """A reason that alerts under another name leaves that to a condition of that name, which knows when it began."""
+    rules = [problem.reason, problem.condition]
+    alias = meaning_of(problem.ref.kind, problem.reason).alerts_as
+    if alias and (problem.uid, alias) not in keys:
+        rules.append(alias)
+    return next((after[rule] for rule in rules if rule in after), None)
 
 
 def _with_causes(due: Sequence[ProblemCondition], problems: Sequence[ProblemCondition]) -> list[ProblemCondition]:

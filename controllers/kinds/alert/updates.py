@@ -38,6 +38,10 @@ def covered_by(problem: ProblemCondition) -> tuple[tuple[str | None, str], ...]:
             return ((problem.uid, "RunOverdue"),)
         case "RunOverdue":
             return ((problem.uid, "Stalled"),)
+        case "Ready" if problem.reason == "NoBackend":
+            return ((problem.owner, "Available"),)
+        case "StaleEdge":
+            return ((problem.uid, "Ready"),)
         case _:
             return ()
 

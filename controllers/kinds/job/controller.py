@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.job.array import controller as array_controller
 from rmctl.controllers.kinds.job.array import view as array_view
 from rmctl.controllers.kinds.job.array.view import ArrayView
 from rmctl.controllers.kinds.job.convergence import end_if_deleted, run_wanted, stop_unwanted
-from rmctl.controllers.kinds.job.core import causes, kept_spec, ready_lists, retries
+from rmctl.controllers.kinds.job.core import causes, kept_spec, proxy_targets, ready_lists, retries
 from rmctl.controllers.kinds.job.core.decision import RETRY_SECONDS, DecisionBuilder
 from rmctl.controllers.kinds.job.core.view import JobView
 from rmctl.controllers.kinds.job.gang import attempts as gang
@@ -208,6 +208,8 @@ class JobController:
             builder = kept_spec.settle(builder)
         if has_terms or builder.job.spec.preemptible:
             builder = preemption.report_loans(builder, (*view.allocations, *builder.reserved))
+        if resource.spec.proxy:
+            builder = proxy_targets.record(builder)
         if view.reservations:
             builder = tenure.notify_reservations(builder)
         if view.outranked and builder.reserved:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rmctl.controllers.fleet.proxy_targets import record_stray
 from rmctl.controllers.kinds.job.core import kept_spec
 from rmctl.controllers.kinds.job.core.view import node_state
 from rmctl.controllers.kinds.job.gate import permits
@@ -43,6 +44,8 @@ def _route_changed(before: Route, after: Route) -> bool:
 
 
 def _drop_rows(tx: Tx, job: Job) -> None:
+    if job.status.proxy_targets:
+        record_stray(tx, job)
     nodes.drop_instances(tx, job.uid)
     move_slots.free(tx, job.uid)
     if job.spec.tasks is not None:

@@ -6,9 +6,16 @@ from collections.abc import Sequence
 from typing import Final
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.traffic import CHALLENGES, list_overlapping, revision_of, routes_named, table_entry
+from rmctl.controllers.fleet.traffic import (
+    CHALLENGES,
+    MAX_NAMED_NODES,
+    list_overlapping,
+    revision_of,
+    routes_named,
+    table_entry,
+)
 from rmctl.controllers.kinds.route import issuance
-from rmctl.controllers.kinds.route.view import Misaddressed, RouteView, is_starting, observe
+from rmctl.controllers.kinds.route.view import Misaddressed, RouteView, is_starting, is_unheard, observe
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts, ForgetEffects
 from rmctl.controllers.runtime.reader import Reader
@@ -28,7 +35,7 @@ from rmctl.resources.reasons import RouteReason, is_ready_reason
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.status.health import SERVER_ERRORS
+from rmctl.resources.status.health import SERVER_ERRORS, STALE_EDGE
 from rmctl.store import listing
 from rmctl.store.db.transaction import Tx
 
@@ -54,7 +61,7 @@ def _state_of(proxy: Job) -> object:
 
 
 def _activity(proxy: Job) -> object:
-    return is_serving(proxy), is_starting(proxy), proxy.status.deferred
+    return is_serving(proxy), is_starting(proxy), is_unheard(proxy), proxy.status.deferred
 
 
 def _affected_routes(tx: Tx, before: Job, after: Job) -> Sequence[Ref]:
@@ -113,6 +120,8 @@ class RouteController:
         ready = condition("Ready", is_ready_reason("route", reason), reason, message)
         ready = ready.because_of(_cause(resource, reason, view))
         reported = (ready, *filter(None, (_failure(resource, status, now), _no_holder(ready), _server_errors(view))))
+        if stale := _stale_edge(resource, view, revision):
+            reported += (stale,)
         expiry = () if certificate is None else (_warn_at(certificate), certificate.not_after)
         checked_at = view.ready_since + CHECK_DELAY_SECONDS if view.failing else None
         recount_at = now + RECOUNT_SECONDS if view.server_errors else None
@@ -244,6 +253,16 @@ def _server_errors(view: RouteView) -> Condition | None:
         return None
     message = f"answered {tally.errors} of {tally.requests} requests with 5xx in the last minute"
     return condition(SERVER_ERRORS, True, SERVER_ERRORS, message)
+
+
+def _stale_edge(route: Route, view: RouteView, revision: str) -> Condition | None:
+    expected = None if view.refusal else revision
+    nodes = [job.spec.job_name for job in view.unheard_proxies if job.status.proxied.get(route.name) != expected]
+    if not nodes:
+        return None
+    names = abridged(nodes, MAX_NAMED_NODES)
+    message = f"is out of date on {names}, whose agent is not responding; requests that arrive there may fail"
+    return updated(condition(STALE_EDGE, True, STALE_EDGE, message), cause=Cause.of(Ref("node", nodes[0])))
 
 
 def _warn_at(certificate: StoredCertificate) -> float:

@@ -9,7 +9,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import find_edge, list_overlapping, refusal_of, seniority
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.canonical_json import fingerprint
-from rmctl.resources.conditions import find
+from rmctl.resources.conditions import Cause, find
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.edge import Edge, service_name
 from rmctl.resources.kinds.job import Job
@@ -62,6 +62,7 @@ class RouteView:
     has_starting_proxy: bool = False
     server_errors: Tally | None = None
     """The backends' responses in the last minute, if most were 5xx."""
+    unheard_proxies: Sequence[Job] = ()
 
     @property
     def users(self) -> Users | None:
@@ -109,12 +110,21 @@ def observe(route: Route, reader: FleetReader) -> RouteView:
         _ready_since(route, reader) if failing else 0.0,
         has_starting_proxy=any(map(is_starting, jobs)),
         server_errors=_find_server_errors(route, edge, reader) if spec.forwards_http and spec.is_ready else None,
+        unheard_proxies=list(filter(is_unheard, jobs)),
     )
 
 
 def is_starting(proxy: Job) -> bool:
     """Return True if the proxy is about to serve with the table that it was started with."""
     return proxy.status.phase in ("starting", "running") and health_of(proxy).reason == "Starting"
+
+
+def is_unheard(proxy: Job) -> bool:
+    """Return True if the proxy may still be serving on a silent or lost node, where it cannot be updated."""
+    ready = find(proxy.status.conditions, "Ready")
+    if ready is None or proxy.deleting or proxy.status.proxy_targets is None:
+        return False
+    return ready.cause == Cause.of(Ref("node", proxy.spec.job_name))
 
 
 def _find_server_errors(route: Route, edge: Edge | None, reader: FleetReader) -> Tally | None:

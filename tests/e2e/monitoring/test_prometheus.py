@@ -19,6 +19,7 @@ from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.edge import EdgeStatus
 from rmctl.resources.kinds.volume import Copy, VolumeStatus
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import list_alerting
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.requests import RequestCounts
 from rmctl.store import effects, job_usage, resources
@@ -59,6 +60,15 @@ BROKEN: dict[Ref, tuple[dict[str, Any], dict[str, Any]]] = {
     ),
 }
 """Resources with their specs and statuses."""
+SPECS = {
+    "job": a_job_spec(),
+    "route": {"listen": "7000/tcp", "bundle": "shop", "job": "web"},
+    "edge": {"nodes": ""},
+    "address": {"ip": "192.0.2.10"},
+}
+for kind, reason, *_ in list_alerting():
+    ref = Ref(kind, f"x.primary.{reason.lower()}", "default" if kind in ("job", "route") else "")
+    BROKEN[ref] = SPECS[kind], {"conditions": [("Ready", False, reason)]}
 
 
 class Scrapes(NamedTuple):

@@ -75,6 +75,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "peers": {"db": "10.0.0.9:7"},
     "ready_lists": {"web": (Place(job="ch/primary/web", address="10.0.0.9", port=7),)},
     "proxied": {"app.example.com": "7"},
+    "proxy_targets": {"app.example.com": {"10.0.0.9:7/tcp": "7"}},
     "active_instance": "i",
     "pending_stops": (PendingStop(instance="i", since=7.0),),
     "hold_until": NOW + 7,

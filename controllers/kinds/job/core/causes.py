@@ -85,6 +85,9 @@ def _awaited(builder: DecisionBuilder) -> Cause | None:
         case "WaitingForJob" | "BundleBroken" | "Primary" | "Straggler" | "Reservation" if wait is not None:
             refs = (*(job.ref for job in view.sibling_jobs), *(reservation.ref for reservation in view.reservations))
             return next((Cause.of(ref) for ref in refs if str(ref) in wait.on), None)
+        case "Edge" if wait is not None:
+            edge_node = next(name for name in reversed(wait.on) if name.startswith("node/"))
+            return Cause.of(Ref("node", edge_node.removeprefix("node/")))
         case "Address":
             return _unplaced_peer(builder)
         case _:

@@ -58,6 +58,7 @@ LARGE_BACKLOG = 1000
 READY_REASONS: Mapping[WaitReason, JobReason] = {
     "BundleBroken": "Broken",
     "DataLost": "DataLost",
+    "Edge": "WaitingForEdge",
     "Gang": "WaitingForGang",
     "Reservation": "WaitingForReservation",
     "Volume": "WaitingForVolume",

@@ -41,9 +41,11 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     has_lists = builder.status.ready_lists or any(file.ready for file in spec.files.values())
     if not (has_lists or spec.replica or spec.proxy):
         return builder
+    if spec.proxy and builder.wanted_life == "presumedLost":
+        return builder  # routes compare its last known revisions with theirs
     if builder.job.deleting or not isinstance(state, Running | StartSent):
         return _record(builder, ())
-    sent = _possibly_in_use(builder)
+    sent = possibly_in_use(builder, builder.wanted)
     if not isinstance(state, Running) or state.row.state != "ready":
         is_stopping = isinstance(state, Running) and state.row.state == "stopping"
         return _record(builder, () if is_stopping or spec.proxy else [record.request for record in sent])
@@ -99,18 +101,18 @@ def _number(write: EffectRecord) -> int:
     return -1 if write.key.endswith(KEPT_SUFFIX) else int(write.request.get("number", 0))
 
 
-def _possibly_in_use(builder: DecisionBuilder) -> list[EffectRecord]:
-    """Return the effects whose files the desired instance may currently be using, newest first.
+def possibly_in_use(builder: DecisionBuilder, instance: str) -> list[EffectRecord]:
+    """Return the effects whose files an instance may currently be using, newest first.
 
     These are the unconfirmed writes, followed by the last confirmed write or, if there is none, the start command.
     """
     sent: list[EffectRecord] = []
-    for write in writes_to(builder, builder.wanted):
+    for write in writes_to(builder, instance):
         if write.state == "applied":
             return [*sent, write]
         if write.attempts or not write.final:
             sent.append(write)
-    start = instances.start_of(builder.view, builder.wanted)
+    start = instances.start_of(builder.view, instance)
     return [] if start is None else [*sent, start]
 
 

@@ -10,7 +10,7 @@ from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet.node_loss import fenced, is_machine_ending
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import expects_undo
-from rmctl.controllers.fleet.traffic import read_table
+from rmctl.controllers.fleet.traffic import read_bundle_tags, read_table
 from rmctl.controllers.fleet.volumes.image_volumes import list_in_bundle
 from rmctl.controllers.fleet.volumes.lookup import list_users
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
@@ -160,6 +160,8 @@ class JobView:
     address: Address | None = None
     table: Document | None = None
     """For a job of the edge, its proxy's routing table."""
+    bundle_tags: Mapping[str, str] = field(default_factory=dict)
+    """For a job of the edge, the bundle of each route."""
     server_started_at: float = 0.0
     budget: Budget = DEFAULT_BUDGET
     owner_restarted_at: float | None = None
@@ -297,6 +299,7 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
             expects_undo=job.status.hold_until is not None and expects_undo(job, reader),
             address=reader.by_name(Address, job.spec.address) if job.spec.address else None,
             table=read_table(job.spec, reader) if job.spec.proxy else None,
+            bundle_tags=read_bundle_tags(reader) if job.spec.proxy else {},
         )
     if own.drains and job.spec.failover_seconds is not None:
         own = changed(own, sibling_drains=_read_drains(filter(None, (other.status.node for other in siblings)), reader))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from rmctl.controllers.cloud.launch_limits import SpareLimit
@@ -16,7 +17,7 @@ from rmctl.controllers.kinds.job.core.transitions import to_pending
 from rmctl.controllers.kinds.job.core.view import Sibling
 from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.gate import gate
-from rmctl.controllers.kinds.job.place import member_turns, placement, scheduling
+from rmctl.controllers.kinds.job.place import member_turns, placement, port_reuse, scheduling
 from rmctl.controllers.kinds.job.start import ranks, running
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, owner_of
 from rmctl.controllers.scheduling.provisioner import Provisioner
@@ -150,9 +151,13 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
     without = [name for member in members for name in member.held]
     candidates = [scheduling.Candidate(member.builder, next(iter(member.held.values()), None)) for member in members]
     with view.fleet.without(without) as fleet:
-        result, requests, payload, verdict = scheduling.attempt(
-            candidates, provisioner, fleet, without, builder.facts.excluded
-        )
+        try_placing = partial(scheduling.attempt, candidates, provisioner, fleet, without, builder.facts.excluded)
+        attempt = try_placing()
+        if reuse := port_reuse.find(attempt, fleet, try_placing):
+            if not any(port_reuse.is_recovering(member.builder) for member in members):
+                return placement.wait_for_edge(_with_original_age(released), reuse)
+            released, attempt = port_reuse.warn(released, reuse), reuse.attempt
+        result, requests, payload, verdict = attempt
         if verdict is not None:
             return placement.report_verdict(_with_original_age(released), verdict)
         if isinstance(result, NoFit):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import NamedTuple
 
 from rmctl.controllers.cloud.launch_limits import hourly_limit
@@ -28,7 +29,7 @@ from rmctl.controllers.kinds.job.core.restart_policy import (
 from rmctl.controllers.kinds.job.core.transitions import to_pending
 from rmctl.controllers.kinds.job.core.view import RECONNECT_SECONDS, Sibling
 from rmctl.controllers.kinds.job.gate.gate import skip_restored_ids
-from rmctl.controllers.kinds.job.place import launches, member_turns, queueing, scheduling
+from rmctl.controllers.kinds.job.place import launches, member_turns, port_reuse, queueing, scheduling
 from rmctl.controllers.kinds.job.place.departure import plan_departure
 from rmctl.controllers.kinds.job.place.full_instance import advise_drain
 from rmctl.controllers.kinds.job.place.idle import decide_if_idle
@@ -208,23 +209,41 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     without = [*(allocation.id for allocation in builder.ended_allocations), *left_behind]
     excluded = {**builder.facts.excluded, **departure.nodes}
     with view.fleet.without(without) as fleet:
-        candidate = scheduling.Candidate(builder, _preferred_node(builder))
-        attempt = scheduling.attempt([candidate], provisioner, fleet, without, excluded)
-        if (
-            isinstance(attempt.result, NoFit)
-            and status.resuming
-            and status.next_node
-            and not attempt.result.request.pin
-        ):
-            candidate = candidate._replace(overrides={"pin": status.next_node, "resumes": True})
-            in_place = scheduling.attempt([candidate], provisioner, fleet, without, excluded)
-            attempt = in_place if isinstance(in_place.result, Granted) else attempt
+        try_placing = partial(_attempt, builder, provisioner, fleet, without, excluded)
+        attempt = try_placing()
+        if fleet.proxy_targets and (reuse := port_reuse.find(attempt, fleet, try_placing)):
+            if not port_reuse.is_recovering(builder):
+                return wait_for_edge(builder, reuse)
+            builder, attempt = port_reuse.warn(builder, reuse), reuse.attempt
         result, _, payload, verdict = attempt
         if verdict is not None:
             return report_verdict(builder, verdict)
         if isinstance(result, NoFit):
             return report_failure(builder, payload, _diagnose(builder, result, fleet, provisioner))
     return _placed(builder, result, payload)
+
+
+def _attempt(
+    builder: DecisionBuilder,
+    provisioner: Provisioner,
+    fleet: FleetView,
+    without: list[str],
+    excluded: Mapping[str, str],
+) -> scheduling.Attempt:
+    status, candidate = builder.status, scheduling.Candidate(builder, _preferred_node(builder))
+    attempt = scheduling.attempt([candidate], provisioner, fleet, without, excluded)
+    if isinstance(attempt.result, NoFit) and status.resuming and status.next_node and not attempt.result.request.pin:
+        candidate = candidate._replace(overrides={"pin": status.next_node, "resumes": True})
+        in_place = scheduling.attempt([candidate], provisioner, fleet, without, excluded)
+        attempt = in_place if isinstance(in_place.result, Granted) else attempt
+    return attempt
+
+
+def wait_for_edge(builder: DecisionBuilder, reuse: port_reuse.Reuse) -> DecisionBuilder:
+    waiting = _pending(builder).adding(enqueue=_jobs_to_enqueue(builder, only_untried=True))
+    if _was_refused(builder):
+        waiting = waiting.with_status(**NO_EXCLUSION)
+    return port_reuse.wait(waiting, reuse)
 
 
 def _prefer_spare_to_failed_node(builder: DecisionBuilder, provisioner: Provisioner) -> DecisionBuilder:

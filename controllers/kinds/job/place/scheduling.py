@@ -9,7 +9,7 @@ from typing import NamedTuple
 from rmctl.controllers.kinds.job.core.conversions import RECORDED_FIELDS, placement_request
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.place import launches, queueing
-from rmctl.controllers.scheduling import current_catalogs
+from rmctl.controllers.scheduling import current_catalogs, stale_ports
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, schedule
 from rmctl.controllers.scheduling.turn import TooLarge
@@ -132,6 +132,8 @@ def _member_inputs(candidate: Candidate, ask: Ask) -> Document:
     recorded = status.model_dump(mode="json", include=RECORDED_FIELDS, exclude=unset)
     loan = {"returns_by": ask.request.returns_by} if candidate.builder.job.spec.preemptible else {}
     optional = {"pin": ask.request.pin, "prefer": ask.prefer, "overrides": {**candidate.overrides, **loan}}
+    if (fleet := candidate.builder.view.fleet).proxy_targets:
+        optional["stalePorts"] = stale_ports.exclusions(ask.request, fleet)
     return {"status": {name: value for name, value in recorded.items() if value != []}, **_nonempty(optional)}
 
 

@@ -86,7 +86,7 @@ def test_a_reason_of_a_job_reaches_the_bundle_wait_alerts_and_squeue(reason, nat
     bundle, job = bundle_whose_job_is(reason, stalled=nature == "needsOperator")
     in_bundle = RENAMED.get(reason, "Starting" if nature == "changing" or reason in OF_A_ROLLOUT else reason)
     is_passed_on = in_bundle != "Starting"
-    is_explained = (is_passed_on and reason != "Broken") or reason == "Provisioning"
+    is_explained = (is_passed_on and reason != "Broken") or reason in ("Provisioning", "WaitingForEdge")
     assert {
         "bundle": (health_of(bundle).reason, health_of(bundle).nature),
         "wait": wait_for(bundle, job),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import runpy
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -9,6 +10,9 @@ from typing import Any
 import pytest
 
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import DECLARATIONS, list_alerting, rows_of
+from rmctl.resources.records.problem import ProblemCondition
+from tests.architecture.tree import ROOT
 from tests.support.alert_stage import AlertStage
 from tests.support.indexed import problems_of
 from tests.support.job_stage import JobStage, a_job, complete_start
@@ -116,3 +120,51 @@ def test_an_overdue_cron_job_that_is_reported_as_stalled_is_not_reported_again()
     assert watch.after(3600).run() == []
     watch.problems[0] = watch.problems[0]._replace(since=watch.now)  # each run retries the program
     assert watch.after(60).run() == []
+
+
+def seconds_until_alert(kind: str, reason: str, condition: str = "Ready") -> int | None:
+    watch = AlertStage()
+    watch.run()  # the greeting of a new alert
+    since = watch.after(60).now
+    watch.problems.append(ProblemCondition(Ref(kind, "x"), "u", condition, reason, "", since, {}))
+    for seconds in (0, 30, 300, 3600):
+        watch.now = since + seconds
+        if watch.run():
+            return seconds
+    return None
+
+
+def test_every_reason_for_which_clients_are_not_served_alerts() -> None:
+    delays = {
+        f"{kind} {name}": seconds_until_alert(kind, name)
+        for kind in ("route", "edge", "address")
+        for names, meaning in rows_of(DECLARATIONS[kind])
+        for name in names
+        if meaning.nature not in ("healthy", "ended")
+    }
+    assert [name for name, seconds in delays.items() if not seconds] == []
+    assert [delays[f"route {name}"] for name in ("NoBackend", "NoEdge", "NotRenewed")] == [30, 300, 3600]
+    assert delays.items() <= {(f"{row.kind} {row.reason}", row.seconds) for row in list_alerting()}
+
+
+def test_other_kinds_do_not_alert_because_they_share_such_a_name() -> None:
+    names = {kind: {name for row, _ in rows_of(rows) for name in row} for kind, rows in DECLARATIONS.items()}
+    of_traffic = names.pop("route") | names.pop("edge") | names.pop("address")
+    shared = [(kind, name) for kind in names for name in names[kind] & of_traffic]
+    assert [each for each in shared if seconds_until_alert(*each)] == [("job", "NotReady")]
+    assert seconds_until_alert("node", "Unreachable", "Schedulable") is None
+
+
+def test_a_route_is_not_reported_separately_from_the_outage_of_its_bundle() -> None:
+    watch = AlertStage()
+    owner = watch.problem("site")
+    route = owner._replace(ref=Ref("route", "x"), uid="r", condition="Ready", reason="NoBackend", owner=owner.uid)
+    watch.problems.append(route)
+    (sent,) = watch.after(30).run()
+    assert [item["resource"] for item in sent.request["items"]] == ["bundle/site"]
+
+
+def test_the_prometheus_rules_follow_the_table_of_reasons() -> None:
+    generator = runpy.run_path(str(ROOT / "docs" / "prometheus_rules.py"))
+    rules = generator["RULES"].read_text(encoding="utf-8")
+    assert generator["with_generated"](rules) == rules, "python docs/prometheus_rules.py"
