@@ -63,7 +63,7 @@ def cache_last(function: Callable[[*Arguments], T]) -> Callable[[*Arguments], T]
     def call(*arguments: *Arguments) -> T:
         nonlocal last
         entry = last  # read once, because other threads may replace it
-        if entry is None or not all(map(is_, entry[0], arguments)):
+        if entry is None or len(entry[0]) != len(arguments) or not all(map(is_, entry[0], arguments)):
             entry = last = arguments, function(*arguments)
         return entry[1]
 

@@ -18,11 +18,13 @@ def put(tx: Tx, node: str, report: EdgeReport) -> None:
     meta.put(tx, PREFIX + node, {"at": tx.now, "routes": routes, "countsInstances": report.counts_instances})
 
 
-def find(tx: Tx, node: str, route_uids: Collection[str]) -> EdgeReport | None:
-    """Return the node's counts for these routes, unless they are outdated."""
+def find(tx: Tx, node: str, route_uids: Collection[str] | None = None) -> EdgeReport | None:
+    """Return the node's counts for these routes, or for all that have any, unless they are outdated."""
     stored = meta.find(tx, PREFIX + node)
     if stored is None or abs(tx.now - stored["at"]) > MAX_AGE_SECONDS:
         return None
+    if route_uids is None:
+        route_uids = [uid for uid, rows in stored["routes"].items() if rows]
     routes = {uid: [InstanceResponses(*row) for row in stored["routes"].get(uid, ())] for uid in route_uids}
     return EdgeReport(routes, stored["countsInstances"])
 

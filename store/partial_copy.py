@@ -14,7 +14,7 @@ from rmctl.resources.registry import BUILT_IN
 from rmctl.store import changes, queue, referrers, resources
 from rmctl.store.db import tables
 from rmctl.store.db.cache import KEY_COLUMNS, AnyResource, Cache, Mark
-from rmctl.store.db.cached_resources import CHILDREN, LABELLED
+from rmctl.store.db.cached_resources import CHILDREN, LABELLED, OF_KIND
 from rmctl.store.db.engine import open_engine
 from rmctl.store.db.schema import Schema
 from rmctl.store.db.statements import Statement, prepared
@@ -137,6 +137,8 @@ class _LoadingCache(Cache):
             self.load_matches(_by_owner, o=key)
         elif name == LABELLED:
             self.load_matches(_by_label, k=key[0], l=key[1], v=key[2])
+        elif name == OF_KIND:
+            self.load_matches(_by_kind, k=key)
         elif KEY_COLUMNS[name] == "uid":
             self._load(key)
         return super().find_list(name, key)

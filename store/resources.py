@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from operator import attrgetter
 from typing import TypeVar
 
 from sqlalchemy import bindparam, exists, func, select
@@ -16,7 +17,7 @@ from rmctl.resources.resource import KEY_ANNOTATION, Spec, Status, Unchanged
 from rmctl.resources.values import changed
 from rmctl.store import changes, effects, events, queue, referrers
 from rmctl.store.db import meta
-from rmctl.store.db.cached_resources import BY_LABEL
+from rmctl.store.db.cached_resources import BY_LABEL, LISTED_KINDS
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.tables import workflow_runs as runs_table
@@ -91,6 +92,8 @@ def by_name(tx: Tx, kind: type[R], name: str, project: str = "") -> R | None:
 
 def list_all(tx: Tx, kind: str, project: str | None = None) -> tuple[AnyResource, ...]:
     """Return the resources of a kind in one project or all projects, ordered by project and name."""
+    if kind in LISTED_KINDS and project is None and not isinstance(tx, Draft):
+        return tuple(sorted(RESOURCES.of_kind(tx, kind), key=attrgetter("ref.project")))
     rows = tx.execute(_all_of_kind if project is None else _all_in_project, {"k": kind, "p": project})
     stored = RESOURCES.load_all(tx, rows)
     return with_drafted(tx, kind, stored, lambda resource: project in (None, resource.project))

@@ -47,12 +47,22 @@ def store_report(tx: Tx, node: str, report: EdgeReport) -> None:
     edge = find_edge(reader)
     if edge is None or node not in edge.status.nodes:
         return
+    earlier = {name: edge_reports.find(tx, name) for name in edge.status.nodes}
     edge_reports.put(tx, node, report)
-    routes = [route for route in reader.list_all(Route) if route.spec.forwards_http]
-    responses = read_responses(tx, edge, routes)
+    responses = EdgeResponses({**earlier, node: report})
+    routes = [route for route in _list_concerned(tx, [*earlier.values(), report]) if route.spec.forwards_http]
     for route in routes:
         if responses.of_backends(route).is_mostly_errors:
             queue.enqueue(tx, route.ref)
         bundle = reader.by_name(Bundle, route.spec.bundle, route.project)
         if bundle is not None and bundle.status.rollout.counts_requests(tx.now):
             queue.enqueue(tx, bundle.ref)
+
+
+def _list_concerned(tx: Tx, reports: Sequence[EdgeReport | None]) -> Sequence[Route]:
+    """Return the routes that have or had traffic. A node without usable counts affects the verdicts of all."""
+    routes = Reader(tx, 0.0).list_all(Route)
+    if not all(report and report.counts_instances for report in reports):
+        return routes
+    counted = {uid for report in filter(None, reports) for uid, rows in report.routes.items() if rows}
+    return [route for route in routes if route.uid in counted]

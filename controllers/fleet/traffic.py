@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import cache, partial
 
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.scheduling.stale_ports import bundle_tag
@@ -21,6 +22,7 @@ from rmctl.resources.names import Ref, job_ref, to_wire_name
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.floating import Rank, unit_name
 from rmctl.resources.records.messages import abridged
+from rmctl.resources.values import IdentityCache, cache_last
 from rmctl.store import listing, queue, resources
 from rmctl.store.db.transaction import Tx
 
@@ -134,9 +136,14 @@ def refusal_of(route: Route, edge: Edge, overlapping: Iterable[Route]) -> str | 
     return "another project claimed it first" if any(seniority(other) < seniority(route) for other in allowed) else None
 
 
-def served_routes(reader: Reader, edge: Edge) -> list[Route]:
+def served_routes(reader: Reader, edge: Edge) -> Sequence[Route]:
     """Return the routes in the routing table, sorted by name. If two claims hash to one name, the older route wins."""
-    routes = sorted((route for route in reader.list_all(Route) if not route.deleting), key=seniority)
+    return _served(edge, *reader.list_all(Route))
+
+
+@cache_last
+def _served(edge: Edge, *stored: Route) -> Sequence[Route]:
+    routes = sorted((route for route in stored if not route.deleting), key=seniority)
     by_entrance = defaultdict(list)
     for route in routes:
         by_entrance[route.spec.entrance].append(route)
@@ -149,6 +156,15 @@ def served_routes(reader: Reader, edge: Edge) -> list[Route]:
         if not refusal_of(route, edge, overlapping):
             served.setdefault(route.name, route)
     return [served[name] for name in sorted(served)]
+
+
+def edge_changed(before: Edge, after: Edge) -> bool:
+    """Filter a watch. The edge's message counts the routes, and so changes with each new one."""
+    return _edge_state(before) != _edge_state(after)
+
+
+def _edge_state(edge: Edge) -> object:
+    return edge.generation, edge.deleting, edge.status.nodes, edge.status.holders, edge.status.thumbprint
 
 
 def table_entry(route: Route, certificate: StoredCertificate | None, users: Users | None) -> Document:
@@ -183,24 +199,39 @@ def revision_of(document: Document) -> str:
 
 
 def read_table(job: JobSpec, reader: Reader) -> Document:
-    """Return everything that a proxy's configuration is rendered from."""
+    """Return everything that a proxy's configuration is rendered from. It is shared, so do not change it."""
     edge = find_edge(reader)
-    routes = [route for route in (served_routes(reader, edge) if edge else ()) if route.spec.proxy == job.proxy]
+    return _tables_of(edge, served_routes(reader, edge) if edge else ())(job.proxy, tuple(job.requirements.host_ports))
+
+
+@cache_last
+def _tables_of(edge: Edge | None, served: Sequence[Route]) -> Callable[[str | None, tuple[str, ...]], Document]:
+    """Each proxy's table is built once for all edge nodes, until the edge or a route is written."""
+    return cache(partial(_build_table, edge, served))
+
+
+def _build_table(edge: Edge | None, served: Sequence[Route], proxy: str | None, ports: Sequence[str]) -> Document:
+    routes = [route for route in served if route.spec.proxy == proxy]
     table: Document = {
-        "proxy": job.proxy,
-        "ports": [first_port([port]) for port in job.requirements.host_ports],
-        "routes": {route.name: table_entry(route, route.status.certificate, route.status.users) for route in routes},
-        "thumbprint": edge.status.thumbprint if edge and job.proxy == HTTP else "",
+        "proxy": proxy,
+        "ports": [first_port([port]) for port in ports],
+        "routes": {route.name: _stored_entry(route) for route in routes},
+        "thumbprint": edge.status.thumbprint if edge and proxy == HTTP else "",
     }
     if edge and edge.spec.ipv6:
         table["ipv6"] = True
-    if edge and edge.spec.trusted_proxies and job.proxy == HTTP:
+    if edge and edge.spec.trusted_proxies and proxy == HTTP:
         table["trustedProxies"] = list(edge.spec.trusted_proxies)
     if limits := _hold_limits(routes):
         table["holdLimits"] = limits
-    if edge is not None and job.proxy == HTTP:
+    if edge is not None and proxy == HTTP:
         table["log"] = _log_settings(edge, routes)
     return table | {"revision": revision_of(table)}
+
+
+@IdentityCache
+def _stored_entry(route: Route) -> Document:
+    return table_entry(route, route.status.certificate, route.status.users)
 
 
 def read_bundle_tags(reader: Reader) -> dict[str, str]:
@@ -223,6 +254,7 @@ def _log_settings(edge: Edge, routes: Sequence[Route]) -> Document:
     }
 
 
+@IdentityCache
 def _server_names(route: RouteSpec) -> Document:
     return {
         "jobs": {str(place): to_wire_name(job_ref(place.job).name) for place in route.backends},

@@ -30,6 +30,7 @@ from rmctl.controllers.providers.agent_commands import (
 )
 from rmctl.controllers.providers.job_files import Texts, files_of
 from rmctl.controllers.providers.proxy_config import proxy_files
+from rmctl.controllers.providers.proxy_secrets import ProxySecrets
 from rmctl.controllers.providers.slot_commands import RUN_TASKS, START_SLOTS, instances_of, slot_commands
 from rmctl.controllers.providers.volume_commands import (
     COPY_EFFECTS,
@@ -269,6 +270,7 @@ class AgentDriver:
     ) -> None:
         self._connections = connections
         self._secrets = secrets
+        self._proxy_secrets = ProxySecrets(secrets)
         self._whole_secrets = whole_secrets
         self._texts = texts
         self.timeout_seconds = seconds
@@ -409,7 +411,7 @@ class AgentDriver:
 
     def _files(self, effect: EffectRecord) -> tuple[File, ...] | Deferred | Rejected:
         if "table" in effect.request:
-            return proxy_files(effect.request["table"], self._secrets or (lambda *_: None))
+            return proxy_files(effect.request["table"], self._proxy_secrets.for_table(effect.request["table"]))
         files = files_of(effect.request, self._texts, partial(self._secret_value, effect))
         if isinstance(files, Deferred):
             return files

@@ -25,12 +25,15 @@ Load = tuple[tuple[Statement, dict[str, Any]], Callable[[Sequence[Any]], object]
 """A query with its parameters, and the function that caches its rows."""
 CHILDREN, LABELLED = "owned", "labelled"
 """Names of the cached ref lists, keyed by owner UID and by (kind, label key, label value) respectively."""
+OF_KIND, LISTED_KINDS = "resources", ("edge", "route")
+"""The name of the cached list of a whole kind, and the kinds that have one: they are small, and listed often."""
 _ORDER = attrgetter("kind", "name", "project")
 
 _of_ref = (table.c.kind == bindparam("k"), table.c.project == bindparam("p"), table.c.name == bindparam("n"))
 _by_ref = prepared(select(table).where(*_of_ref), key=["kind", "project", "name"], batchable=True)
 _by_uid = prepared(select(table).where(table.c.uid == bindparam("u")), key=["uid"])
 _by_owner = prepared(select(table).where(table.c.owner == bindparam("o")).order_by(*_ORDER(table.c)), key=["owner"])
+_by_kind = prepared(select(table).where(table.c.kind == bindparam("k")).order_by(*_ORDER(table.c)), key=["kind"])
 _has_children = prepared(select(exists().where(table.c.owner == bindparam("o"))), key=["owner"])
 BY_LABEL = prepared(
     select(table)
@@ -166,6 +169,16 @@ class CachedResources:
                 tx.cache.put_list(LABELLED, (kind, key, value), tuple(match.ref for match in matches))
         return matches
 
+    def of_kind(self, tx: Tx, kind: str) -> tuple[AnyResource, ...]:
+        """Return the resources of one of the `LISTED_KINDS`, ordered by name and project."""
+        members = _peek_all(tx, OF_KIND, kind)
+        if members is None:
+            rows = tx.execute(_by_kind, {"k": kind}).all()
+            members = self.load_all(tx, rows)
+            if len(members) == len(rows):
+                tx.cache.put_list(OF_KIND, kind, tuple(member.ref for member in members))
+        return members
+
     def peek_labelled(self, tx: Tx, kind: str, key: str, value: str) -> tuple[Ref, ...] | None:
         """Return the refs of the resources with this label, or None on a cache miss."""
         has_kind = self.may_have_kind(tx, kind)
@@ -293,7 +306,8 @@ def _peek_all(tx: Tx, name: str, key: Hashable) -> tuple[AnyResource, ...] | Non
 
 def _lists_of(resource: AnyResource) -> list[tuple[str, Hashable]]:
     kind = resource.ref.kind
-    return [(CHILDREN, resource.owner), *((LABELLED, (kind, *label)) for label in resource.labels.items())]
+    whole = [(OF_KIND, kind)] if kind in LISTED_KINDS else []
+    return [(CHILDREN, resource.owner), *whole, *((LABELLED, (kind, *label)) for label in resource.labels.items())]
 
 
 def _insert_labels(tx: Tx, resource: AnyResource, stored: Mapping[str, str]) -> None:

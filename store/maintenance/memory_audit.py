@@ -13,7 +13,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.wire import to_wire
 from rmctl.store.db.cache import NO_CACHE, Cache
-from rmctl.store.db.cached_resources import CHILDREN, LABELLED
+from rmctl.store.db.cached_resources import CHILDREN, LABELLED, OF_KIND
 from rmctl.store.db.cached_table import TABLES
 from rmctl.store.db.transaction import Tx
 from rmctl.store.db.writer import Writer
@@ -63,6 +63,8 @@ def _differs(tx: Tx, cache: Cache, key: Key) -> bool:
 def _read_list(tx: Tx, name: str, key: Any) -> Iterable[object]:
     if name in TABLES:
         return TABLES[name].list(tx, key)
+    if name == OF_KIND:
+        return [resource.ref for resource in RESOURCES.of_kind(tx, key)]
     members = RESOURCES.children(tx, key) if name == CHILDREN else RESOURCES.labelled(tx, *key)
     return [resource.ref for resource in members]
 

@@ -65,6 +65,7 @@ FIRST_SEEDS = {
     "superseded_update": 16_000,
     "halted_update": 17_000,
     "judged_release": 2_000_000,
+    "stale_edge": 34_000_000,
     "crash_under_halt": 800_000,
     "flap_under_protection": 800_000,
     "protected_claim": 1_300_000,
@@ -504,6 +505,32 @@ def halted_update(mix: EverythingMix) -> None:
 def judged_release(mix: EverythingMix) -> None:
     """Clients use the route during a release, which is healthy, fails their requests, or meets an outage."""
     mix.openings.append(partial(release_under_traffic, mix))
+
+
+@register(TRAITS, 0.5, requires=("edge",))
+def stale_edge(mix: EverythingMix) -> None:
+    """While an edge node is cut off, a routed bundle is deleted, and another bundle asks for its node and port."""
+    world, lone, intranet = mix.world, Ref("bundle", "lone", "default"), Ref("bundle", "intranet", "default")
+    requirements = {"requiredCapacity": 0.05, "requiredHostPorts": ["8700/tcp"], "essential": False}
+    route = mix.pick({"host": "lone.example.com", "tls": False}, {"listen": "9100/tcp"})
+
+    def take_port(node: str) -> None:
+        stories.write(world, partial(stories.delete, lone))
+        mix.apply_manifest(intranet, a_bundle(a_job_entry("wiki", node=node, requirements=requirements)))
+
+    def opening() -> None:
+        mix.apply_manifest(lone, a_bundle(a_job_entry("lone", requirements=requirements, routes=[route])))
+        world.scheduler.sleep(8.0)
+        if (running := mix.pick_process(entry="lone")) is not None:
+            node = running[0].name
+            edges = sorted({each.facts.node for each in world.processes() if each.command.spec.proxy} - {node})
+            if edges:
+                _cut_off(mix, mix.pick(*edges), mix.pick(1.0, world.lost_seconds + 4), partial(take_port, node))
+                world.scheduler.sleep(8.0)
+        for ref in (lone, intranet):
+            stories.write(world, partial(stories.delete, ref))
+
+    mix.openings.append(opening)
 
 
 @register(TRAITS, 0.15)

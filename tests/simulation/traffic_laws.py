@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources import conditions
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
@@ -12,15 +14,16 @@ from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.references import Place, reference_of
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.route import HTTP, Route
-from rmctl.resources.names import job_key
+from rmctl.resources.names import Ref, job_key
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.floating import address_driver
 from rmctl.resources.records.proxies import CONFIG
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.notifications import ResourceDeleted, ResourceWritten
+from rmctl.store.notifications import EventRecorded, ResourceDeleted, ResourceWritten
 from tests.simulation.failover_laws import active_role
 from tests.simulation.laws import Laws
 from tests.simulation.list_laws import ENDPOINT
@@ -28,6 +31,7 @@ from tests.simulation.machine import Process
 from tests.simulation.readiness_laws import ready_instance
 
 if TYPE_CHECKING:
+    from tests.simulation.agent import SimAgent
     from tests.simulation.world import World
 
 
@@ -42,6 +46,11 @@ class TrafficLaws(Laws):
         """By bundle UID, the roles that stopped being active in the current commit."""
         self._tables: list[dict[str, list[str]]] = [{}]
         """The backends of each claim's first owner, at each point of the current commit."""
+        self._routed: dict[str, set[tuple[str, str]]] = defaultdict(set)
+        """The projects and bundles whose routes have ever led to each address and port."""
+        self._written_off: set[str] = set()
+        """The proxy instances whose node an operator has declared lost or deleted."""
+        self._warned: set[Ref] = set()
 
     def notified(self, note: object) -> None:
         match note:
@@ -52,6 +61,13 @@ class TrafficLaws(Laws):
                 if (before.owner, before.spec.bundle) != (route.owner, route.spec.bundle):
                     self.world.fail(f"{route.ref} passes from {before.spec.bundle} to {route.spec.bundle}")
                 self._note_table()
+                for place in route.spec.backends:
+                    self._routed[str(place)].add((route.project, route.spec.bundle))
+            case ResourceWritten(resource=Node() as node) | ResourceDeleted(resource=Node() as node):
+                if node.status.given_up or isinstance(note, ResourceDeleted):
+                    self._written_off |= {proxy.facts.id for proxy in self._proxies() if proxy.facts.node == node.name}
+            case EventRecorded(type="PortReused", ref=ref):
+                self._warned.add(ref)
             case ResourceDeleted(resource=Route() as route):
                 del self._routes[route.uid]
                 self.world.authority.abandoned.add(route.spec.entrance)
@@ -65,6 +81,24 @@ class TrafficLaws(Laws):
                 self.world.authority.abandoned.update(route.spec.entrance for route in self._routes.values())
             case _:
                 pass
+
+    def forking(self, agent: SimAgent, command: StartJob) -> None:
+        """No job starts where a running proxy sends another bundle's requests, unless it restarts with a warning."""
+        if (job := self.world.watcher.jobs.get(command.job_uid)) is None:
+            return
+        if job.ref in self._warned and job.status.last_exit is not None:
+            return
+        for port in command.spec.requirements.host_ports:
+            endpoint = f"{agent.inventory.address}:{port.removesuffix('/tcp')}"
+            if endpoint not in self._routed or (job.project, job.spec.bundle) in self._routed[endpoint]:
+                continue
+            self.world.counts["reused ports"] += 1
+            for proxy in self._proxies():
+                if endpoint in ENDPOINT.findall(proxy.file(CONFIG) or "") and proxy.facts.id not in self._written_off:
+                    self.world.fail(f"{job.ref} starts at {endpoint}, a backend of the proxy on {proxy.facts.node}")
+
+    def _proxies(self) -> list[Process]:
+        return [process for process in self.world.processes() if process.running and process.command.spec.proxy]
 
     def _check_drained(self, drain: Drain) -> None:
         """A drain does not leave the edge's address on a node that the server knows to be its only holder."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.proxy_targets import record_stray
+from rmctl.controllers.fleet.traffic import edge_changed
 from rmctl.controllers.kinds.job.core import kept_spec
 from rmctl.controllers.kinds.job.core.view import node_state
 from rmctl.controllers.kinds.job.gate import permits
@@ -83,6 +84,6 @@ WATCHES = (
     *permits.PROTECTION_WATCHES,
     volumes.WATCH,
     Watches(Route, _proxies, when=_route_changed),
-    Watches(Edge, _proxies),
+    Watches(Edge, _proxies, when=edge_changed),
 )
 HOOKS = Hooks(replaced=kept_spec.keep, status=_yield_move_slot, removal=_drop_rows, frozen_status=_frozen_status)

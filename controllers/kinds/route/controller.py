@@ -9,6 +9,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import (
     CHALLENGES,
     MAX_NAMED_NODES,
+    edge_changed,
     list_overlapping,
     revision_of,
     routes_named,
@@ -28,9 +29,9 @@ from rmctl.resources.instants import next_after, rfc3339, whole_milliseconds
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import NodeService
-from rmctl.resources.kinds.route import Route, RouteStatus, users_problem
+from rmctl.resources.kinds.route import HTTP, Route, RouteStatus, users_problem
 from rmctl.resources.model import updated
-from rmctl.resources.names import Ref, job_display_name, job_ref
+from rmctl.resources.names import Ref, job_display_name, job_ref, route_name
 from rmctl.resources.reasons import RouteReason, is_ready_reason
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.event import Event
@@ -49,7 +50,11 @@ FAILED: Final = "CertificateFailed"
 
 
 def _routes_of_proxy(tx: Tx, proxy: Job | NodeService) -> Sequence[Ref]:
-    return listing.list_refs(tx, "route") if proxy.spec.proxy else ()
+    if proxy.spec.proxy is None:
+        return ()
+    if proxy.spec.proxy == HTTP:
+        return listing.list_refs(tx, "route")
+    return routes_named(tx, [route_name(proxy.spec.proxy)])
 
 
 def _proxy_changed(before: Job, after: Job) -> bool:
@@ -69,6 +74,10 @@ def _affected_routes(tx: Tx, before: Job, after: Job) -> Sequence[Ref]:
     if CHALLENGES in names or _activity(before) != _activity(after):
         return _routes_of_proxy(tx, after)
     return routes_named(tx, names)
+
+
+def _waiting_changed(before: NodeService, after: NodeService) -> bool:
+    return not before.status.conditions or before.status.waiting != after.status.waiting
 
 
 def _has_new_instance(before: Job, after: Job) -> bool:
@@ -92,10 +101,10 @@ def _shared_state(route: Route) -> object:
 class RouteController:
     kind = "route"
     watches = (
-        Watches(Edge),
+        Watches(Edge, when=edge_changed),
         Watches(Job, _routes_of_proxy, on=("status", "removal"), when=_proxy_changed, narrowed=_affected_routes),
         Watches(Job, _routes_of_backend, on=("status",), when=_has_new_instance),
-        Watches(NodeService, _routes_of_proxy, on=("status",)),
+        Watches(NodeService, _routes_of_proxy, on=("status",), when=_waiting_changed),
         Watches(Route, _overlapping, when=lambda before, after: _shared_state(before) != _shared_state(after)),
     )
 

@@ -6,14 +6,17 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.controllers.planning.replay import DECISIONS, replay
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.status.health import health_of
 from rmctl.resources.status.incidents import state_of
+from rmctl.store import resources
 from rmctl.store.db import tables
 from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
+from tests.support.elastic_fleet import ref_of
 from tests.support.failover_bundle import EDGE, HOST, first_alert, label
-from tests.support.shop_bundle import declare_lost
 from tests.support.traffic_fleet import TrafficFleet
 
 SHOP, OTHER, ROUTE = "job/shop/primary/web", "job/intranet/primary/web", f"route/{HOST}"
@@ -99,7 +102,8 @@ def test_the_wait_ends_only_with_evidence(fleet: TrafficFleet, ending: str, has_
     run(fleet, "intranet", node="c")
     assert (fleet.get("node/a").status.phase, fleet.condition(OTHER)[0]) == ("lost", "WaitingForEdge")
     if ending == "declared lost":
-        declare_lost(fleet, "a")
+        lost = {LOST_ANNOTATION: rfc3339(fleet.clock.time)}
+        fleet.write(lambda tx: resources.replace(tx, resources.get(tx, ref_of("node/a")), annotations=lost))
     elif ending == "deletion":
         fleet.delete("node/a")
     else:

@@ -26,8 +26,8 @@ from rmctl.agent.proxy_programs import command_of
 from rmctl.controllers.fleet.traffic import read_table
 from rmctl.controllers.providers.proxy_config import proxy_files
 from rmctl.resources.kinds.edge import Edge, EdgeSpec, EdgeStatus
-from rmctl.resources.kinds.route import MAX_ERROR_PAGE_BYTES, MAX_HOSTS, RouteSpec, RouteStatus, Users
-from rmctl.resources.names import route_name
+from rmctl.resources.kinds.route import MAX_ERROR_PAGE_BYTES, MAX_HOSTS, Route, RouteSpec, RouteStatus, Users
+from rmctl.resources.names import Ref, route_name
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.proxies import CONFIG
 from rmctl.store.auth.certificates import KEY, PROJECT
@@ -105,9 +105,7 @@ def a_route(fields, port):
     users = Users(names=tuple(PASSWORDS), revision="1") if spec.basic_auth else None
     status = RouteStatus(certificate=certificate if spec.has_tls else None, users=users)
     name = route_name(spec.claim)
-    return SimpleNamespace(
-        name=name, uid=name, project="default", created_at=0, deleting=False, spec=spec, status=status
-    )
+    return Route(Ref("route", name, "default"), name, 1, 1, spec, status)
 
 
 def free_ports(count):

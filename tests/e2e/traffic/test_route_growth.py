@@ -1,0 +1,83 @@
+"""The reconciles, statements and file reads for one route do not grow with the number of routes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+import pytest
+
+from rmctl.controllers.fleet import edge_responses, traffic
+from rmctl.controllers.kinds.route import controller
+from rmctl.resources.records.certificate import StoredCertificate
+from rmctl.resources.records.responses import EdgeReport
+from rmctl.store.auth import certificates
+from rmctl.store.auth.certificates import KEY, PROJECT, name_for
+from rmctl.store.resource_rows import RESOURCES
+from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.failover_bundle import ACME, DAY, EDGE, HOST, label
+from tests.support.traffic_fleet import TrafficFleet
+
+
+def run(fleet: TrafficFleet, name: str, port: int, hosts: list[str], *, tls: bool = False) -> None:
+    requirements = {"requiredCapacity": 0.5, "requiredHostPorts": [f"{port}/tcp"]}
+    routes = [{"host": host, "tls": tls} for host in hosts]
+    fleet.apply(f"bundle/{name}", a_bundle(a_job_entry(requirements=requirements, routes=routes, node="c")))
+    fleet.advance(3)
+
+
+def count(fleet: TrafficFleet, work: Callable[[], object]) -> Counter[str]:
+    counts: Counter[str] = Counter()
+    counted = {
+        "route reconciles": (controller, "observe"),
+        "table entries": (traffic, "table_entry"),
+        "tallies": (edge_responses.EdgeResponses, "of_backends"),
+        "rows": (RESOURCES, "load"),
+    }
+
+    def counting(name, function):
+        return lambda *arguments: counts.update([name]) or function(*arguments)
+
+    driver = fleet.store.writer._connection.driver
+    with pytest.MonkeyPatch.context() as patch:
+        for name, (owner, attribute) in counted.items():
+            patch.setattr(owner, attribute, counting(name, getattr(owner, attribute)))
+        driver.set_trace_callback(lambda _: counts.update(["statements"]))
+        work()
+        driver.set_trace_callback(None)
+    return counts
+
+
+def test_one_route_does_not_pay_for_the_others(fleet: TrafficFleet) -> None:
+    fleet.write(lambda tx: label(tx, "a"))
+    fleet.apply(EDGE, {"nodes": "edge=yes"})
+    steps = {
+        "add": lambda: run(fleet, "shop", 8101, [HOST]),
+        "update": lambda: run(fleet, "shop", 8102, [HOST]),
+        "report": lambda: fleet.facts.responses("a", EdgeReport({}, True)),
+        "remove": lambda: fleet.delete("bundle/shop"),
+    }
+
+    def costs(others: int) -> dict[str, Counter[str]]:
+        run(fleet, "others", 8000, [f"h{number}.example.com" for number in range(others)])
+        steps["report"]()
+        return {name: count(fleet, step) for name, step in steps.items()}
+
+    few, many = costs(2), costs(42)
+    growth = {(step, name): extra for step in steps for name, extra in (many[step] - few[step]).items()}
+    assert {key: extra for key, extra in growth.items() if extra >= 40} == {}
+
+
+def test_a_certificate_is_read_again_only_when_its_digest_changes(fleet: TrafficFleet) -> None:
+    name, now = name_for("acme", ACME["directory"], HOST), int(fleet.clock.time)
+    fleet.write(lambda tx: label(tx, "a"))
+    fleet.apply(EDGE, {"nodes": "edge=yes", "acme": ACME})
+    sent = []
+    for port, digest in ((8101, "old"), (8102, "old"), (8103, "new")):
+        fleet.secrets[PROJECT, name, KEY] = f"read for {port}"
+        stored = StoredCertificate(id=name, digest=digest, issuer="CA", not_before=now, not_after=now + 90 * DAY)
+        fleet.write(lambda tx, stored=stored: certificates.put(tx, stored))
+        run(fleet, "shop", port, [HOST], tls=True)
+        sent.append(fleet.files[fleet.get("job/rmctl-edge/primary/a").status.instance_id][f"certificates/{name}.pem"])
+    assert sent == ["read for 8101", "read for 8101", "read for 8103"]
