@@ -70,6 +70,7 @@ contains = RESOURCES.contains
 preload = RESOURCES.preload
 assume_missing = RESOURCES.assume_missing
 children = RESOURCES.children
+peek_count = RESOURCES.peek_count
 stored_kinds = RESOURCES.kinds
 is_label_unused = RESOURCES.is_label_unused
 

@@ -28,6 +28,9 @@ from rmctl.store.db.transaction import Tx
 
 MAX_NAMED_NODES = 5
 MAX_HELD_REQUESTS = 1000
+NEW_ROUTE_SECONDS = 60.0
+MAX_ROUTES_WITHOUT_DEBOUNCE = 20
+DEBOUNCE_SECONDS = 1.0
 CHALLENGES = "acme"
 """The key under which a proxy confirms the thumbprint that it answers challenges with."""
 
@@ -156,6 +159,11 @@ def _served(edge: Edge, *stored: Route) -> Sequence[Route]:
         if not refusal_of(route, edge, overlapping):
             served.setdefault(route.name, route)
     return [served[name] for name in sorted(served)]
+
+
+def new_route_debounce_seconds(tx: Tx, _key: Ref) -> float:
+    """Let new routes share a rebuild of a large table. Otherwise, applying many of them takes quadratic time."""
+    return DEBOUNCE_SECONDS if resources.peek_count(tx, "route") > MAX_ROUTES_WITHOUT_DEBOUNCE else 0.0
 
 
 def edge_changed(before: Edge, after: Edge) -> bool:

@@ -179,6 +179,10 @@ class CachedResources:
                 tx.cache.put_list(OF_KIND, kind, tuple(member.ref for member in members))
         return members
 
+    def peek_count(self, tx: Tx, kind: str) -> int:
+        """Return the number of resources of one of the `LISTED_KINDS`, or 0 on a cache miss."""
+        return len(tx.cache.peek_list(OF_KIND, kind) or ())
+
     def peek_labelled(self, tx: Tx, kind: str, key: str, value: str) -> tuple[Ref, ...] | None:
         """Return the refs of the resources with this label, or None on a cache miss."""
         has_kind = self.may_have_kind(tx, kind)

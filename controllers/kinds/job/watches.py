@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.proxy_targets import record_stray
-from rmctl.controllers.fleet.traffic import edge_changed
+from rmctl.controllers.fleet.traffic import NEW_ROUTE_SECONDS, edge_changed, new_route_debounce_seconds
 from rmctl.controllers.kinds.job.core import kept_spec
 from rmctl.controllers.kinds.job.core.view import node_state
 from rmctl.controllers.kinds.job.gate import permits
@@ -34,6 +34,11 @@ def _migrated_job(_tx: Tx, migration: Migration) -> list[Ref]:
 
 def _proxies(tx: Tx, _changed: Route | Edge) -> Sequence[Ref]:
     return listing.list_refs(tx, "job", (PROXY_LABEL, "true"))
+
+
+def _proxies_of_established(tx: Tx, route: Route) -> Sequence[Ref]:
+    """Such a route has clients, so its changes are never debounced."""
+    return () if 0 <= tx.now - route.created_at < NEW_ROUTE_SECONDS else _proxies(tx, route)
 
 
 def _route_changed(before: Route, after: Route) -> bool:
@@ -83,7 +88,8 @@ WATCHES = (
     *after.WATCHES,
     *permits.PROTECTION_WATCHES,
     volumes.WATCH,
-    Watches(Route, _proxies, when=_route_changed),
+    Watches(Route, _proxies, when=_route_changed, debounce_seconds=new_route_debounce_seconds),
+    Watches(Route, _proxies_of_established, when=_route_changed),
     Watches(Edge, _proxies, when=edge_changed),
 )
 HOOKS = Hooks(replaced=kept_spec.keep, status=_yield_move_slot, removal=_drop_rows, frozen_status=_frozen_status)

@@ -20,11 +20,11 @@ from tests.support.failover_bundle import ACME, DAY, EDGE, HOST, label
 from tests.support.traffic_fleet import TrafficFleet
 
 
-def run(fleet: TrafficFleet, name: str, port: int, hosts: list[str], *, tls: bool = False) -> None:
+def run(fleet: TrafficFleet, name: str, port: int, hosts: list[str], *, tls: bool = False, seconds: float = 3) -> None:
     requirements = {"requiredCapacity": 0.5, "requiredHostPorts": [f"{port}/tcp"]}
     routes = [{"host": host, "tls": tls} for host in hosts]
     fleet.apply(f"bundle/{name}", a_bundle(a_job_entry(requirements=requirements, routes=routes, node="c")))
-    fleet.advance(3)
+    fleet.advance(seconds)
 
 
 def count(fleet: TrafficFleet, work: Callable[[], object]) -> Counter[str]:
@@ -67,6 +67,20 @@ def test_one_route_does_not_pay_for_the_others(fleet: TrafficFleet) -> None:
     few, many = costs(2), costs(42)
     growth = {(step, name): extra for step in steps for name, extra in (many[step] - few[step]).items()}
     assert {key: extra for key, extra in growth.items() if extra >= 40} == {}
+
+
+def test_many_new_routes_share_a_reload_but_an_established_one_does_not_wait(fleet: TrafficFleet) -> None:
+    fleet.write(lambda tx: label(tx, "a"))
+    fleet.apply(EDGE, {"nodes": "edge=yes"})
+    run(fleet, "others", 8000, [f"h{number}.example.com" for number in range(30)])
+    fleet.executed.clear()
+    for number in range(5):
+        run(fleet, f"new-{number}", 8100 + number, [f"new{number}.example.com"], seconds=0)
+    fleet.advance(1)
+    assert (fleet.executed.count("WriteFiles"), fleet.condition("route/new4.example.com")[0]) == (1, "Serving")
+    fleet.advance(60, step=10)
+    fleet.exit("job/new-0/primary/web", 1)
+    assert fleet.executed.count("WriteFiles") == 2
 
 
 def test_a_certificate_is_read_again_only_when_its_digest_changes(fleet: TrafficFleet) -> None:
