@@ -72,6 +72,8 @@ class Kind:
     head_start_seconds: float = 0.0
     """A priority boost: the work queue treats this kind's keys as if they had become ready this many seconds earlier.
     """
+    caches_list: bool = False
+    """Whether the writer caches the list of all its resources, which suits a small kind that is listed often."""
     bulk_lane: bool = False
     """Whether keys from a large apply go to the queue's bulk lane, behind work already in progress."""
     omits_final_revision: bool = False

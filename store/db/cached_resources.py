@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from sqlalchemy import bindparam, delete, exists, insert, select, update
 
 from rmctl.resources.names import Ref
+from rmctl.resources.registry import KINDS
 from rmctl.store.db.cache import KEY_COLUMNS, AnyResource
 from rmctl.store.db.cached_table import TABLES
 from rmctl.store.db.read_ahead import ReadSet
@@ -25,8 +26,9 @@ Load = tuple[tuple[Statement, dict[str, Any]], Callable[[Sequence[Any]], object]
 """A query with its parameters, and the function that caches its rows."""
 CHILDREN, LABELLED = "owned", "labelled"
 """Names of the cached ref lists, keyed by owner UID and by (kind, label key, label value) respectively."""
-OF_KIND, LISTED_KINDS = "resources", ("edge", "route")
-"""The name of the cached list of a whole kind, and the kinds that have one: they are small, and listed often."""
+LISTED_KINDS = frozenset(kind.name for kind in KINDS if kind.caches_list)
+OF_KIND = "resources"
+"""The name of the cached ref list of a whole kind, keyed by one of the `LISTED_KINDS`."""
 _ORDER = attrgetter("kind", "name", "project")
 
 _of_ref = (table.c.kind == bindparam("k"), table.c.project == bindparam("p"), table.c.name == bindparam("n"))
