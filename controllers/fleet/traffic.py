@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import cache, partial
 
 from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.scheduling.stale_ports import bundle_tag
 from rmctl.resources import spec_index
 from rmctl.resources.canonical_json import Document, digest_of, fingerprint, without
 from rmctl.resources.commands import quoted
@@ -20,11 +22,15 @@ from rmctl.resources.names import Ref, job_ref, to_wire_name
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.floating import Rank, unit_name
 from rmctl.resources.records.messages import abridged
+from rmctl.resources.values import IdentityCache, cache_last
 from rmctl.store import listing, queue, resources
 from rmctl.store.db.transaction import Tx
 
 MAX_NAMED_NODES = 5
 MAX_HELD_REQUESTS = 1000
+NEW_ROUTE_SECONDS = 60.0
+MAX_ROUTES_WITHOUT_DEBOUNCE = 20
+DEBOUNCE_SECONDS = 1.0
 CHALLENGES = "acme"
 """The key under which a proxy confirms the thumbprint that it answers challenges with."""
 
@@ -133,9 +139,14 @@ def refusal_of(route: Route, edge: Edge, overlapping: Iterable[Route]) -> str | 
     return "another project claimed it first" if any(seniority(other) < seniority(route) for other in allowed) else None
 
 
-def served_routes(reader: Reader, edge: Edge) -> list[Route]:
+def served_routes(reader: Reader, edge: Edge) -> Sequence[Route]:
     """Return the routes in the routing table, sorted by name. If two claims hash to one name, the older route wins."""
-    routes = sorted((route for route in reader.list_all(Route) if not route.deleting), key=seniority)
+    return _served(edge, *reader.list_all(Route))
+
+
+@cache_last
+def _served(edge: Edge, *stored: Route) -> Sequence[Route]:
+    routes = sorted((route for route in stored if not route.deleting), key=seniority)
     by_entrance = defaultdict(list)
     for route in routes:
         by_entrance[route.spec.entrance].append(route)
@@ -148,6 +159,20 @@ def served_routes(reader: Reader, edge: Edge) -> list[Route]:
         if not refusal_of(route, edge, overlapping):
             served.setdefault(route.name, route)
     return [served[name] for name in sorted(served)]
+
+
+def new_route_debounce_seconds(tx: Tx, _key: Ref) -> float:
+    """Let new routes share a rebuild of a large table. Otherwise, applying many of them takes quadratic time."""
+    return DEBOUNCE_SECONDS if resources.peek_count(tx, "route") > MAX_ROUTES_WITHOUT_DEBOUNCE else 0.0
+
+
+def edge_changed(before: Edge, after: Edge) -> bool:
+    """Filter a watch. The edge's message counts the routes, and so changes with each new one."""
+    return _edge_state(before) != _edge_state(after)
+
+
+def _edge_state(edge: Edge) -> object:
+    return edge.generation, edge.deleting, edge.status.nodes, edge.status.holders, edge.status.thumbprint
 
 
 def table_entry(route: Route, certificate: StoredCertificate | None, users: Users | None) -> Document:
@@ -170,6 +195,9 @@ def table_entry(route: Route, certificate: StoredCertificate | None, users: User
         "plain": spec.tls is False,
         "http2": spec.http2,
         "errorPage": spec.error_page,
+        "stripPrefix": spec.strip_prefix,
+        "allowFrom": list(spec.allow_from or ()),
+        "responseHeaders": spec.response_headers,
     }
     return entry | {name: value for name, value in settings.items() if value}
 
@@ -179,24 +207,46 @@ def revision_of(document: Document) -> str:
 
 
 def read_table(job: JobSpec, reader: Reader) -> Document:
-    """Return everything that a proxy's configuration is rendered from."""
+    """Return everything that a proxy's configuration is rendered from. It is shared, so do not change it."""
     edge = find_edge(reader)
-    routes = [route for route in (served_routes(reader, edge) if edge else ()) if route.spec.proxy == job.proxy]
+    return _tables_of(edge, served_routes(reader, edge) if edge else ())(job.proxy, tuple(job.requirements.host_ports))
+
+
+@cache_last
+def _tables_of(edge: Edge | None, served: Sequence[Route]) -> Callable[[str | None, tuple[str, ...]], Document]:
+    """Each proxy's table is built once for all edge nodes, until the edge or a route is written."""
+    return cache(partial(_build_table, edge, served))
+
+
+def _build_table(edge: Edge | None, served: Sequence[Route], proxy: str | None, ports: Sequence[str]) -> Document:
+    routes = [route for route in served if route.spec.proxy == proxy]
     table: Document = {
-        "proxy": job.proxy,
-        "ports": [first_port([port]) for port in job.requirements.host_ports],
-        "routes": {route.name: table_entry(route, route.status.certificate, route.status.users) for route in routes},
-        "thumbprint": edge.status.thumbprint if edge and job.proxy == HTTP else "",
+        "proxy": proxy,
+        "ports": [first_port([port]) for port in ports],
+        "routes": {route.name: _stored_entry(route) for route in routes},
+        "thumbprint": edge.status.thumbprint if edge and proxy == HTTP else "",
     }
     if edge and edge.spec.ipv6:
         table["ipv6"] = True
-    if edge and edge.spec.trusted_proxies and job.proxy == HTTP:
+    if edge and edge.spec.trusted_proxies and proxy == HTTP:
         table["trustedProxies"] = list(edge.spec.trusted_proxies)
     if limits := _hold_limits(routes):
         table["holdLimits"] = limits
-    if edge is not None and job.proxy == HTTP:
+    if edge is not None and proxy == HTTP:
         table["log"] = _log_settings(edge, routes)
     return table | {"revision": revision_of(table)}
+
+
+@IdentityCache
+def _stored_entry(route: Route) -> Document:
+    return table_entry(route, route.status.certificate, route.status.users)
+
+
+def read_bundle_tags(reader: Reader) -> dict[str, str]:
+    """Return the bundle of each route. The table omits them, since a change of owner alone needs no reload."""
+    edge = find_edge(reader)
+    routes = (*reader.list_all(Route), *(served_routes(reader, edge) if edge else ()))
+    return {route.name: bundle_tag(route.project, route.spec.bundle) for route in routes}
 
 
 def with_ports(table: Document, ports: Sequence[int]) -> Document:
@@ -212,6 +262,7 @@ def _log_settings(edge: Edge, routes: Sequence[Route]) -> Document:
     }
 
 
+@IdentityCache
 def _server_names(route: RouteSpec) -> Document:
     return {
         "jobs": {str(place): to_wire_name(job_ref(place.job).name) for place in route.backends},

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from sqlalchemy import bindparam, delete, exists, insert, select, update
 
 from rmctl.resources.names import Ref
+from rmctl.resources.registry import KINDS
 from rmctl.store.db.cache import KEY_COLUMNS, AnyResource
 from rmctl.store.db.cached_table import TABLES
 from rmctl.store.db.read_ahead import ReadSet
@@ -25,12 +26,16 @@ Load = tuple[tuple[Statement, dict[str, Any]], Callable[[Sequence[Any]], object]
 """A query with its parameters, and the function that caches its rows."""
 CHILDREN, LABELLED = "owned", "labelled"
 """Names of the cached ref lists, keyed by owner UID and by (kind, label key, label value) respectively."""
+LISTED_KINDS = frozenset(kind.name for kind in KINDS if kind.caches_list)
+OF_KIND = "resources"
+"""The name of the cached ref list of a whole kind, keyed by one of the `LISTED_KINDS`."""
 _ORDER = attrgetter("kind", "name", "project")
 
 _of_ref = (table.c.kind == bindparam("k"), table.c.project == bindparam("p"), table.c.name == bindparam("n"))
 _by_ref = prepared(select(table).where(*_of_ref), key=["kind", "project", "name"], batchable=True)
 _by_uid = prepared(select(table).where(table.c.uid == bindparam("u")), key=["uid"])
 _by_owner = prepared(select(table).where(table.c.owner == bindparam("o")).order_by(*_ORDER(table.c)), key=["owner"])
+_by_kind = prepared(select(table).where(table.c.kind == bindparam("k")).order_by(*_ORDER(table.c)), key=["kind"])
 _has_children = prepared(select(exists().where(table.c.owner == bindparam("o"))), key=["owner"])
 BY_LABEL = prepared(
     select(table)
@@ -166,6 +171,20 @@ class CachedResources:
                 tx.cache.put_list(LABELLED, (kind, key, value), tuple(match.ref for match in matches))
         return matches
 
+    def of_kind(self, tx: Tx, kind: str) -> tuple[AnyResource, ...]:
+        """Return the resources of one of the `LISTED_KINDS`, ordered by name and project."""
+        members = _peek_all(tx, OF_KIND, kind)
+        if members is None:
+            rows = tx.execute(_by_kind, {"k": kind}).all()
+            members = self.load_all(tx, rows)
+            if len(members) == len(rows):
+                tx.cache.put_list(OF_KIND, kind, tuple(member.ref for member in members))
+        return members
+
+    def peek_count(self, tx: Tx, kind: str) -> int:
+        """Return the number of resources of one of the `LISTED_KINDS`, or 0 on a cache miss."""
+        return len(tx.cache.peek_list(OF_KIND, kind) or ())
+
     def peek_labelled(self, tx: Tx, kind: str, key: str, value: str) -> tuple[Ref, ...] | None:
         """Return the refs of the resources with this label, or None on a cache miss."""
         has_kind = self.may_have_kind(tx, kind)
@@ -293,7 +312,8 @@ def _peek_all(tx: Tx, name: str, key: Hashable) -> tuple[AnyResource, ...] | Non
 
 def _lists_of(resource: AnyResource) -> list[tuple[str, Hashable]]:
     kind = resource.ref.kind
-    return [(CHILDREN, resource.owner), *((LABELLED, (kind, *label)) for label in resource.labels.items())]
+    whole = [(OF_KIND, kind)] if kind in LISTED_KINDS else []
+    return [(CHILDREN, resource.owner), *whole, *((LABELLED, (kind, *label)) for label in resource.labels.items())]
 
 
 def _insert_labels(tx: Tx, resource: AnyResource, stored: Mapping[str, str]) -> None:

@@ -6,9 +6,17 @@ from collections.abc import Sequence
 from typing import Final
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.traffic import CHALLENGES, list_overlapping, revision_of, routes_named, table_entry
+from rmctl.controllers.fleet.traffic import (
+    CHALLENGES,
+    MAX_NAMED_NODES,
+    edge_changed,
+    list_overlapping,
+    revision_of,
+    routes_named,
+    table_entry,
+)
 from rmctl.controllers.kinds.route import issuance
-from rmctl.controllers.kinds.route.view import Misaddressed, RouteView, is_starting, observe
+from rmctl.controllers.kinds.route.view import Misaddressed, RouteView, is_starting, is_unheard, observe
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts, ForgetEffects
 from rmctl.controllers.runtime.reader import Reader
@@ -21,14 +29,14 @@ from rmctl.resources.instants import next_after, rfc3339, whole_milliseconds
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import NodeService
-from rmctl.resources.kinds.route import Route, RouteStatus, users_problem
+from rmctl.resources.kinds.route import HTTP, Route, RouteStatus, users_problem
 from rmctl.resources.model import updated
-from rmctl.resources.names import Ref, job_display_name, job_ref
+from rmctl.resources.names import Ref, job_display_name, job_ref, route_name
 from rmctl.resources.reasons import RouteReason, is_ready_reason
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.status.health import SERVER_ERRORS
+from rmctl.resources.status.health import SERVER_ERRORS, STALE_EDGE
 from rmctl.store import listing
 from rmctl.store.db.transaction import Tx
 
@@ -42,7 +50,11 @@ FAILED: Final = "CertificateFailed"
 
 
 def _routes_of_proxy(tx: Tx, proxy: Job | NodeService) -> Sequence[Ref]:
-    return listing.list_refs(tx, "route") if proxy.spec.proxy else ()
+    if proxy.spec.proxy is None:
+        return ()
+    if proxy.spec.proxy == HTTP:
+        return listing.list_refs(tx, "route")
+    return routes_named(tx, [route_name(proxy.spec.proxy)])
 
 
 def _proxy_changed(before: Job, after: Job) -> bool:
@@ -54,7 +66,7 @@ def _state_of(proxy: Job) -> object:
 
 
 def _activity(proxy: Job) -> object:
-    return is_serving(proxy), is_starting(proxy), proxy.status.deferred
+    return is_serving(proxy), is_starting(proxy), is_unheard(proxy), proxy.status.deferred
 
 
 def _affected_routes(tx: Tx, before: Job, after: Job) -> Sequence[Ref]:
@@ -62,6 +74,10 @@ def _affected_routes(tx: Tx, before: Job, after: Job) -> Sequence[Ref]:
     if CHALLENGES in names or _activity(before) != _activity(after):
         return _routes_of_proxy(tx, after)
     return routes_named(tx, names)
+
+
+def _waiting_changed(before: NodeService, after: NodeService) -> bool:
+    return not before.status.conditions or before.status.waiting != after.status.waiting
 
 
 def _has_new_instance(before: Job, after: Job) -> bool:
@@ -85,10 +101,10 @@ def _shared_state(route: Route) -> object:
 class RouteController:
     kind = "route"
     watches = (
-        Watches(Edge),
+        Watches(Edge, when=edge_changed),
         Watches(Job, _routes_of_proxy, on=("status", "removal"), when=_proxy_changed, narrowed=_affected_routes),
         Watches(Job, _routes_of_backend, on=("status",), when=_has_new_instance),
-        Watches(NodeService, _routes_of_proxy, on=("status",)),
+        Watches(NodeService, _routes_of_proxy, on=("status",), when=_waiting_changed),
         Watches(Route, _overlapping, when=lambda before, after: _shared_state(before) != _shared_state(after)),
     )
 
@@ -113,6 +129,8 @@ class RouteController:
         ready = condition("Ready", is_ready_reason("route", reason), reason, message)
         ready = ready.because_of(_cause(resource, reason, view))
         reported = (ready, *filter(None, (_failure(resource, status, now), _no_holder(ready), _server_errors(view))))
+        if stale := _stale_edge(resource, view, revision):
+            reported += (stale,)
         expiry = () if certificate is None else (_warn_at(certificate), certificate.not_after)
         checked_at = view.ready_since + CHECK_DELAY_SECONDS if view.failing else None
         recount_at = now + RECOUNT_SECONDS if view.server_errors else None
@@ -244,6 +262,16 @@ def _server_errors(view: RouteView) -> Condition | None:
         return None
     message = f"answered {tally.errors} of {tally.requests} requests with 5xx in the last minute"
     return condition(SERVER_ERRORS, True, SERVER_ERRORS, message)
+
+
+def _stale_edge(route: Route, view: RouteView, revision: str) -> Condition | None:
+    expected = None if view.refusal else revision
+    nodes = [job.spec.job_name for job in view.unheard_proxies if job.status.proxied.get(route.name) != expected]
+    if not nodes:
+        return None
+    names = abridged(nodes, MAX_NAMED_NODES)
+    message = f"is out of date on {names}, whose agent is not responding; requests that arrive there may fail"
+    return updated(condition(STALE_EDGE, True, STALE_EDGE, message), cause=Cause.of(Ref("node", nodes[0])))
 
 
 def _warn_at(certificate: StoredCertificate) -> float:
