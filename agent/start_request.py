@@ -57,6 +57,8 @@ class ProbeRequest:
     failures: int = 3
     timeout_seconds: float = 5
     headers: Mapping[str, str] = field(default_factory=dict)
+    startup_seconds: float = 0
+    """If nonzero, `grace_seconds` does not apply, and the frequent checks of a new instance end after this long."""
 
 
 @dataclass(frozen=True)
@@ -226,6 +228,7 @@ def _without_unused(value: ProbeRequest | Container) -> Document:
         "bundle_volumes",
         "timeout_seconds",
         "headers",
+        "startup_seconds",
         "mounts",
         "keep_image_volumes",
         "floating_ip",
@@ -435,8 +438,9 @@ def probe_from_wire(message: wire.Probe) -> ProbeRequest:
         grace_seconds=message.grace_seconds or ProbeRequest.grace_seconds,
         failures=message.failures or ProbeRequest.failures,
         timeout_seconds=message.timeout_seconds or ProbeRequest.timeout_seconds,
+        startup_seconds=message.startup_seconds,
     )
-    durations = (probe.period_seconds, probe.timeout_seconds, probe.grace_seconds)
+    durations = (probe.period_seconds, probe.timeout_seconds, probe.grace_seconds, probe.startup_seconds)
     if not (all(map(_is_valid_duration, durations)) and probe.failures > 0):
         raise InvalidSpec(
             "probe: periodSeconds, timeoutSeconds and graceSeconds must be greater than 0 and at most 86400, "

@@ -401,7 +401,7 @@ class JobInstance:
     def _next_probe_delay(self, probe: ProbeRequest | None, age: float) -> float:
         if probe is None:
             return POLL_SECONDS if self._health.ready else max(0.01, DEFAULT_READY_DELAY_SECONDS - age)
-        if self._health.ready:
+        if self._health.ready or 0 < probe.startup_seconds <= age:
             return probe.period_seconds
         return max(0.01, min(probe.period_seconds, STARTUP_PROBE_INTERVAL_SECONDS, probe.grace_seconds - age))
 

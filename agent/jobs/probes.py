@@ -333,7 +333,7 @@ def after_time(health: ProbeHealth, readiness: ProbeRequest | None, age: float) 
         return health
     if readiness is None:
         return replace(health, ready=age >= DEFAULT_READY_DELAY_SECONDS)
-    if age >= readiness.grace_seconds:
+    if age >= readiness.grace_seconds and not readiness.startup_seconds:
         return replace(health, failed=never_ready(readiness.grace_seconds, health.detail))
     return health
 

@@ -50,7 +50,7 @@ from rmctl.resources.agent_features import FEATURE_MARKERS, TOO_OLD_FOR_BATCH
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant, rfc3339
 from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.kinds.job_entry import Container, Probe, container_port, host_port
+from rmctl.resources.kinds.job_entry import MAX_READY_GRACE_SECONDS, Container, Probe, container_port, host_port
 from rmctl.resources.kinds.job_fields.gang import gang_variables
 from rmctl.resources.kinds.route import MAX_HOSTS
 from rmctl.resources.labels import pair_problem
@@ -394,7 +394,7 @@ def _start(command: StartJob) -> wire.Start:
         cores=requirements.required_cores,
         memory_mib=requirements.required_memory_mib,
         ports=requirements.host_ports,
-        readiness=None if spec.readiness is None else _probe(spec.readiness),
+        readiness=None if spec.readiness is None else _readiness(spec.readiness, spec.unhealthy_after_seconds),
         liveness=None if spec.liveness is None else _probe(spec.liveness),
         stop_grace_seconds=spec.stop_grace_seconds,
         after=command.after,
@@ -518,6 +518,14 @@ def _container_options(container: Container) -> wire.ContainerOptions:
         cpu_limit_milli=round((container.cpu_limit or 0) * 1000),
         pids_limit=container.pids_limit or 0,
     )
+
+
+def _readiness(probe: Probe, unhealthy_after_seconds: float | None) -> wire.Probe:
+    """An older agent gets the longest grace period. Requiring a newer one would keep the job from restarting there."""
+    message = _probe(probe)
+    if unhealthy_after_seconds is not None:
+        message.startup_seconds, message.grace_seconds = probe.grace_seconds, MAX_READY_GRACE_SECONDS
+    return message
 
 
 def _probe(probe: Probe) -> wire.Probe:

@@ -1380,6 +1380,7 @@ class Probe(_message.Message):
     FAILURES_FIELD_NUMBER: _builtins.int
     TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
     HEADERS_FIELD_NUMBER: _builtins.int
+    STARTUP_SECONDS_FIELD_NUMBER: _builtins.int
     tcp: _builtins.int
     http: _builtins.str
     """An http:// address, or a path on the first declared TCP port. https:// requires the driver `http-probes`."""
@@ -1388,6 +1389,10 @@ class Probe(_message.Message):
     failures: _builtins.int
     timeout_seconds: _builtins.float
     """Requires the driver `container-options`. 0 selects the agent's default."""
+    startup_seconds: _builtins.float
+    """For readiness. If set, the instance is never stopped for being unready, and after this long it is checked only once
+    per period. Older agents ignore it, and apply `grace_seconds`.
+    """
     @_builtins.property
     def exec(self) -> Global___Argv: ...
     @_builtins.property
@@ -1405,10 +1410,11 @@ class Probe(_message.Message):
         failures: _builtins.int = ...,
         timeout_seconds: _builtins.float = ...,
         headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        startup_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "exec", b"exec", "http", b"http", "tcp", b"tcp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "exec", b"exec", "failures", b"failures", "grace_seconds", b"grace_seconds", "headers", b"headers", "http", b"http", "period_seconds", b"period_seconds", "tcp", b"tcp", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "exec", b"exec", "failures", b"failures", "grace_seconds", b"grace_seconds", "headers", b"headers", "http", b"http", "period_seconds", b"period_seconds", "startup_seconds", b"startup_seconds", "tcp", b"tcp", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_check: _TypeAlias = _typing.Literal["exec", "tcp", "http"]  # noqa: Y015
     _WhichOneofArgType_check: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015

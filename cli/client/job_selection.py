@@ -50,13 +50,21 @@ class JobSelection:
 
     def dependents_first(self) -> list[Target]:
         """Put each job before those that it depends on. A stop waits only for dependents that are stopping too."""
+        depths = self._depths()
+        return sorted(self.targets, key=lambda target: -depths.get(target.name, 0))
+
+    def dependencies_first(self) -> list[Target]:
+        """A job does not wait for a `settled` dependency that is still stopped."""
+        depths = self._depths()
+        return sorted(self.targets, key=lambda target: depths.get(target.name, 0))
+
+    def _depths(self) -> dict[str, int]:
         entries, graph = {}, {}
         for job in self.before.values():
             bundle, _, entry = _entry_of(job)
             entries[name(job)] = key = f"{bundle}/{entry}"
             graph[key] = [other if "/" in other else f"{bundle}/{other}" for other in spec(job).get("after") or ()]
-        depths = {job: len(reachable(graph, key)) for job, key in entries.items()}
-        return sorted(self.targets, key=lambda target: -depths.get(target.name, 0))
+        return {job: len(reachable(graph, key)) for job, key in entries.items()}
 
     def patch(self, session: Session, changes: Document, order: Iterable[Target]) -> dict[Target, Document]:
         """Patch the jobs in `order`, and return them in the order of the arguments. Raises ApiStatusError.

@@ -62,7 +62,7 @@ def start(context: typer.Context, names: Jobs) -> int:
     session: Session = context.obj
     output_format = session.output("json", "yaml", "name")
     selection = JobSelection.of(session, names, manual=False)
-    patched = selection.patch(session, {"active": True}, selection.targets)
+    patched = selection.patch(session, {"active": True}, selection.dependencies_first())
     targets, jobs = list(patched), list(patched.values())
     ended = {target: end for target, job in zip(targets, jobs, strict=True) if (end := _describe_end(job))}
     unchanged = {*ended, *filter(selection.was_active, targets)}

@@ -26,6 +26,7 @@ from rmctl.resources.kinds.job import (
 from rmctl.resources.kinds.job_fields.control import Cancellation, Control
 from rmctl.resources.kinds.job_fields.probe_trial import ProbeTrial
 from rmctl.resources.kinds.job_fields.protection import Protection
+from rmctl.resources.kinds.job_fields.startup import Startup
 from rmctl.resources.values import changed
 
 
@@ -46,6 +47,8 @@ class JobSummary(NamedTuple):
     ports: tuple[str, ...]
     peers: dict[str, str]
     ready_at: float | None
+    startup: Startup | None
+    has_slow_start: bool
     kept: bool
     kept_references: tuple[str, ...]
     flap: Flap | None

@@ -36,7 +36,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.job_entry import Schedule
-from rmctl.resources.kinds.job_fields.dependencies import GOAL_VERBS, EntryKey
+from rmctl.resources.kinds.job_fields.dependencies import GOAL_VERBS, START_GOALS, EntryKey
 from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, job_display_name
@@ -365,7 +365,7 @@ def _running_dependencies(reader: FleetReader, job: Job) -> Iterator[Job]:
                 if awaits_dependencies(other):
                     if other not in waiting:
                         waiting.append(other)
-                elif goal != "ready" and reader.allocations(uid=other.uid):
+                elif goal not in START_GOALS and reader.allocations(uid=other.uid):
                     yield other
 
 

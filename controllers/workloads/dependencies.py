@@ -9,6 +9,7 @@ from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.disruption.policy import co_located, is_serving
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.rollout.last_good import expand_good_version, find_good_version
+from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import member_name
@@ -17,14 +18,16 @@ from rmctl.resources.kinds.job_fields.references import reference_of
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.labels import HAS_DEPENDENCIES, USES_OTHERS, after_label, uses_label
 from rmctl.resources.names import ROLES, JobKey, Ref, job_display_name
+from rmctl.resources.records.exits import FAILURE_CAUSES
 from rmctl.resources.status.endings import ending_of
 
 State = Literal["met", "waiting", "missing", "failed"]
-Progress = Literal["unobserved", "outdated", "unready", "stopped", "broken", "ready", "completed", "dropped"]
+Progress = Literal["unobserved", "outdated", "unready", "failing", "stopped", "broken", "ready", "completed", "dropped"]
 SATISFIED_BY: dict[Goal, tuple[Progress, ...]] = {
     "ready": ("ready", "completed"),
     "completed": ("completed",),
     "ended": ("completed", "dropped"),
+    "settled": ("ready", "completed", "dropped", "failing", "stopped"),
 }
 OBSTACLES: dict[Progress, str] = {
     "outdated": "has not been updated yet",
@@ -150,6 +153,8 @@ def _is_failed_update(key: JobKey, progress: Progress, goal: Goal, bundle: Bundl
         return False
     if goal == "completed":
         return progress == "dropped" and other.spec.entry in bundle.status.rollout.groups
+    if goal == "settled":
+        return progress == "outdated"
     return goal == "ready" and progress == "outdated" and is_serving(other)
 
 
@@ -176,9 +181,21 @@ def progress_of(job: Job) -> Progress:
         return "completed" if status.phase == "completed" else "dropped"
     if is_serving(job) and not status.kept:
         return "ready"
-    return (
-        "stopped" if status.phase == "dormant" else "broken" if spec.placing_stopped and not status.node else "unready"
-    )
+    if status.phase == "dormant":
+        return "stopped"
+    if spec.placing_stopped and not status.node:
+        return "broken"
+    return "failing" if _is_failing(job) else "unready"
+
+
+def _is_failing(job: Job) -> bool:
+    """Return True if the job is failing its readiness probe, or has crashed and has not been ready since."""
+    status, ready = job.status, conditions.find(job.status.conditions, "Ready")
+    if status.has_slow_start or (ready is not None and ready.reason == "NotReady"):
+        return True
+    last = status.last_exit  # a move records no exit, so this may belong to an earlier attempt
+    has_crashed = last is not None and last.cause in FAILURE_CAUSES and last.attempt == status.attempt - 1
+    return has_crashed and status.consecutive_failures > 0 and status.ready_at is None
 
 
 def awaits_dependencies(job: Job) -> bool:
@@ -202,9 +219,13 @@ def replica_dependencies(job: Job, siblings: Sequence[Job]) -> list[Job]:
     """Return the jobs that share the replica's node with this job, and that its `after` requires to be ready."""
     if not job.spec.after or not job.spec.shares_replica:
         return []
-    entries = {EntryKey.parse(name, job.spec.bundle) for name, goal in job.spec.after.items() if goal == "ready"}
+    goals = {EntryKey.parse(name, job.spec.bundle): goal for name, goal in job.spec.after.items()}
     peers = (other for other in co_located(job, siblings) if other.spec.shares_replica and other.status.shares_replica)
-    return [other for other in peers if EntryKey(other.spec.bundle, other.spec.entry) in entries]
+    return [other for other in peers if _must_be_ready(other, goals.get(EntryKey(other.spec.bundle, other.spec.entry)))]
+
+
+def _must_be_ready(dependency: Job, goal: Goal | None) -> bool:
+    return goal == "ready" or (goal == "settled" and not _is_failing(dependency))
 
 
 def is_address_used_elsewhere(reader: Reader, project: str, spec: JobSpec) -> bool:

@@ -30,6 +30,7 @@ from rmctl.resources.kinds.job_fields.preemption import PreemptionStatus
 from rmctl.resources.kinds.job_fields.probe_trial import ProbeTrial
 from rmctl.resources.kinds.job_fields.protection import Protection
 from rmctl.resources.kinds.job_fields.references import READY, Place
+from rmctl.resources.kinds.job_fields.startup import Startup
 from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS, TaskProgress, Tasks
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
@@ -788,6 +789,8 @@ class JobStatus(Status):
     """When the current instance started."""
     ready_at: Instant | None = None
     """When the current instance became ready."""
+    startup: Startup | None = None
+    """Set until an instance with `unhealthyAfterSeconds` has become ready."""
     ports: tuple[str, ...] = ()
     """The host ports that the job holds."""
     peers: dict[Text, Text] = Field(default_factory=dict)
@@ -977,6 +980,11 @@ class JobStatus(Status):
         if move is None or self.phase != "running" or self.instance_id not in (move.source, move.target):
             return None
         return move.pause_at or next((step.started_at for step in move.steps if step.name == "cutover"), None)
+
+    @property
+    def has_slow_start(self) -> bool:
+        """Whether the instance has been running for `unhealthyAfterSeconds` without ever being ready."""
+        return self.startup is not None and self.startup.state != "starting"
 
     @property
     def kept_references(self) -> tuple[str, ...]:

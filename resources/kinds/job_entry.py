@@ -301,6 +301,7 @@ class SecretVariable(SecretKey):
 
 
 DEFAULT_READY_GRACE_SECONDS = 60
+MAX_READY_GRACE_SECONDS = 86_400
 DEFAULT_STOP_GRACE_SECONDS = 30
 
 
@@ -325,7 +326,7 @@ class Probe(Frozen):
     """The interval between checks."""
     timeout_seconds: Annotated[Number, Field(gt=0, le=3600)] = DEFAULT_PROBE_TIMEOUT_SECONDS
     """How long a check may take before it counts as failed."""
-    grace_seconds: Annotated[Number, Field(gt=0, le=86400)] = DEFAULT_READY_GRACE_SECONDS
+    grace_seconds: Annotated[Number, Field(gt=0, le=MAX_READY_GRACE_SECONDS)] = DEFAULT_READY_GRACE_SECONDS
     """The time allowed for the first success, counted from the start of the process."""
     failures: Annotated[Int, Field(ge=1, le=1000)] = 3
     """The number of consecutive failed checks after which the probe fails."""
@@ -645,6 +646,11 @@ class Work(Declared):
     readiness: Annotated[Probe | None, Use("nextStart", "revert", to_agent=True)] = None
     """The probe that determines when the job is ready. A job that is not ready within `graceSeconds` fails; later probe
     failures mark it as not ready without restarting it. Without a probe, a job is ready after one second."""
+    unhealthy_after_seconds: Annotated[
+        Annotated[Number, Field(gt=0, le=MAX_READY_GRACE_SECONDS)] | None, Use("nextStart", "revert", to_agent=True)
+    ] = None
+    """If set, a job that has not passed `readiness` keeps running, and is `NotReady` after this long. A rollout still
+    halts after `graceSeconds`. Agents before 0.5.0 stop the job after a day."""
     liveness: Annotated[Probe | None, Use("nextStart", "revert", to_agent=True)] = None
     """A probe whose failure restarts the job. Checks begin once the job is ready; until the first success, failures
     within `graceSeconds` are ignored."""
@@ -782,7 +788,8 @@ class EntryFields(Declared):
     """Let every user in the container write to the job's directory. Set by `rmctl run --fetch`."""
     after: Annotated[After, Use("nextStart", "revert")] = Field(default_factory=dict)
     """The entries that the job waits for, as JOB in the same replica or as BUNDLE/JOB. Each maps to `ready`,
-    `completed`, or `ended` (completed or failed). Only the first start of each version waits."""
+    `completed`, `ended` (completed or failed), or `settled` (ready, `NotReady`, exited or stopped). Only the first
+    start of each version waits."""
     after_uids: Annotated[dict[Text, Text], Use("nextStart", "revert")] = Field(default_factory=dict)
     """The UIDs of bundles that `after` names, by bundle name. Another bundle with such a name does not satisfy the
     dependency. Set by `rmctl run --after`."""

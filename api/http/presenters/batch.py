@@ -13,6 +13,7 @@ from rmctl.resources.commands import Name, command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_fields.dependencies import START_GOALS
 from rmctl.resources.names import bundle_of
 from rmctl.resources.status.endings import ending_of
 from rmctl.store.db.transaction import Tx
@@ -55,7 +56,7 @@ def _member_row(job: Job) -> tuple[str, ...]:
 
 
 def _dependency_row(job: Job, dependency: Dependency) -> tuple[str, ...]:
-    is_awaited_again = dependency.goal == "ready" and _awaits_replica(job)
+    is_awaited_again = dependency.goal in START_GOALS and _awaits_replica(job)
     if job.status.dependencies_met and not awaits_dependencies(job) and not is_awaited_again:
         return dependency.name, dependency.goal, "met"
     name = dependency.name if dependency.state == "missing" else Link(dependency.subject, dependency.name)

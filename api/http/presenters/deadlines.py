@@ -29,7 +29,8 @@ def _describe_deadline(tx: Tx, job: Job) -> str:
     ready = conditions.find(status.conditions, "Ready")
     if ready is None or ready.reason != "Starting" or status.started_at is None:
         return ""
-    if (probe := _started_spec(tx, job).get("readiness")) is None:
+    started = _started_spec(tx, job)
+    if (probe := started.get("readiness")) is None or "unhealthyAfterSeconds" in started:
         return ""
     deadline = status.started_at + probe.get("graceSeconds", DEFAULT_READY_GRACE_SECONDS)
     return f"fails if it is not ready by {utc_time(deadline)} (readiness.graceSeconds)"

@@ -30,7 +30,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import latest
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job, JobSpec, LastExit
+from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutCause, RolloutProgress
 from rmctl.resources.reasons import PROTECTED, meaning_of
@@ -110,7 +110,10 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
         state = "outdated" if outdated else "unready"
     last = status.last_exit
     failure = None
-    if last is not None and last.cause in FAILURE_CAUSES and status.consecutive_failures:
+    if status.startup is not None and (overdue := describe_overdue(job.spec, status)) is not None:
+        is_old_run = status.run_fingerprint != run_fingerprint(job.spec)
+        failure = JobCrash(status.startup.since, overdue, excused or is_old_run)
+    elif last is not None and last.cause in FAILURE_CAUSES and status.consecutive_failures:
         is_old_run = status.run_fingerprint != run_fingerprint(job.spec)
         failure = JobCrash(last.at, describe_exit(last), excused or is_old_run, last.ran_seconds)
     waits_for = "" if ready is None else ready.reason
@@ -193,6 +196,14 @@ def describe_exit(last: LastExit) -> str:
     if last.cause != "exited" or (last.code is None and last.signal is None):
         return last.reason or "failed"
     return f"{exit_status(last.code, last.signal)} after {format_duration(last.ran_seconds)}"
+
+
+def describe_overdue(spec: JobSpec, status: JobStatus) -> str | None:
+    """Describe an instance that is still running after it has missed its readiness probe's grace period."""
+    if status.startup is None or status.startup.state != "overdue" or spec.readiness is None:
+        return None
+    detail = "" if status.blocker is None else f": {status.blocker.message}"
+    return f"not ready within {format_duration(spec.readiness.grace_seconds)}{detail}"
 
 
 def describe_wait(batch: RolloutBatch, policy: Policy, owner: Bundle | NodeService) -> str:

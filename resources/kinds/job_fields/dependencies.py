@@ -11,8 +11,10 @@ from rmctl.resources.model import Text
 from rmctl.resources.names import label_problem
 
 MAX_DEPENDENCIES = 64
-Goal = Literal["ready", "completed", "ended"]
-GOAL_VERBS: dict[Goal, str] = {"ready": "be ready", "completed": "complete", "ended": "end"}
+Goal = Literal["ready", "completed", "ended", "settled"]
+START_GOALS: tuple[Goal, ...] = ("ready", "settled")
+"""The goals that a dependency reaches while it is running."""
+GOAL_VERBS: dict[Goal, str] = {"ready": "be ready", "completed": "complete", "ended": "end", "settled": "be ready"}
 """Completes the phrase "is waiting for JOB to …"."""
 
 

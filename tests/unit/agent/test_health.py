@@ -74,3 +74,8 @@ def test_the_grace_period_applies_until_the_first_liveness_success():
     assert alive((BAD, 60), (BAD, 65), start=early).failed == ""
     assert alive((BAD, 60), (BAD, 65), (BAD, 70), start=early).failed == f"no longer alive: {BAD}"
     assert alive((None, 10), (BAD, 15), (BAD, 20), (BAD, 25)).failed == f"no longer alive: {BAD}"
+
+
+def test_a_probe_with_a_startup_period_never_fails_the_job():
+    patient = ProbeRequest(tcp=80, grace_seconds=86400, startup_seconds=60)
+    assert after_time(after(BAD), patient, 10 * 86400) == ProbeHealth(detail=BAD)

@@ -58,6 +58,13 @@ def test_stop_now_reaches_dependents_first(api, rmctl):
     assert patched == ["proxy", "web", "db"]
 
 
+def test_start_reaches_dependencies_first(api, rmctl):
+    needs = {"api": {"db": "settled"}, "db": {}}
+    serve(api, *(a_running_job(f"lab/primary/{job}", "node-a", 1, spec={"after": needs[job]}) for job in needs))
+    rmctl("start", "lab")
+    assert [request.path.rpartition(".")[2] for request in api.requests if request.method == "PATCH"] == ["db", "api"]
+
+
 def test_naming_an_entry_mentions_its_other_members(api, rmctl):
     serve(api, member(1), member(2), member(3, active=False))
     note = "lab/primary/w is only the first job of its entry; to stop the others too: rmctl stop lab/primary/w-2 --now"

@@ -27,7 +27,7 @@ def pace_move(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     if builder.status.shares_replica and not builder.job.spec.shares_replica:  # it no longer knows whom to wait for
         return _discard_target(builder)
-    if not builder.view.replica_dependencies:
+    if not builder.view.replica_dependencies and "settled" not in builder.job.spec.after.values():
         return builder
     node = move.target_node or ""
     awaited = find_awaited(builder, node)

@@ -29,7 +29,7 @@ from rmctl.controllers.kinds.job.moves import colocation, dependency_wait, pause
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.place import launches
-from rmctl.controllers.kinds.job.start import checks, replica_restart, shared_node
+from rmctl.controllers.kinds.job.start import checks, replica_restart, shared_node, slow_start
 from rmctl.controllers.kinds.job.start.command import build_start, target_key
 from rmctl.controllers.kinds.job.stop import delisting
 from rmctl.controllers.workloads import move_phases
@@ -108,7 +108,7 @@ def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
     ready = condition(
         "Ready", False, "Starting", f"is starting on {move.target_node} after moving from {move.source_node}"
     )
-    return builder.transition(to_starting).report(ready, placed_on=move.target_node)
+    return slow_start.track(builder).transition(to_starting).report(ready, placed_on=move.target_node)
 
 
 def pause_timeout(builder: DecisionBuilder) -> DecisionBuilder:

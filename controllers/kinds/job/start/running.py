@@ -10,7 +10,7 @@ from rmctl.controllers.kinds.job.core.instances import InstanceState, Running, S
 from rmctl.controllers.kinds.job.core.messages import delayed_start
 from rmctl.controllers.kinds.job.core.transitions import to_running, to_starting, to_stopping
 from rmctl.controllers.kinds.job.gate import gate
-from rmctl.controllers.kinds.job.start import checks, paused_output, shared_node, volumes
+from rmctl.controllers.kinds.job.start import checks, paused_output, shared_node, slow_start, volumes
 from rmctl.controllers.kinds.job.start.command import build_start
 from rmctl.controllers.kinds.job.start.pending_fields import placement_digests
 from rmctl.controllers.kinds.job.stop.stopping import (
@@ -190,7 +190,12 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
         image_volumes=_image_volumes(builder, row),
         ever_ran=builder.status.ever_ran or is_running,
     )
-    if builder.job.spec.keeps_data and row.state == "ready" and not builder.outdated:
+    has_served, stalled = row.state == "ready", None
+    if builder.job.spec.unhealthy_after_seconds is not None or builder.status.startup is not None:
+        builder = slow_start.track(builder)
+        has_served |= builder.status.has_slow_start  # only its probe may be broken
+        stalled = slow_start.find_stall(builder)
+    if builder.job.spec.keeps_data and has_served and not builder.outdated:
         builder = builder.with_status(data_node=allocation.node)
     if (
         row.state == "ready"
@@ -209,7 +214,7 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
     if is_running and silent is None and (paused := paused_output.report(builder, allocation.node)) is not None:
         return paused
     return builder.report(
-        silent or _ready(builder.job, builder.status, row, allocation.node), placed_on=allocation.node
+        silent or _ready(builder.job, builder.status, row, allocation.node), placed_on=allocation.node, stalled=stalled
     )
 
 
@@ -233,6 +238,8 @@ def _ready(job: Job, status: JobStatus, row: Instance, node: str) -> Condition:
             return condition("Ready", True, "Running", f"is running on {node}{_in_reservation(status)}{elsewhere}")
         case "ready":
             return condition("Ready", False, "NotReady", f"is running on {node} but is not ready{detail}")
+        case "running" if status.has_slow_start:
+            return condition("Ready", False, "NotReady", f"is running on {node} but has not become ready{detail}")
         case "running":
             return _starting(f"is running on {node} but is not ready yet{detail}")
         case "stopping":
