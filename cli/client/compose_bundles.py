@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from functools import cache, partial
 
 from rmctl.cli.client import volumes
 from rmctl.cli.client.bundle_fallback import fall_back_if_needed
+from rmctl.cli.client.compose_upgrades import FIRST_VERSION_WITH_CORRECTIONS, convert_as_before, keep_deployed_values
 from rmctl.cli.client.deleting import NOT_FOUND
 from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.ignored_limits import LimitRecord, omit_ignored_limits
@@ -14,6 +16,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.undoing import Item, item_name
 from rmctl.cli.client.waiting import BUNDLE_LABEL
+from rmctl.cli.compose.deployment import MountPoint
 from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.manifests.compose_options import ComposeOptions
 from rmctl.cli.manifests.documents import load
@@ -29,10 +32,41 @@ from rmctl.resources.names import ROLES
 DEFAULT_POOL = "default"
 
 
+class ServerDeployment:
+    """Asks the server only if the project mounts a local directory that has content."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._find = cache(partial(_find, session))
+
+    def has_volume(self, bundle: str, volume: str, mounts: Collection[MountPoint]) -> bool:
+        live = spec(self._find(Target(BUNDLE, bundle)) or {})
+        sources, points = _mounts(live), {(mount.job, mount.target) for mount in mounts}
+        if any(sources.get(point, "").removesuffix(":ro") == volume for point in points):
+            return True
+        copies = {(job["jobName"], path) for job in live.get("jobs", ()) for path in job.get("files") or ()}
+        if points & copies or not any(mount.is_writable for mount in mounts):
+            return False
+        # The service is new, or is coming back after its bundle was deleted or its profile was inactive.
+        stored = self._find(Target(VOLUME, f"{bundle}.{ROLES[0]}.{volume}"))
+        return any(not copy.get("deleted") for copy in volumes.copies_in(stored, "current", "unclaimed"))
+
+    def import_command(self, volume: str) -> str:
+        return self._session.command("volume import", volume)
+
+
 def load_manifests(
-    session: Session, files: Sequence[str], recursive: bool, options: ComposeOptions, *, names_only: bool = False
+    session: Session,
+    files: Sequence[str],
+    recursive: bool,
+    options: ComposeOptions,
+    *,
+    names_only: bool = False,
+    offline: bool = False,
 ) -> list[Manifest]:
     """Load the files of a command's -f flags. Raises BadManifest."""
+    if not offline:
+        options = options._replace(deployment=ServerDeployment(session))
     manifests = load(files, recursive=recursive, compose=options, names_only=names_only)
     if any(manifest.is_compose for manifest in manifests):
         warn_of_project_flag(session, options)
@@ -55,13 +89,18 @@ def complete_manifests(session: Session, manifests: list[Manifest]) -> LimitReco
     if manifest is None:
         return None
     manifests[-1:-1] = list(_missing_volumes(session, manifest, manifests))
-    live = _find_bundle(session, manifest)
+    live = _find(session, Target(BUNDLE, manifest.name))
     if live is not None:
         _warn_of_replaced_paths(manifest, spec(live))
     if "pool" not in spec(manifest.document):
         pool = _default_pool(session, manifests) if live is None else spec(live).get("pool", DEFAULT_POOL)
         manifest.document["spec"] = {"pool": pool, **spec(manifest.document)} if pool else spec(manifest.document)
-    return omit_ignored_limits(manifest, live)
+    record = omit_ignored_limits(manifest, live)
+    if session.client.server.predates(FIRST_VERSION_WITH_CORRECTIONS):
+        convert_as_before(manifest, session.client.server.version)
+    elif live is not None:
+        keep_deployed_values(manifest, live)
+    return record
 
 
 def _missing_volumes(session: Session, bundle: Manifest, manifests: Sequence[Manifest]) -> Iterator[Manifest]:
@@ -84,9 +123,9 @@ def _missing_volumes(session: Session, bundle: Manifest, manifests: Sequence[Man
             )
 
 
-def _find_bundle(session: Session, manifest: Manifest) -> Document | None:
+def _find(session: Session, target: Target) -> Document | None:
     try:
-        return fetch(session, Target(BUNDLE, manifest.name))
+        return fetch(session, target)
     except ApiStatusError as error:
         if error.code != NOT_FOUND:
             raise

@@ -147,7 +147,8 @@ def apply(
     pruning = PruneOptions(prune, selector)
     client_flag = "--dry-run=client" if dry_run == "client" else ""
     pruning.check_flags(conflicting="--undo-on-failure" if undo_on_failure else client_flag)
-    manifests = load_manifests(session, files, recursive, ComposeOptions(env_files, profiles, pool, name))
+    options = ComposeOptions(env_files, profiles, pool, name)
+    manifests = load_manifests(session, files, recursive, options, offline=dry_run == "client")
     pruning.check_input(files, manifests)
     compose = next((manifest for manifest in manifests if manifest.is_compose), None)
     limit_record = None
@@ -570,7 +571,7 @@ def _plan(
     lose: Sequence[str] = (),
 ) -> int:
     """Print the plan. `only` restricts the output to the named jobs, but the other jobs still consume capacity."""
-    manifests = load_manifests(session, files, recursive, compose) if files else []
+    manifests = load_manifests(session, files, recursive, compose, offline=offline) if files else []
     pruning.check_input(files, manifests)
     output_format = session.output("json", "yaml")
     response: Document

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from rmctl.cli.compose.findings import ComposeFinding, KeyPath, Location, warning
+from rmctl.cli.compose.deployment import OFFLINE, Deployment
+from rmctl.cli.compose.findings import Cause, ComposeFinding, KeyPath, Location, warning
+from rmctl.cli.compose.former_values import FormerValue
 from rmctl.cli.compose.local_files import DiskFiles, LocalFiles
 from rmctl.cli.compose.nodes import entries_of
 from rmctl.cli.compose.project import Loaded, Project
@@ -43,6 +45,7 @@ JOB_STEPS = (
 )
 BUNDLE_STEPS = (
     networking.translate_ports,
+    networking.choose_host_ports,
     routes.translate_routes,
     networking.translate_aliases,
     networking.check_networks,
@@ -51,17 +54,19 @@ BUNDLE_STEPS = (
 )
 FIELD_ORDER = (
     *("jobName", "image", "count", "after", "command", "workingDir", "env", "secretEnv", "files", "container"),
-    *("readiness", "restartOn", "stopGraceSeconds", "routes", "requirements"),
+    *("readiness", "unhealthyAfterSeconds", "restartOn", "stopGraceSeconds", "routes", "requirements"),
 )
 NAMED_VALUES = ("environment", "extra_hosts", "sysctls")
 """The service keys whose list syntax lets a variable supply a name that is stored in the bundle."""
 DISK = DiskFiles()
 
 
-def convert(project: Project, *, pool: str | None = None, files: LocalFiles = DISK) -> Conversion:
+def convert(
+    project: Project, *, pool: str | None = None, files: LocalFiles = DISK, deployment: Deployment = OFFLINE
+) -> Conversion:
     """Convert a project, and validate the bundle. Every problem is a finding; they are sorted by file and line."""
     name = bundle_name(project.name)
-    bundle = BundleDraft(project, files, names.label(f"{name}-compose"))
+    bundle = BundleDraft(project, files, names.label(f"{name}-compose"), deployment)
     bundle.findings += [*routes.key_findings(bundle.document), *_skipped_services(project)]
     password_names = list(_passwords_in_names(project))
     bundle.findings += password_names
@@ -80,7 +85,14 @@ def convert(project: Project, *, pool: str | None = None, files: LocalFiles = DI
     findings |= dict.fromkeys(_validate(bundle, conversion) if bundle.jobs else ())
     ordered = tuple(sorted(findings, key=lambda finding: finding.location))
     named_volumes, limits = tuple(bundle.named_volumes.values()), frozenset(_compose_limits(bundle))
-    return replace(conversion, findings=ordered, named_volumes=named_volumes, compose_limits=limits)
+    return replace(
+        conversion,
+        findings=ordered,
+        named_volumes=named_volumes,
+        compose_limits=limits,
+        former_values=tuple(_former_values(bundle)),
+        outside_files=frozenset(bundle.outside_files),
+    )
 
 
 def load_findings(loaded: Loaded) -> list[ComposeFinding]:
@@ -133,7 +145,8 @@ def _add_jobs(bundle: BundleDraft) -> None:
             else:
                 bundle.jobs[service.key] = JobDraft(name, service, {"jobName": name})
                 if name != service.key:
-                    bundle.warn(service, f'becomes the job "{name}"; use that name in rmctl commands')
+                    cause = Cause("become the jobs {}; use those names in rmctl commands", f'"{name}"')
+                    bundle.warn(service, f'becomes the job "{name}"; use that name in rmctl commands', cause)
     if not bundle.jobs:
         raise SettingRejected(services, "there are no services to run")
     if (count := len(bundle.jobs)) > MAX_JOBS_PER_BUNDLE:
@@ -200,6 +213,11 @@ def _compose_limits(bundle: BundleDraft) -> Iterator[tuple[str, str]]:
         for field, _, _ in options.LIMITS:
             if f"container.{field}" in job.origins and not job.service[overrides.KEY]["container"][field].is_set:
                 yield job.name, field
+
+
+def _former_values(bundle: BundleDraft) -> Iterator[FormerValue]:
+    for job in bundle.jobs.values():
+        yield from (former for former in job.former_values if not overrides.sets(job, former.field))
 
 
 def _unmounted_secrets(bundle: BundleDraft) -> set[KeyPath]:

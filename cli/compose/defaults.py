@@ -49,6 +49,17 @@ class Defaults:
                 entries[section] = Mapping(completed, declared.location)
         return Mapping(entries, document.location)
 
+    def fill_variables(self, node: Mapping, path: KeyPath = ()) -> Mapping:
+        """Resolve the names of variables in an included document, whose variables the project does not have."""
+        match path:
+            case ("services", _, "environment"):
+                return replace(node, entries=self._inherit(node))
+            case ("secrets" | "configs", _):
+                return replace(node, entries=self._with_content(node.entries))
+        children = {key: child for key, child in node.entries.items() if isinstance(child, Mapping) and len(path) < 3}
+        filled = {key: self.fill_variables(child, (*path, key)) for key, child in children.items()}
+        return replace(node, entries=node.entries | filled)
+
     def _service(self, service: Mapping, path: KeyPath) -> Node:
         location = service.location
         entries = dict(entries_of(_without_nulls(service, ())))
@@ -124,11 +135,16 @@ class Defaults:
 
     def _resource(self, node: Node, section: str, key: str) -> Node:
         entries = dict(entries_of(_without_nulls(node, ())))
-        variable = entries.get("environment")
-        if section in ("secrets", "configs") and isinstance(variable, Scalar) and variable.value in self.variables:
-            entries.setdefault("content", self._variable(str(variable.value), variable))
+        if section in ("secrets", "configs"):
+            entries = self._with_content(entries)
         name = key if value_of(entries.get("external")) else f"{self.project_name}_{key}"
         return with_defaults(Mapping(entries, node.location), name=name)
+
+    def _with_content(self, entries: dict[str, Node]) -> dict[str, Node]:
+        variable = entries.get("environment")
+        if "content" not in entries and isinstance(variable, Scalar) and variable.value in self.variables:
+            return entries | {"content": self._variable(str(variable.value), variable)}
+        return entries
 
 
 def references(service: Node, section: str) -> Iterator[tuple[str, Node]]:

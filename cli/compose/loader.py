@@ -1,7 +1,7 @@
 """Loads a compose project from its files, as `docker compose config` does.
 
-Each file is parsed, interpolated, converted to the long syntax and extended. The results are merged in order, filtered
-by profile, completed with defaults and checked.
+Each file is parsed, interpolated, converted to the long syntax, merged with its includes and extended. The results are
+merged in order, filtered by profile, completed with defaults and checked.
 """
 
 from __future__ import annotations
@@ -16,11 +16,9 @@ from pathlib import Path
 from rmctl.cli.compose.consistency import check_consistency
 from rmctl.cli.compose.defaults import Defaults
 from rmctl.cli.compose.env_files import parse_env_file
-from rmctl.cli.compose.extends import Extender
 from rmctl.cli.compose.findings import ComposeFinding, Location
+from rmctl.cli.compose.includes import Assembler, FileScope
 from rmctl.cli.compose.interpolation import Variables, interpolate, through
-from rmctl.cli.compose.long_syntax import DOCUMENT
-from rmctl.cli.compose.merging import merge
 from rmctl.cli.compose.nodes import (
     Mapping,
     Node,
@@ -35,7 +33,7 @@ from rmctl.cli.compose.nodes import (
 )
 from rmctl.cli.compose.project import EnvFile, Loaded, Project, SkippedService
 from rmctl.cli.compose.report import ConversionReport, LimitExceeded
-from rmctl.cli.compose.scalars import BOOLEANS, ValueScope
+from rmctl.cli.compose.scalars import BOOLEANS
 from rmctl.cli.compose.sources import Sources
 from rmctl.cli.compose.strings import literal, rewritten
 
@@ -158,11 +156,9 @@ def _build_project(inputs: _Inputs, sources: Sources, profiles: Sequence[str]) -
         inputs.start,
         inputs.variables,
     )
-    extender = Extender(sources, directory, variables)
-    merged: Node = Mapping({}, start)
-    for document in inputs.documents:
-        merged = merge(merged, extender.extend(DOCUMENT(interpolate(document, variables, report), ValueScope(report))))
-    if not inputs.is_complete:
+    assembler = Assembler(sources, directory)
+    merged = assembler.assemble(inputs.documents, FileScope(variables), start)
+    if not (inputs.is_complete and assembler.is_complete):
         return None  # the remaining checks would report everything in the unreadable file as missing
     if not inputs.documents:
         report.error(start, (), "the file is empty")
@@ -180,8 +176,8 @@ def _build_project(inputs: _Inputs, sources: Sources, profiles: Sequence[str]) -
     document = Defaults(name, directory, variables, sources).complete(Mapping(entries, start))
     check_consistency(document, skipped_names, report)
     env_files = list(_service_env_files(services, directory, sources))
-    all_paths = dict.fromkeys([*inputs.env_files, *(env_file.file for env_file in env_files)])
-    used = tuple(env_file for env_file in env_files if env_file.path[1] in active)
+    all_paths = dict.fromkeys([*inputs.env_files, *(env_file.file for env_file in (*env_files, *assembler.env_files))])
+    used = (*(env_file for env_file in env_files if env_file.path[1] in active), *assembler.env_files)
     return Project(name, directory, document, tuple(all_paths), skipped, used, report.interpolated_names, sources.home)
 
 

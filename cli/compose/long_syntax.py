@@ -273,6 +273,19 @@ def _build_context(node: Node, scope: ValueScope) -> Node:
     return context if not context.value or REMOTE_CONTEXT.match(str(context.value)) else host_path(context, scope)
 
 
+def _include(node: Node, scope: ValueScope) -> Node:
+    shapes = {"project_directory": host_path, **_each(_one_or_list_of(_included_path), "path env_file")}
+    if unknown := [key for key in entries_of(node) if key not in shapes and not key.startswith("x-")]:
+        raise Invalid(f'unknown key "{unknown[0]}"; expected path, env_file or project_directory')
+    return _record("path", **shapes)(node, scope)
+
+
+def _included_path(node: Node, scope: ValueScope) -> Node:
+    if REMOTE_CONTEXT.match(str(string(node, scope).value)):
+        raise Invalid("a remote file is not supported; download it, and include the copy")
+    return host_path(node, scope)
+
+
 def _pull_policy(node: Node, scope: ValueScope) -> Node:
     policy = string(node, scope)
     return rewritten(policy, "missing") if policy.value == "if_not_present" else policy
@@ -418,6 +431,7 @@ SERVICE = _record(
 )
 DOCUMENT = _record(
     name=string,
+    include=_list_of(_abbreviated("path", _include)),
     services=_named(SERVICE),
     networks=_named(_resource(**_each(boolean, "attachable enable_ipv4 enable_ipv6 internal"))),
     volumes=_named(_resource()),

@@ -42,8 +42,8 @@ class Project:
     - Zero, false and empty values are retained.
     - Three kinds of input are deliberately read differently; see ADR 0065.
 
-    As in compose, `extends` and `env_file` are resolved and removed, and so are unused networks, volumes, secrets and
-    configs. A variable in `environment` that has no value anywhere is null.
+    As in compose, `include`, `extends` and `env_file` are resolved and removed, and so are unused networks, volumes,
+    secrets and configs. A variable in `environment` that has no value anywhere is null.
     """
 
     name: str
@@ -53,7 +53,7 @@ class Project:
     """The absolute paths of `.env` and of every `--env-file` and `env_file`, if they exist."""
     skipped: tuple[SkippedService, ...] = ()
     service_env_files: tuple[EnvFile, ...] = ()
-    """The `env_file` entries of the active services, if they exist."""
+    """The `env_file` entries of the active services and the included projects, if they exist."""
     interpolated_names: dict[str, Scalar] = field(default_factory=dict, repr=False)
     """The mapping keys and profiles that came from the shell or an env file, such as the name in `- ${NAME}=1`."""
     home: str = ""

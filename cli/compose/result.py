@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.cli.compose.findings import ComposeFinding, KeyPath, Location, error
+from rmctl.cli.compose.former_values import FormerValue
 from rmctl.resources.canonical_json import Document
 
 
@@ -36,6 +37,9 @@ class Conversion:
     named_volumes: tuple[NamedVolume, ...] = ()
     compose_limits: frozenset[tuple[str, str]] = frozenset()
     """The job name and container field of each CPU or process limit that a compose key sets, and `x-rmctl` does not."""
+    former_values: tuple[FormerValue, ...] = ()
+    outside_files: frozenset[str] = frozenset()
+    """The `from` paths that may lead out of `directory`."""
 
     def locate(self, field: str, message: str) -> ComposeFinding:
         """Return an error in a field such as `spec.jobs[1].env.A` as an error in the compose file."""

@@ -13,7 +13,7 @@ from typing import Any
 
 from rmctl.cli.compose import loader
 from rmctl.cli.compose.conversion import bundle_name, convert, load_findings
-from rmctl.cli.compose.findings import ComposeFinding, Location, error
+from rmctl.cli.compose.findings import ComposeFinding, Location, error, merge_warnings
 from rmctl.cli.compose.result import Conversion
 from rmctl.cli.errors import BadManifest, ManifestProblem, RejectedField
 from rmctl.cli.manifests.compose_detection import DEFAULT_NAMES, find_unnamed_override, is_compose, read_project
@@ -74,7 +74,9 @@ def compose_manifest(files: Sequence[ManifestSource], options: ComposeOptions) -
     """Merge and convert the files, and print the warnings. Raises BadManifest."""
     conversion = _convert(files, options)
     try:
-        blobs = inline_files(conversion.document, str(conversion.directory / DEFAULT_NAMES[0]))
+        blobs = inline_files(
+            conversion.document, str(conversion.directory / DEFAULT_NAMES[0]), outside=conversion.outside_files
+        )
     except BadFile as problem:
         raise BadManifest([_problem(conversion.locate(problem.field, problem.problem))]) from None
     secret = Secret(conversion.secret_name, conversion.secret_values) if conversion.secret_values else None
@@ -88,6 +90,7 @@ def compose_manifest(files: Sequence[ManifestSource], options: ComposeOptions) -
         is_compose=True,
         external_volumes=external,
         compose_limits=conversion.compose_limits,
+        former_values=conversion.former_values,
     )
 
 
@@ -107,7 +110,7 @@ def _convert(files: Sequence[ManifestSource], options: ComposeOptions) -> Conver
     loaded = loader.load(**_loader_arguments(files, options), profiles=options.profiles or ())
     _report(load_findings(loaded))
     assert loaded.project is not None, "there was no error"
-    conversion = convert(loaded.project, pool=options.pool or None)
+    conversion = convert(loaded.project, pool=options.pool or None, deployment=options.deployment)
     _report(conversion.findings)
     return conversion
 
@@ -152,9 +155,8 @@ def read_project_file(path: Path) -> bytes:
 
 def _report(findings: Sequence[ComposeFinding]) -> None:
     """Print the warnings. Raises BadManifest with all errors."""
-    for finding in findings:
-        if not finding.is_error:
-            warn(str(finding))
+    for finding in merge_warnings(findings):
+        warn(str(finding))
     if errors := [_problem(finding) for finding in findings if finding.is_error]:
         raise BadManifest(errors)
 

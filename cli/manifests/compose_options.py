@@ -7,6 +7,7 @@ from typing import Annotated, NamedTuple
 
 import typer
 
+from rmctl.cli.compose.deployment import OFFLINE, Deployment
 from rmctl.cli.errors import UsageError
 
 EnvFiles = Annotated[
@@ -38,6 +39,7 @@ class ComposeOptions(NamedTuple):
     profiles: Sequence[str] | None = None
     pool: str = ""
     name: str = ""
+    deployment: Deployment = OFFLINE
 
     def arguments(self) -> list[tuple[str, str]]:
         """Return the (flag, value) pairs that were passed."""

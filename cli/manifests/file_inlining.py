@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -43,10 +43,13 @@ class NotText(NamedTuple):
     reason: str
 
 
-def inline_files(document: Document, source: str, *, in_work_tree: bool = False) -> list[LocalBlob]:
+def inline_files(
+    document: Document, source: str, *, in_work_tree: bool = False, outside: Collection[str] = ()
+) -> list[LocalBlob]:
     """Replace each `from`, and return the blobs that the document now refers to. Raises BadFile.
 
     `source` is the manifest's path. With `in_work_tree`, a path may lead anywhere in the manifest's Git work tree.
+    The paths in `outside` may lead anywhere.
     """
     directory = Path() if source == STDIN else Path(source).parent
     archives: dict[Path, Archive] = {}
@@ -61,7 +64,7 @@ def inline_files(document: Document, source: str, *, in_work_tree: bool = False)
                 raise BadFile(f"{field}.upload", "expected true or false")
             if other := next((key for key in ("text", "blob") if key in rest), None):
                 raise BadFile(field, f"has both {other} and from; remove one of them")
-            path = _locate(directory, local, f"{field}.from", in_work_tree=in_work_tree)
+            path = _locate(directory, local, f"{field}.from", outside, in_work_tree=in_work_tree)
             if name == ROOT and path.is_file():
                 raise BadFile(f"{field}.from", f'"{local}" must be a directory, because "." is the job directory')
             text = NotText("has upload: true") if upload else _read_text(path, local, f"{field}.from", limit)
@@ -89,12 +92,12 @@ def _all_files(spec: Any) -> Iterator[tuple[str, dict[str, Any], int]]:
             yield f"{path}.files", files, MAX_TEMPLATE_FILE_BYTES if part is spec else MAX_BUNDLE_FILE_BYTES
 
 
-def _locate(directory: Path, name: Any, field: str, *, in_work_tree: bool) -> Path:
+def _locate(directory: Path, name: Any, field: str, outside: Collection[str], *, in_work_tree: bool) -> Path:
     if not isinstance(name, str) or not name or "\0" in name:
         raise BadFile(field, "expected a file path")
     path = directory / name
     target, base = path.resolve(), directory.resolve()
-    if target.is_relative_to(base):
+    if target.is_relative_to(base) or name in outside:
         return path
     root = next((parent for parent in (base, *base.parents) if in_work_tree and (parent / GIT).exists()), None)
     if root is None:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from rmctl.cli.compose.former_values import FormerValue
 from rmctl.cli.errors import ManifestProblem, RejectedField
 from rmctl.cli.manifests.file_inlining import LocalBlob
 from rmctl.resources.canonical_json import Document
@@ -46,6 +47,7 @@ class Manifest:
     """The volumes that a compose file uses, but does not create."""
     compose_limits: frozenset[tuple[str, str]] = frozenset()
     """The job name and container field of each CPU or process limit that a compose key sets, and `x-rmctl` does not."""
+    former_values: Sequence[FormerValue] = ()
 
     @property
     def kind(self) -> str:

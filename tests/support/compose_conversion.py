@@ -16,7 +16,7 @@ PLAIN_JOB: Document = {
     "jobName": "web",
     "image": "app",
     "stopGraceSeconds": 10,
-    "requirements": {"requiredCapacity": 0.1, "essential": False},
+    "requirements": {"requiredCapacity": 0.001, "essential": False},
 }
 """The job for a service that sets only its image."""
 

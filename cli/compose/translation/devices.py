@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import posixpath
-from collections import Counter
 
 from rmctl.cli.compose.nodes import Scalar, find, items_of
 from rmctl.cli.compose.translation import names
@@ -12,10 +11,13 @@ from rmctl.cli.compose.translation.setting import Setting
 
 DISCOVERED_CLASSES = {"/dev/dri": "render", "/dev/video": "capture", "/dev/nvidia": "gpu", "nvidia.com/gpu": "gpu"}
 """The classes that an agent finds by itself, by the start of a device's path or CDI name."""
+SHARE = "units: 10"
+"""In compose, any number of services can use a device. This share leaves it to a hundred."""
+SHARE_A_GPU = f"if several services use the GPU, write {SHARE} instead of count: 1"
 
 
 def request_lines(*classes: str) -> str:
-    requests = ", ".join(f"{{class: {name}, count: {count}}}" for name, count in Counter(classes).items())
+    requests = ", ".join(f"{{class: {name}, {'count: 1' if name == 'gpu' else SHARE}}}" for name in classes)
     return f"replace it with `x-rmctl: {{requirements: {{devices: [{requests}]}}}}`"
 
 
@@ -34,4 +36,6 @@ def explain_devices(devices: Setting) -> str:
     remedy = request_lines(*dict.fromkeys(discovered), *(str(entry["class"]) for entry in entries))
     if entries:
         remedy += f", and start the node's agent with --add-devices FILE, where FILE contains `{json.dumps(entries)}`"
+    if "gpu" in discovered:
+        remedy += f"; {SHARE_A_GPU}"
     return f"{remedy}. A device has the same path in the container as on the node"

@@ -8,7 +8,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from rmctl.cli.compose.findings import ComposeFinding, warning
+from rmctl.cli.compose.deployment import Deployment
+from rmctl.cli.compose.findings import Cause, ComposeFinding, warning
+from rmctl.cli.compose.former_values import Correction, FormerValue
 from rmctl.cli.compose.local_files import LocalFiles
 from rmctl.cli.compose.project import Project
 from rmctl.cli.compose.result import NamedVolume
@@ -31,6 +33,10 @@ class JobDraft:
     """The setting that mounts something at each path in the container."""
     directories: dict[str, Path] = field(default_factory=dict)
     """The local directories to upload, by their path in the container."""
+    former_values: list[FormerValue] = field(default_factory=list)
+
+    def record_former(self, correction: Correction, path: str, value: object = None) -> None:
+        self.former_values.append(FormerValue(correction, self.name, path, value))
 
     def set(self, path: str, value: Any, origin: Setting) -> None:
         """Set a field, unless the value is empty, zero or false."""
@@ -63,6 +69,7 @@ class BundleDraft:
     project: Project
     files: LocalFiles
     secret_name: str
+    deployment: Deployment
     jobs: dict[str, JobDraft] = field(default_factory=dict)
     """By service name."""
     volumes: dict[str, tuple[str, Setting]] = field(default_factory=dict)
@@ -75,6 +82,8 @@ class BundleDraft:
     secret_values: dict[str, str] = field(default_factory=dict)
     text_bytes: int = 0
     """The total size of the files that are stored in the bundle as text."""
+    outside_files: set[str] = field(default_factory=set)
+    """The mounted files above the project directory, each of which has drawn a warning."""
     findings: list[ComposeFinding] = field(default_factory=list)
 
     @property
@@ -86,8 +95,11 @@ class BundleDraft:
         is_default = declaration["name"].text == f"{self.project.name}_{declaration.key}"
         return not is_default and not declaration["external"].flag
 
-    def warn(self, setting: Setting, message: str) -> None:
-        self.findings.append(warning(setting.node.location, setting.path, message))
+    def warn(self, setting: Setting, message: str, cause: Cause | None = None) -> None:
+        self.findings.append(warning(setting.node.location, setting.path, message, cause))
+
+    def warn_ignored(self, setting: Setting, value: str, reason: str) -> None:
+        self.warn(setting, f"{value} is ignored: {reason}", Cause(f"{{}} are ignored: {reason}", value))
 
     @contextmanager
     def reporting(self) -> Iterator[None]:

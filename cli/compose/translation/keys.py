@@ -8,7 +8,7 @@ from enum import Enum, auto
 
 from rmctl.cli.compose.findings import ComposeFinding, error, warning
 from rmctl.cli.compose.nodes import Mapping, Scalar, plain
-from rmctl.cli.compose.translation.devices import explain_devices, request_lines
+from rmctl.cli.compose.translation.devices import SHARE_A_GPU, explain_devices, request_lines
 from rmctl.cli.compose.translation.setting import Setting
 from rmctl.resources.suggestions import closest, did_you_mean
 
@@ -50,15 +50,18 @@ USE_PUBLISHED_PORTS = (
     "to reach a service of another project, list its port in its `ports`, and connect to that port at its node's "
     'address, which on the same node is host.docker.internal with `extra_hosts: ["host.docker.internal:host-gateway"]`'
 )
-USE_CAPABILITIES = "use cap_add for the capabilities that the service needs"
-USE_DEVICES = f"for a GPU, {request_lines('gpu')}"
-USE_NODE_STORAGE = "mount the storage on the node, and use its absolute path"
+USE_CAPABILITIES = (
+    "use cap_add for the capabilities that the service needs, and grant them with the agent's --allow; "
+    "for a device, list it under `devices` to see how to request it"
+)
+USE_DEVICES = f"for a GPU, {request_lines('gpu')}; {SHARE_A_GPU}"
+USE_NODE_STORAGE = "mount the storage on the node, and use its absolute path, which the agent shares with --share"
 USE_A_SERVICE = "run the command in its own service, and order the services with depends_on"
 LABELS = Ignored("rmctl does not set labels")
 LIMIT = Ignored("rmctl enforces only the limits on memory, cpus and pids")
 TERMINAL = Ignored("jobs have no terminal or standard input, so an interactive shell exits immediately")
 ROLLOUT = Ignored("rmctl uses its own rollout rules")
-BACKOFF = Ignored("rmctl restarts a job with backoff, up to an hourly limit")
+BACKOFF = Ignored("rmctl restarts a job with its own backoff")
 OWNERSHIP = Ignored("the file is readable by the container's user, and is not executable")
 ADDRESSING = Ignored("rmctl configures the network itself")
 FIXED_ADDRESS = Unsupported("rmctl assigns the addresses, so remove it and use the service's name")
@@ -78,7 +81,7 @@ DEPLOY: Table = {
     "labels": LABELS,
     "update_config": ROLLOUT,
     "rollback_config": ROLLOUT,
-    "restart_policy": {"condition": CONVERTED, "delay": BACKOFF, "max_attempts": BACKOFF, "window": BACKOFF},
+    "restart_policy": {"condition": CONVERTED, "delay": BACKOFF, "max_attempts": CONVERTED, "window": BACKOFF},
     "resources": {
         "limits": dict.fromkeys(("memory", "cpus", "pids"), CONVERTED),
         "reservations": {
@@ -156,14 +159,18 @@ SERVICE: Table = {
     "volumes_from": Unsupported("mount the same named volume in both services"),
     "group_add": Unsupported("set the group with user: UID:GID"),
     "use_api_socket": Unsupported("mount the engine's socket by its absolute path"),
-    **dict.fromkeys(("pre_start", "post_start", "pre_stop"), Unsupported(USE_A_SERVICE)),
-    **dict.fromkeys(("pid", "uts", "userns_mode", "cgroup_parent", "credential_spec"), Unsupported()),
+    **dict.fromkeys(("pre_start", "post_start"), Unsupported(USE_A_SERVICE)),
+    "pre_stop": Unsupported("run the command from a trap for the stop signal in the service's entrypoint"),
+    "pid": Unsupported("remove it; a program that must see the node's processes can run as a job without an image"),
+    **dict.fromkeys(("uts", "userns_mode", "cgroup_parent", "credential_spec"), Unsupported()),
     **dict.fromkeys(("dns_opt", "dns_search", "domainname", "models", "provider"), Unsupported()),
 }
 """The loader has already resolved `extends` and `env_file`."""
 NETWORK: Table = {
     "name": CONVERTED,
-    "driver": Unsupported("use the bridge driver", ("bridge", "default")),
+    "driver": Unsupported(
+        "use the bridge driver, or network_mode: host for a service that must be on the LAN", ("bridge", "default")
+    ),
     "driver_opts": Unsupported(),
     "external": Unsupported(f"remove it; {USE_PUBLISHED_PORTS}"),
     "internal": Ignored("the services can reach other hosts"),
@@ -192,7 +199,7 @@ TOP_LEVEL: Table = {
     "volumes": Each(VOLUME),
     "secrets": Each(FILE_SOURCE),
     "configs": Each(FILE_SOURCE),
-    "include": Unsupported("pass each file with -f, or put the services in one file"),
+    "include": CONVERTED,
     "models": Unsupported(),
 }
 
@@ -218,5 +225,7 @@ def check_keys(parent: Setting, table: Table = TOP_LEVEL) -> Iterator[ComposeFin
 
 def _has_effect(setting: Setting, defaults: tuple[str | bool, ...]) -> bool:
     value = plain(setting.node)
+    if setting.key == "driver_opts" and isinstance(value, dict):  # unset variables leave the options empty
+        return any(value.values())
     harmless: tuple[object, ...] = (None, "", [], {}, *defaults)
     return not any(type(value) is type(default) and value == default for default in harmless)

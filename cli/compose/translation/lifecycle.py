@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from rmctl.cli.compose.findings import Cause
+from rmctl.cli.compose.former_values import Correction
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
-from rmctl.cli.compose.translation.keys import BACKOFF
 from rmctl.cli.compose.translation.process import has_healthcheck
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 
@@ -12,8 +13,9 @@ HEALTHY = "service_healthy"
 DEFAULT_STOP_GRACE_SECONDS = 10
 UNLIMITED_RESTARTS_PER_HOUR = 1000
 """More than the restart backoff allows."""
-FINAL_LIMIT = "avoidSpare"
-"""The default policy. Stating it keeps a service from being tried again after the pool's restart limit."""
+NO_IMAGE_CHECK = (
+    "waits only for the start, because rmctl does not run the image's own health check; add a healthcheck to {}"
+)
 
 
 def find_replicas(service: Setting) -> Setting | None:
@@ -36,30 +38,35 @@ def translate_dependencies(bundle: BundleDraft, job: JobDraft) -> None:
         condition, is_optional = dependency["condition"].text, dependency["required"].is_false
         if condition == COMPLETED:
             job.put("after", target.name, "ended" if is_optional else "completed", dependency)
-        else:
+        elif condition == HEALTHY and not is_optional:
             job.put("after", target.name, "ready", dependency)
-            if is_optional:
-                bundle.warn(dependency["required"], "ignored: the service does not start if this dependency fails")
+        else:
+            job.put("after", target.name, "settled", dependency)
+            job.record_former(Correction.DEPENDENCY, f"after.{target.name}", "ready")
         if condition == HEALTHY and not has_healthcheck(target.service):
-            reason = "rmctl does not run the image's own health check"
-            bundle.warn(
-                dependency, f'waits only for the start, because {reason}; add a healthcheck to "{dependency.key}"'
-            )
+            name = f'"{dependency.key}"'
+            bundle.warn(dependency, NO_IMAGE_CHECK.format(name), Cause(NO_IMAGE_CHECK, name))
         shares_network = job.service["network_mode"].text == f"service:{dependency.key}"
         if dependency["restart"].flag and dependency.key not in linked and not shares_network:  # both imply restart
             bundle.warn(dependency["restart"], "ignored: updating a dependency does not restart this service")
 
 
 def translate_restart(bundle: BundleDraft, job: JobDraft) -> None:
-    condition = job.service["deploy"]["restart_policy"]["condition"]
-    policy = condition if condition.text else job.service["restart"]
-    max_attempts = job.service["deploy"]["restart_policy"]["max_attempts"]
+    rules = job.service["deploy"]["restart_policy"]
+    policy = rules["condition"] if rules["condition"].text else job.service["restart"]
+    max_attempts = rules["max_attempts"]
     attempts = max_attempts.number if max_attempts.is_set else 0
     is_awaited = any(
         other.service["depends_on"][job.service.key]["condition"].text == COMPLETED for other in bundle.jobs.values()
     )
     job.entry.setdefault("requirements", {})["essential"] = False
-    match policy.text.split(":"):
+    words = policy.text.split(":")
+    if rules.children and not policy.text:
+        words = ["any"]
+        _record_former_policy(job, "drop" if is_awaited else None)
+    if attempts and words[0] != "on-failure":
+        bundle.warn(max_attempts, "ignored: only the condition on-failure has a limit")
+    match words:
         case ["always" | "unless-stopped" | "any"] if is_awaited:
             bundle.warn(policy, "restarts only after a failure, because another service waits for its completion")
             job.set("requirements.maxRestartsPerHour", UNLIMITED_RESTARTS_PER_HOUR, policy)
@@ -75,12 +82,23 @@ def translate_restart(bundle: BundleDraft, job: JobDraft) -> None:
         case [""]:
             pass
         case ["on-failure"]:
-            job.set("requirements.onRuntimeFailure", FINAL_LIMIT, policy)
-        case ["on-failure", retries] if retries.isdigit():
-            job.set("requirements.onRuntimeFailure", FINAL_LIMIT, policy)
-            bundle.warn(policy, f"the number of retries is ignored: {BACKOFF.reason}")
+            _limit_restarts(bundle, job, attempts, max_attempts)
+        case ["on-failure", retries] if retries.isdecimal():
+            _limit_restarts(bundle, job, max(float(retries), attempts), policy)
         case _:
             raise SettingRejected(policy, f"expected always, unless-stopped, on-failure or no, got {policy.quoted}")
+
+
+def _limit_restarts(bundle: BundleDraft, job: JobDraft, retries: float, origin: Setting) -> None:
+    job.set("requirements.maxRestartsPerHour", int(min(retries, UNLIMITED_RESTARTS_PER_HOUR)), origin)
+    _record_former_policy(job, "avoidSpare")
+    bundle.warn(origin, "the retries are counted per hour, so the service may get more of them")
+
+
+def _record_former_policy(job: JobDraft, on_failure: str | None) -> None:
+    job.record_former(Correction.RESTARTS, "requirements.onRuntimeFailure", on_failure)
+    job.record_former(Correction.RESTARTS, "requirements.maxRestartsPerHour")
+    job.record_former(Correction.RESTARTS, "restartOn")
 
 
 def translate_stop_grace(_bundle: BundleDraft, job: JobDraft) -> None:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 import posixpath
+import shlex
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from rmctl.cli.compose.deployment import MountPoint
+from rmctl.cli.compose.findings import Cause
 from rmctl.cli.compose.local_files import LocalPath, PathKind
 from rmctl.cli.compose.result import NamedVolume
 from rmctl.cli.compose.translation import names
@@ -20,14 +25,13 @@ SECRETS_DIRECTORY = "/run/secrets"
 SHARE_INSTEAD = (
     "to share a directory with the host, mount its absolute path on the node, and give the agent --share PATH"
 )
-COPIED_DIRECTORY = (
-    "is copied to the node and cannot store data; add :ro, or use a named volume, "
-    f"which `rmctl volume import` can fill; {SHARE_INSTEAD}"
-)
-COPIED_FILE = (
-    "is copied to the node, and changes to it are lost at each restart; "
-    "add :ro, or keep the file in a directory that is a named volume"
-)
+KEEP_IN_A_VOLUME = "add :ro, or keep the file in a directory that is a named volume"
+COPIED_FILE = f"is copied to the node, and changes to it are lost at each restart; {KEEP_IN_A_VOLUME}"
+COPIED_FILES = f"{{}} are copied to the node, and changes to them are lost at each restart; {KEEP_IN_A_VOLUME}"
+NEW_VOLUMES = f"{{}} are missing or empty; using volumes on the node instead; {SHARE_INSTEAD}"
+UNSENT_FILES = "the local files are not sent; to send them instead, mount them from a directory with another name"
+NODE_PATHS = "{} are paths on the node, so its agent must share them with --share"
+OUTSIDE_FILES = "{} are outside the project directory, and their content is sent to the server"
 TIME_ZONE_FILES = ("/etc/localtime", "/etc/timezone")
 ENGINE_SOCKETS = ("docker.sock", "podman.sock")
 NO_CONTAINER_NAMES = (
@@ -59,7 +63,7 @@ def _warn_if_outside(bundle: BundleDraft, path: str, origin: Setting) -> None:
     local = _inspect(bundle, path, origin)
     if local.kind is not PathKind.MISSING and not _is_in_project(bundle, local, origin):
         problem = "is outside the project directory, and its content is sent to the server"
-        bundle.warn(origin, f"{origin.scalar.quoted} {problem}")
+        bundle.warn(origin, f"{origin.scalar.quoted} {problem}", Cause(OUTSIDE_FILES, origin.scalar.quoted))
 
 
 def translate_volumes(bundle: BundleDraft, job: JobDraft) -> None:
@@ -125,17 +129,39 @@ def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
         source = _expand_home(bundle, mount["source"])
         described = f'the path "{source}"'
     if source in TIME_ZONE_FILES:
-        bundle.warn(mount, f"{shown} is ignored: set TZ in environment to choose a time zone")
+        bundle.warn_ignored(mount, shown, "set TZ in environment to choose a time zone")
         return
     target = _claim(job, mount["target"].text, mount)
     if source.startswith("/"):
-        bundle.warn(mount, f"{shown} is {described} on the node, so its agent must share it with --share")
+        cause = Cause(NODE_PATHS, f'"{source}"' if mount["source"].text.startswith("~") else shown)
+        bundle.warn(mount, f"{shown} is {described} on the node, so its agent must share it with --share", cause)
         if posixpath.basename(source) in ENGINE_SOCKETS:
             bundle.warn(mount, NO_CONTAINER_NAMES)
         if mount["bind"]["create_host_path"].is_false:
             bundle.warn(mount["bind"]["create_host_path"], "ignored: the agent creates a missing path below a share")
         job.put("container.volumes", target, source + _mode(mount), mount)
-        return
+    elif _stays_a_volume(bundle, source):
+        name = _bundle_volume(bundle, source, mount)
+        cause = Cause(f"{{}} stay volumes, so {UNSENT_FILES}", shown)
+        bundle.warn(mount, f'{shown} stays the volume "{name}", so {UNSENT_FILES}', cause)
+        job.put("container.volumes", target, name + _mode(mount), mount)
+    else:
+        _mount_local_path(bundle, job, mount, source, target)
+
+
+def _stays_a_volume(bundle: BundleDraft, source: str) -> bool:
+    """Return True for a directory that has content here, but whose data is in a volume."""
+    with suppress(OSError):  # a database's directory is often unreadable
+        if bundle.files.inspect(bundle.project.directory / source).kind is not PathKind.DIRECTORY:
+            return False
+    name = names.volume_name(source)
+    if not source.startswith("./") or name in _other_volume_names(bundle, source):
+        return False
+    return bundle.deployment.has_volume(names.label(bundle.project.name), name, _mount_points(bundle, source))
+
+
+def _mount_local_path(bundle: BundleDraft, job: JobDraft, mount: Setting, source: str, target: str) -> None:
+    shown = mount["source"].quoted
     remedy = "use an absolute path on the node, which its agent shares with --share, or a named volume"
     local = _inspect_in_project(bundle, source, mount["source"], remedy)
     if local.kind is PathKind.MISSING and mount["bind"]["create_host_path"].is_false:
@@ -147,7 +173,11 @@ def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
     if local.kind in (PathKind.MISSING, PathKind.EMPTY_DIRECTORY):
         name = _bundle_volume(bundle, source, mount)
         state = "does not exist" if local.kind is PathKind.MISSING else "is empty"
-        bundle.warn(mount, f'{shown} {state}; using the volume "{name}" on the node instead; {SHARE_INSTEAD}')
+        bundle.warn(
+            mount,
+            f'{shown} {state}; using the volume "{name}" on the node instead; {SHARE_INSTEAD}',
+            Cause(NEW_VOLUMES, shown),
+        )
         job.put("container.volumes", target, name + _mode(mount), mount)
         return
     is_read_only = mount["read_only"].flag
@@ -158,14 +188,50 @@ def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
     else:
         entry = _file_entry(bundle, source, local, mount["source"], is_read_only=is_read_only)
     job.put("files", target, entry, mount)
-    if not is_read_only:
-        bundle.warn(mount, f"{shown} {COPIED_DIRECTORY if local.kind is PathKind.DIRECTORY else COPIED_FILE}")
+    if is_read_only:
+        return
+    if local.kind is PathKind.DIRECTORY:
+        bundle.warn(
+            mount, f"{shown} is copied to the node and cannot store data; add :ro, or {_as_volume(bundle, source)}"
+        )
+    else:
+        bundle.warn(mount, f"{shown} {COPIED_FILE}", Cause(COPIED_FILES, shown))
+
+
+def _as_volume(bundle: BundleDraft, source: str) -> str:
+    """Say how to turn a local directory into a volume. An import replaces a volume's data, so the name must be free."""
+    taken = _other_volume_names(bundle, source)
+    candidates = (names.volume_name(f"{source}-{number}" if number > 1 else source) for number in itertools.count(1))
+    name = next(name for name in candidates if name not in taken)
+    fill = bundle.deployment.import_command(f"{names.label(bundle.project.name)}/{name}")
+    return (
+        f"make it a volume: run `tar -C {shlex.quote(source)} -c . | {fill}` in the project directory, "
+        f'mount "{name}" instead, and add that name to the top-level volumes'
+    )
+
+
+def _other_volume_names(bundle: BundleDraft, source: str) -> set[str]:
+    paths = {path for path, _, _ in _bind_mounts(bundle) if path.startswith("./") and path != source}
+    return set(map(names.volume_name, (*paths, *(volume.key for volume in bundle.document["volumes"].children))))
 
 
 def _has_writer(bundle: BundleDraft, source: str) -> bool:
-    mounts = (mount for job in bundle.jobs.values() for mount in job.service["volumes"].children)
-    writable = (mount for mount in mounts if mount["type"].text == "bind" and not mount["read_only"].flag)
-    return any(_host_path(bundle, mount["source"]) == source for mount in writable)
+    return any(point.is_writable for point in _mount_points(bundle, source))
+
+
+def _mount_points(bundle: BundleDraft, source: str) -> list[MountPoint]:
+    return [
+        MountPoint(job.name, mount_point(mount["target"].text), not mount["read_only"].flag)
+        for path, job, mount in _bind_mounts(bundle)
+        if path == source
+    ]
+
+
+def _bind_mounts(bundle: BundleDraft) -> Iterator[tuple[str, JobDraft, Setting]]:
+    for job in bundle.jobs.values():
+        for mount in job.service["volumes"].children:
+            if mount["type"].text == "bind":
+                yield _host_path(bundle, mount["source"]), job, mount
 
 
 def _host_path(bundle: BundleDraft, source: Setting) -> str:
@@ -289,10 +355,15 @@ def _mode(mount: Setting) -> str:
 
 
 def _inspect_in_project(bundle: BundleDraft, path: str, origin: Setting, remedy: str) -> LocalPath:
+    """A single file may be above the project if its path says so. A symbolic link would hide that."""
     if path.split("/", maxsplit=1)[0] == ".":
         local = _inspect(bundle, path, origin)
         if _is_in_project(bundle, local, origin):
             return local
+    elif path.startswith("../") and (local := _inspect(bundle, path, origin)).kind is PathKind.FILE:
+        _warn_if_outside(bundle, path, origin)
+        bundle.outside_files.add(path)
+        return local
     raise SettingRejected(origin, f"{origin.quoted} is outside the project directory; {remedy}")
 
 

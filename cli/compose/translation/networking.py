@@ -8,6 +8,7 @@ from itertools import groupby
 
 from rmctl.cli.compose.nodes import value_of
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
+from rmctl.cli.compose.translation.host_ports import derive_port, replica_count
 from rmctl.cli.compose.translation.keys import USE_PUBLISHED_PORTS
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 
@@ -23,9 +24,12 @@ def translate_network_mode(_bundle: BundleDraft, job: JobDraft) -> None:
     if mode.text.startswith(("service:", "container:")):
         raise SettingRejected(
             mode,
-            f"{mode.quoted} is not supported; remove it and use service names. To share localhost or a VPN, run both "
-            "programs in one container, or give both services network_mode: host, which shares it with the whole node",
+            f"{mode.quoted} is not supported; remove it, and use service names instead of localhost. The service then "
+            "bypasses a VPN in the other container, so point it at that container's HTTP or SOCKS proxy, or run both "
+            "programs in one container",
         )
+    if mode.text == "none":
+        raise SettingRejected(mode, '"none" is not supported; remove it only if the service may reach the network')
     if mode.text not in ("", "host", "bridge"):
         raise SettingRejected(
             mode, f"{mode.quoted} is not supported; use host or bridge, or remove it and use service names"
@@ -47,7 +51,7 @@ def translate_ports(bundle: BundleDraft) -> None:
         if job.service["ports"].children and job.service["network_mode"].text == "host":
             bundle.warn(job.service["ports"], "ignored: with network_mode: host, the service uses the node's ports")
             continue
-        for ports in _ranges(job.service["ports"].children):
+        for ports in _ranges([port for port in job.service["ports"].children if not _lacks_host_port(port)]):
             with bundle.reporting():
                 mappings = []
                 for port in ports:
@@ -62,6 +66,26 @@ def translate_ports(bundle: BundleDraft) -> None:
                     mappings = [_mapping(job, ports[0], ports[-1])]
                 for mapping in mappings:
                     job.add("requirements.requiredHostPorts", mapping, ports[0])
+
+
+def choose_host_ports(bundle: BundleDraft) -> None:
+    """Publish the ports that name no host port. Reordering the services must not change the result."""
+    for job in sorted(bundle.jobs.values(), key=lambda job: job.name):
+        if job.service["network_mode"].text == "host":
+            continue
+        with bundle.reporting():
+            ports = list(filter(_lacks_host_port, job.service["ports"].children))
+            if len(ports) > MAX_LISTED_PORTS:
+                problem = f"rmctl chooses at most {MAX_LISTED_PORTS} host ports per service"
+                raise SettingRejected(ports[0], f'{problem}; name them, as in "8000-8099:8000-8099"')
+            for port in ports:
+                number, step = derive_port(bundle, job, port, _protocol(port)), "+" if replica_count(job) > 1 else ""
+                mapping = f"{_address_prefix(port)}{number}{step}:{port['target'].text}/{_protocol(port)}"
+                job.add("requirements.requiredHostPorts", mapping, port)
+
+
+def _lacks_host_port(port: Setting) -> bool:
+    return not str(value_of(port["published"].node) or "").strip("0")
 
 
 def _ranges(ports: list[Setting]) -> Iterator[list[Setting]]:
@@ -80,19 +104,24 @@ def _ranges(ports: list[Setting]) -> Iterator[list[Setting]]:
 
 def _mapping(job: JobDraft, first: Setting, last: Setting) -> str:
     """Return the entry of `requiredHostPorts` for the ports from `first` to `last`."""
-    published, address = first["published"].text, first["host_ip"].text
-    if not published.isdigit() or not published.strip("0"):
-        raise SettingRejected(first, 'rmctl does not choose host ports; name one, as in "8080:80"')
-    if address not in (*ALL_ADDRESSES, LOOPBACK):
-        raise SettingRejected(
-            first, f"cannot publish on {first['host_ip'].quoted}; remove the address, or use {LOOPBACK}"
-        )
+    if not first["published"].text.isdigit():
+        raise SettingRejected(first, 'rmctl does not choose from a range of host ports; name one, as in "8080:80"')
+    prefix = _address_prefix(first)
     if job.entry.get("count", 1) > 1:
         raise SettingRejected(
-            first, "several replicas cannot share a host port; publish the port of a proxy service instead"
+            first,
+            "several replicas cannot share a host port; omit it to give each its own, or publish the port of a proxy",
         )
     sides = [first[key].text + ("" if last is first else f"-{last[key].text}") for key in ("published", "target")]
-    return f"{':'.join([LOOPBACK, *sides] if address == LOOPBACK else sides)}/{_protocol(first)}"
+    return f"{prefix}{':'.join(sides)}/{_protocol(first)}"
+
+
+def _address_prefix(port: Setting) -> str:
+    address = port["host_ip"]
+    if address.text not in (*ALL_ADDRESSES, LOOPBACK):
+        remedy = f"remove the address to publish on the node's own, or use {LOOPBACK}"
+        raise SettingRejected(port, f"cannot publish on {address.quoted}; {remedy}")
+    return f"{LOOPBACK}:" if address.text == LOOPBACK else ""
 
 
 def _protocol(port: Setting) -> str:

@@ -5,13 +5,16 @@ from __future__ import annotations
 import math
 import re
 
+from rmctl.cli.compose.findings import Cause
+from rmctl.cli.compose.former_values import Correction
 from rmctl.cli.compose.nodes import Mapping
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 
 MIB = 1024 * 1024
-DEFAULT_VCPUS = 0.1
+FORMER_DEFAULT_VCPUS = 0.1
 MIN_VCPUS = 0.001
+NOT_BUILT = "ignored: rmctl does not build images, so the node must be able to pull {}"
 NO_NEW_PRIVILEGES = re.compile(r"no-new-privileges(?:[:=](true|false))?")
 UNCONFINED = re.compile(r"(seccomp|apparmor)[:=]unconfined|label[:=]disable")
 """Options that only lift a restriction, so that ignoring them exposes nothing."""
@@ -32,11 +35,11 @@ def translate_image(bundle: BundleDraft, job: JobDraft) -> None:
         raise SettingRejected(job.service, "has no image")
     job.set("image", image.text, image)
     if build.is_set:
-        bundle.warn(build, f"ignored: rmctl does not build images, so the node must be able to pull {image.quoted}")
+        bundle.warn(build, NOT_BUILT.format(image.quoted), Cause(NOT_BUILT, image.quoted))
     if policy.text == "always":
         job.set("container.pull", "always", policy)
     elif policy.text not in ("", "missing", "if_not_present"):
-        bundle.warn(policy, f"{policy.quoted} is ignored: the node pulls the image if it does not have it")
+        bundle.warn_ignored(policy, policy.quoted, "the node pulls the image if it does not have it")
 
 
 def translate_working_directory(_bundle: BundleDraft, job: JobDraft) -> None:
@@ -91,7 +94,7 @@ def translate_security_options(bundle: BundleDraft, job: JobDraft) -> None:
             if match is not None:
                 job.set("container.noNewPrivileges", match[1] != "false", option)
             elif UNCONFINED.fullmatch(option.text):
-                bundle.warn(option, f"{option.quoted} is ignored: the engine's default profile applies")
+                bundle.warn_ignored(option, option.quoted, "the engine's default profile applies")
             else:
                 raise SettingRejected(
                     option, f"{option.quoted} is not supported; remove it to use the engine's default"
@@ -103,7 +106,9 @@ def translate_resources(_bundle: BundleDraft, job: JobDraft) -> None:
     cpus, limit = resources["reservations"]["cpus"], resources["limits"]["memory"]
     memory = limit if limit.number else job.service["mem_limit"]
     vcpus = MIN_VCPUS if 0 < cpus.number < MIN_VCPUS else round(cpus.number, 3)
-    job.set("requirements.requiredCapacity", vcpus or DEFAULT_VCPUS, cpus)
+    job.set("requirements.requiredCapacity", vcpus or MIN_VCPUS, cpus)
+    if not vcpus:
+        job.record_former(Correction.CAPACITY, "requirements.requiredCapacity", FORMER_DEFAULT_VCPUS)
     job.set("requirements.requiredMemoryMiB", max(math.ceil(memory.number / MIB), 0), memory)  # -1 means no limit
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Sequence
 
+from rmctl.cli.compose.former_values import Correction
 from rmctl.cli.compose.nodes import Scalar
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.passwords import Span, find_passwords, is_password_name
@@ -17,7 +18,7 @@ ADDED_VARIABLE_PREFIX = "COMPOSE_"
 DEFAULT_CHECK_SECONDS = 30
 DEFAULT_RETRIES = 3
 MIN_GRACE_SECONDS = 300
-"""Compose never stops an unhealthy container, whereas a job fails if it is not ready in time."""
+"""The least time that a rollout waits for a service to become healthy."""
 MAX_GRACE_SECONDS = 86_400
 MAX_CHECK_SECONDS = 3600
 MAX_FAILURES = 1000
@@ -90,6 +91,9 @@ def translate_healthcheck(bundle: BundleDraft, job: JobDraft) -> None:
     job.set("readiness.timeoutSeconds", min(timeout, MAX_CHECK_SECONDS), check["timeout"])
     job.set("readiness.failures", min(retries, MAX_FAILURES), check["retries"])
     job.set("readiness.graceSeconds", min(grace, MAX_GRACE_SECONDS), check["start_period"])
+    unhealthy_after = check["start_period"].number + retries * interval
+    job.set("unhealthyAfterSeconds", max(1, min(unhealthy_after, MAX_GRACE_SECONDS)), check["start_period"])
+    job.record_former(Correction.HEALTH_CHECK, "unhealthyAfterSeconds")
 
 
 def _is_disabled(check: Setting) -> bool:

@@ -2,28 +2,25 @@
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Collection, Iterator
-from itertools import chain
 
 from rmctl.cli.compose.findings import ComposeFinding
 from rmctl.cli.compose.translation import traefik
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
+from rmctl.cli.compose.translation.host_ports import derive_port, host_numbers, published_ports, replica_count
 from rmctl.cli.compose.translation.keys import LABELS, check_keys
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.cli.compose.translation.traefik import Router
 from rmctl.cli.compose.translation.traefik_rules import Match
-from rmctl.resources.kinds.job_entry import LOOPBACK, MAX_JOBS_PER_BUNDLE, container_port, host_port
+from rmctl.resources.kinds.job_entry import LOOPBACK, container_port
 from rmctl.resources.kinds.route import check_host, check_path
-from rmctl.resources.ports import MAX_PORT, port_numbers
+from rmctl.resources.ports import MAX_PORT
 
 HOST_LABEL, PORT_LABEL = "rmctl.host", "rmctl.port"
 PUBLIC = (
     "the edge has one entry point, so the route is public; "
     "to keep the service private, remove its routers, and publish a port instead"
 )
-DERIVED_PORTS = range(20_000, 29_000)
-"""Below the ports of gangs and the kernel's ephemeral ports. A change would restart existing jobs."""
 
 
 def key_findings(document: Setting) -> list[ComposeFinding]:
@@ -120,45 +117,19 @@ def _is_port(text: str) -> bool:
 
 def _publish(bundle: BundleDraft, job: JobDraft, target: int, origin: Setting) -> int:
     """Return the host port that leads to a container port, and add one if there is none."""
-    mappings = [port for port in _tcp_ports(job) if target - container_port(port) in range(len(_numbers(port)))]
+    mappings = [
+        port for port in published_ports(job) if target - container_port(port) in range(len(host_numbers(port)))
+    ]
     reachable = [port for port in mappings if not port.startswith(LOOPBACK)]
     for port in reachable:
         if container_port(port) == target:  # a route can use only the first port of a range
-            return _numbers(port)[0]
+            return host_numbers(port)[0]
     if mappings and not reachable:
         problem = f"port {target} is published only on 127.0.0.1, where the edge cannot reach it"
         raise SettingRejected(origin, f"{problem}; remove the address from its entry in ports")
     if job.service["network_mode"].text == "host":
         job.add("requirements.requiredHostPorts", f"{target}/tcp", origin)
         return target
-    number = _derive_port(bundle, job, origin)
-    job.add("requirements.requiredHostPorts", f"{number}{'+' if _replicas(job) > 1 else ''}:{target}/tcp", origin)
+    number = derive_port(bundle, job, origin)
+    job.add("requirements.requiredHostPorts", f"{number}{'+' if replica_count(job) > 1 else ''}:{target}/tcp", origin)
     return number
-
-
-def _derive_port(bundle: BundleDraft, job: JobDraft, origin: Setting) -> int:
-    """Return the first port, from a hash of the names onwards, that leaves a free port for each replica."""
-    taken: set[int] = set()
-    for other in bundle.jobs.values():
-        for numbers in map(_numbers, _tcp_ports(other)):
-            taken.update(range(numbers.start, numbers.stop + _replicas(other) - 1))
-    start = zlib.crc32(f"{bundle.project.name}/{job.service.key}".encode()) % len(DERIVED_PORTS)
-    for number in chain(DERIVED_PORTS[start:], DERIVED_PORTS[:start]):
-        if taken.isdisjoint(range(number, number + _replicas(job))):
-            return number
-    raise SettingRejected(
-        origin, f"no port from {DERIVED_PORTS[0]} to {DERIVED_PORTS[-1]} is free; publish one in ports"
-    )
-
-
-def _tcp_ports(job: JobDraft) -> list[str]:
-    return [port for port in job.entry.get("requirements", {}).get("requiredHostPorts", ()) if port.endswith("/tcp")]
-
-
-def _numbers(mapping: str) -> range:
-    return port_numbers(host_port(mapping))
-
-
-def _replicas(job: JobDraft) -> int:
-    """An invalid count is reported later, by the bundle's validation."""
-    return max(1, min(int(job.entry.get("count", 1)), MAX_JOBS_PER_BUNDLE))

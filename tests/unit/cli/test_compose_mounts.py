@@ -164,3 +164,13 @@ def test_a_missing_path_may_be_read_only_if_another_service_writes_to_it(shop: S
     conversion = shop.service("volumes: ['./certs:/a:ro']", "  issuer: {image: app, volumes: ['./certs/:/b']}")
     assert fields(conversion) == {"container": {"volumes": {"/a": "certs:ro"}}}
     assert [finding.is_error for finding in conversion.findings] == [False, False]
+
+
+def test_the_advice_for_a_copied_directory_does_not_overwrite_another_volume(shop: Shop) -> None:
+    shop.write("data/app.db")
+    (warning,) = findings(shop.service("volumes: ['./data:/a', 'data:/b']", "volumes: {data: }"))
+    assert "`tar -C ./data -c . | rmctl volume import shop/data-2`" in warning
+
+
+def test_empty_driver_options_are_unset(shop: Shop) -> None:
+    assert findings(shop.service("volumes: ['a:/a']", "volumes: {a: {driver_opts: {type: '', o: ''}}}")) == []

@@ -256,3 +256,21 @@ def test_an_oversized_range_gets_one_error(shop: Shop) -> None:
     assert [finding.message for finding in loaded.findings] == [
         '"1-30000:1-30000" has 30000 ports, but a range can have at most 16384'
     ]
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ("ports: [80, '0:81']", ["{0}:80/tcp", "{1}:81/tcp"]),
+        ("ports: ['127.0.0.1::53/udp', 54/udp]", ["127.0.0.1:{0}:53/udp", "{1}:54/udp"]),
+        ("ports: [80, 81]\nscale: 2", ["{0}+:80/tcp", "{2}+:81/tcp"]),
+        ("ports: [80, '{0}:81']", ["{0}:81/tcp", "{1}:80/tcp"]),
+        ("ports: [80]\nlabels: [rmctl.host=a.example.com]", ["{0}:80/tcp"]),
+    ],
+)
+def test_a_port_without_a_host_port_gets_one_as_a_route_does(shop: Shop, keys: str, expected: list[str]) -> None:
+    first = fields(shop.service("expose: [80]\nlabels: [rmctl.host=a.example.com]"))["routes"][0]["port"]
+    numbers = range(first, first + 3)
+    conversion = shop.service(keys.format(*numbers))
+    assert findings(conversion) == []
+    assert fields(conversion)["requiredHostPorts"] == [port.format(*numbers) for port in expected]
