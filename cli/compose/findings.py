@@ -87,7 +87,7 @@ def _merge_paths(paths: list[KeyPath]) -> KeyPath:
     for part in (slice(1), slice(1, 2), slice(2, None)):
         choices = list(dict.fromkeys(".".join(path[part]) for path in keys if path[part]))
         if len(choices) > 1:
-            shared = commonprefix(choices).rpartition(".")[0]
+            shared = commonprefix(choices).rpartition(".")[0]  # noqa: RUF071 - these are keys, not file paths
             merged += [shared, "{" + ",".join(choice.removeprefix(f"{shared}.") for choice in choices) + "}"]
         else:
             merged += choices

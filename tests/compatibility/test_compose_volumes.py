@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 import pytest
 
@@ -47,3 +48,18 @@ def test_an_old_clients_delete_volumes_fails_if_it_would_keep_data(current: Flee
         code, _, err = old.rmctl(*server, "delete", *SHOP[:2], "--delete-volumes", "--ignore-not-found")
         assert (code, "volume/shop/primary/cache" in err, "upgrade" in err) == (3, True, True), err
         assert "deletionTimestamp" not in json.dumps(served.get("bundles/shop"))
+
+
+def test_the_previous_server_gets_the_bundle_that_its_own_client_sends(current: Fleet, tmp_path: Path) -> None:
+    (file := tmp_path / "compose.yaml").write_text(
+        "services:\n"
+        "  db: {image: db, restart: 'on-failure:50', healthcheck: {test: check}}\n"
+        "  web: {image: web, links: [db], deploy: {restart_policy: {delay: 5s}}}\n"
+    )
+    arguments = ("apply", "-f", str(file), "--name", "blog")
+    with released("0.4.0", current) as previous:
+        previous.server()
+        output(previous, *arguments)
+        code, out, err = current.rmctl(*arguments)
+    assert (code, out) == (0, "bundle/blog unchanged\n")
+    assert err.count("the server has version 0.4.0") == 1

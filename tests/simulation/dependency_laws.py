@@ -91,6 +91,10 @@ def _holds_updates(rollout: RolloutProgress) -> bool:
 
 
 def _has_reached(job: Job, goal: str) -> bool:
+    if goal == "settled":
+        status = job.status
+        is_down = status.has_slow_start or status.consecutive_failures or status.phase in ("dormant", "dropped")
+        return bool(is_down) or status.ready_at is not None or _has_reached(job, "ready")
     is_ready = goal == "ready" and ready_instance(job) is not None and not job.status.kept
     return job.status.run_fingerprint == run_fingerprint(job.spec) and (is_ready or job.status.phase in PHASES[goal])
 

@@ -29,6 +29,7 @@ from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED
 from tests.simulation import backup_features, drill_features, features, lab_mix, stories, undoing
+from tests.simulation.dependency_laws import is_waiting_for_job
 from tests.simulation.features import Feature, register
 from tests.simulation.machine import Machine, Process
 from tests.simulation.mix import BUNDLE
@@ -59,6 +60,7 @@ FIRST_SEEDS = {
     "unmounted_backups": 15_000,
     "failed_migration": 16_000,
     "late_crash": 2_000_000,
+    "unhealthy_dependency": 35_000_000,
     "changed_probe": 2_000_000,
     "release_in_outage": 2_000_000,
     "lost_instance": 16_000,
@@ -254,6 +256,33 @@ def late_crash(mix: EverythingMix) -> None:
             world.counts["undos past a late crash"] += 1
             world.client.write(undo)
         stories.write(world, partial(stories.delete, blog))
+
+    mix.openings.append(opening)
+
+
+@register(TRAITS, 0.15, excludes=("node_selector",))
+def unhealthy_dependency(mix: EverythingMix) -> None:
+    """A second bundle's database is slow or crashes. The job that awaits it as `settled` must not wait for good."""
+    world, wiki = mix.world, Ref("bundle", "wiki", "default")
+    requirements = {"requiredCapacity": 0.001, "essential": False}
+
+    def opening() -> None:
+        script = mix.pick({"warms": 600.0}, {"warms": 600.0, "exits": 2.0}, {"warms": 20.0})
+        check = {"readiness": {"exec": ["true"], "graceSeconds": 10}, "unhealthyAfterSeconds": 5}
+        database = a_job_entry("pages", parameters=script, requirements=requirements, **check)
+        editor = a_job_entry("editor", after={"pages": "settled"}, requirements=requirements)
+        mix.apply_manifest(wiki, a_bundle(database, editor))
+        world.scheduler.sleep(40.0)
+        jobs = {job.spec.entry: job for job in world.watcher.jobs.values() if job.spec.bundle == wiki.name}
+        if len(jobs) == 2 and jobs["pages"].status.ever_ran:
+            world.counts["unhealthy dependencies"] += 1
+            for _ in range(int(RETRY_SECONDS)):
+                if not is_waiting_for_job(world.watcher.jobs[jobs["editor"].uid]):
+                    break
+                world.scheduler.sleep(1.0)
+            else:
+                world.fail(f"{jobs['editor'].ref} is kept down by a dependency that has started")
+        stories.write(world, partial(stories.delete, wiki))
 
     mix.openings.append(opening)
 

@@ -143,7 +143,7 @@ class Machine:
         if "unready" in script:
             self._clock.later(float(script["unready"]), lambda: self.end(process, "probeFailed", signal=15))
         else:
-            self._clock.later(READY_SECONDS, lambda: self._ready(process))
+            self._clock.later(float(script.get("warms", READY_SECONDS)), lambda: self._ready(process))
         if command.spec.image is not None:
             always = command.spec.container is not None and command.spec.container.pull == "always"
             process.image_digest = command.image_digest or self.images.digest(command.spec.image, always=always)

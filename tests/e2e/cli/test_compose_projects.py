@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
 import textwrap
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -306,6 +307,10 @@ def test_a_refused_device_works_with_the_lines_from_the_refusal(fleet: Container
         assert [shop.shell(job, "test -c /dev/fuse").code for job in ("db", "web")] == [0, 1]
         assert "50000" in shop.shell("db", "cd /sys/fs/cgroup; cat cpu.max cpu/cpu.cfs_quota_us").out
 
+        shop.write(db=f"{overrides}\ncpus: 0.5", web=overrides)
+        shop.apply()
+        assert shop.shell("web", "test -c /dev/fuse").code == 0
+
         shop.write(db="x-rmctl: {container: {capAdd: [NET_ADMIN]}}")
         plan = shop.rmctl("plan", "-f", "compose.yaml")
         assert (plan.code, "--allow NET_ADMIN" in plan.out) == (6, True), plan.out + plan.err
@@ -364,3 +369,31 @@ def test_a_service_can_use_its_database_while_both_are_stopped(shop: Project) ->
     shop.ok("stop", "shop", "--now")
     until(lambda: set(shop.statuses("phase").values()), lambda phases: phases == {"dormant"})
     assert "last request to db" in shop.ok("logs", "shop/worker")
+
+
+def test_an_unhealthy_service_keeps_running_and_keeps_no_other_down(shop: Project) -> None:
+    check = "healthcheck: {test: test -e /up, interval: 1s, retries: 1}\nx-rmctl: {readiness: {graceSeconds: 2}}"
+    failing = f"  bucket: {{image: '{IMAGE}', command: 'false', restart: 'no'}}"
+    shop.write(db=check, web="depends_on: [db, bucket]", rest=failing)
+    shop.ok("apply", "-f", "compose.yaml")
+    until(lambda: shop.statuses("readyAt"), lambda times: times.get("web"))
+    until(lambda: shop.statuses("startup")["db"], lambda startup: startup["state"] == "overdue")
+    shop.assert_serving()
+
+    shop.shell("db", "touch /up")
+    shop.ok("wait", "job/shop/primary/db")
+    assert shop.statuses("attempt")["db"] == 1
+
+
+@pytest.mark.night
+def test_a_copied_directory_becomes_a_volume_with_the_steps_from_its_warning(shop: Project) -> None:
+    (shop.directory / "data").mkdir()
+    (shop.directory / "data/rows").write_text("old\n")
+    shop.write(db="volumes: ['./data:/data']")
+    warnings = shop.rmctl("apply", "-f", "compose.yaml", "--wait").err
+    assert warnings.count("warning") == 1
+    ((pack, fill),) = re.findall(r"`(tar .*?) \| rmctl (.*?)`", warnings)
+    shop.ok(*fill.split(), stdin=subprocess.check_output(pack.split(), cwd=shop.directory, text=True))
+    shop.write(db="volumes: ['data:/data']", rest="volumes: {data: }")
+    shop.apply()
+    assert shop.shell("db", "echo new >>/data/rows && cat /data/rows").out == "old\nnew\n"

@@ -63,8 +63,11 @@ def test_a_project_becomes_one_private_bundle(shop: Shop) -> None:
             "ports: ['80:81', '127.0.0.1:53:53/udp', '[::]:80:81', '90-91:90-91']",
             {"requiredHostPorts": ["80:81/tcp", "127.0.0.1:53:53/udp", "90:90/tcp", "91:91/tcp"]},
         ),
-        ("healthcheck: {test: check}", {"readiness": CHECK | {"graceSeconds": 300}}),
-        ("healthcheck: {test: check, start_period: 5m}", {"readiness": CHECK | {"graceSeconds": 480}}),
+        ("healthcheck: {test: check}", {"readiness": CHECK | {"graceSeconds": 300}, "unhealthyAfterSeconds": 90}),
+        (
+            "healthcheck: {test: check, start_period: 5m}",
+            {"readiness": CHECK | {"graceSeconds": 480}, "unhealthyAfterSeconds": 390},
+        ),
         ("healthcheck: {test: check, disable: true}", {}),
         ("healthcheck: {test: [NONE]}", {}),
         ("restart: unless-stopped", {"restartOn": "always", "maxRestartsPerHour": 1000}),
@@ -90,7 +93,7 @@ def test_a_key_becomes_a_field(shop: Shop, keys: str, expected: Document) -> Non
     [
         ("command: ''", "warning 4 services.web.command: ignored: the image's command runs instead"),
         ("environment: [UNSET]", "warning 4 services.web.environment.UNSET: not set, because"),
-        ("restart: on-failure:3", "warning 4 services.web.restart: the number of retries is ignored"),
+        ("restart: on-failure:3", "warning 4 services.web.restart: the retries are counted per hour"),
         ("pull_policy: never", 'warning 4 services.web.pull_policy: "never" is ignored'),
         ("healthcheck: {retries: 9}", "warning 4 services.web.healthcheck: ignored: rmctl does not run the image's"),
         ("network_mode: host\nports: ['80:80', '81:81']", "warning 5 services.web.ports: ignored: with network_mode"),
@@ -102,8 +105,8 @@ def test_a_key_becomes_a_field(shop: Shop, keys: str, expected: Document) -> Non
         ("security_opt: ['seccomp:own.json']", 'error 4 services.web.security_opt: "seccomp:own.json" is not'),
         ("cpus: 0.001", "error 4 services.web.cpus: expected 0.01 to 8192 vCPUs, got 0.001"),
         ("pids_limit: -2", "error 4 services.web.pids_limit: expected 1 to 4194304 processes, or -1 for no limit"),
-        ("ports: ['80']", "error 4 services.web.ports: rmctl does not choose host ports"),
-        ("ports: ['80-89:80']", "error 4 services.web.ports: rmctl does not choose host ports"),
+        ("ports: ['80-180']", "error 4 services.web.ports: rmctl chooses at most 32 host ports"),
+        ("ports: ['80-89:80']", "error 4 services.web.ports: rmctl does not choose from a range"),
         ("ports: ['10.0.0.1:80:80']", 'error 4 services.web.ports: cannot publish on "10.0.0.1"'),
         ("ports: ['80:80']\nscale: 2", "error 4 services.web.ports: several replicas cannot share a host port"),
         ("cap_add:\n- CHOWN\n- FLY", "error 6 services.web.cap_add: expected a Linux capability"),
@@ -126,7 +129,10 @@ def test_all_errors_are_reported_together(shop: Shop) -> None:
     """)
     assert findings(conversion) == [
         "error 3 services.web.build: rmctl does not build images; push the image to a registry, and name it with image",
-        "error 4 services.web.privileged: not supported; use cap_add for the capabilities that the service needs",
+        (
+            "error 4 services.web.privileged: not supported; use cap_add for the capabilities that the service needs, "
+            "and grant them with the agent's --allow; for a device, list it under `devices` to see how to request it"
+        ),
         'error 5 services.web.stop_signal: expected a signal such as INT, QUIT or RTMIN+3, got "LATER"',
     ]
 
@@ -148,7 +154,7 @@ def test_a_service_keeps_every_host_name(shop: Shop) -> None:
     assert findings(conversion) == [
         'warning 5 services.My_db: becomes the job "my-db"; use that name in rmctl commands'
     ]
-    assert fields(conversion) == {"after": {"my-db": "ready"}}
+    assert fields(conversion) == {"after": {"my-db": "settled"}}
     assert fields(conversion, 1) == {
         "jobName": "my-db",
         "container": {"aliases": ["My_db", "database", "store", "sql"]},
@@ -245,7 +251,7 @@ def test_a_placement_constraint_draws_a_warning_that_names_the_equivalent(shop: 
     "keys", ["restart: on-failure:3", "deploy: {restart_policy: {condition: on-failure, max_attempts: 3}}"]
 )
 def test_a_number_of_retries_makes_the_restart_limit_final(shop: Shop, keys: str) -> None:
-    assert fields(shop.service(keys)) == {"onRuntimeFailure": "avoidSpare"}
+    assert fields(shop.service(keys)) == {"maxRestartsPerHour": 3}
 
 
 def test_sharing_a_services_network_draws_no_warning_about_the_implied_dependency(shop: Shop) -> None:
@@ -253,6 +259,7 @@ def test_sharing_a_services_network_draws_no_warning_about_the_implied_dependenc
     assert finding.startswith('error 4 services.web.network_mode: "service:db" is not supported')
 
 
-def test_the_rejection_of_a_shared_network_shows_how_to_share_localhost(shop: Shop) -> None:
+def test_the_rejection_of_a_shared_network_does_not_put_a_vpn_on_the_nodes_network(shop: Shop) -> None:
     (finding,) = findings(shop.service("network_mode: service:db", DB))
-    assert "give both services network_mode: host" in finding
+    assert "bypasses a VPN" in finding
+    assert "network_mode: host" not in finding

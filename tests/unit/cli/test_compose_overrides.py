@@ -55,7 +55,7 @@ def test_the_lines_in_a_refusal_are_accepted(shop: Shop, keys: str, classes: lis
     conversion = shop.service(re.findall("`(.*?)`", refusal)[0])
     assert (findings(conversion), fields(conversion)) == (
         [],
-        {"devices": [{"class": name, "count": 1} for name in classes]},
+        {"devices": [{"class": name} | ({"count": 1} if name == "gpu" else {"units": 10}) for name in classes]},
     )
 
 
