@@ -378,7 +378,7 @@ def test_an_unhealthy_service_keeps_running_and_keeps_no_other_down(shop: Projec
     shop.ok("apply", "-f", "compose.yaml")
     until(lambda: shop.statuses("readyAt"), lambda times: times.get("web"))
     until(lambda: shop.statuses("startup")["db"], lambda startup: startup["state"] == "overdue")
-    shop.assert_serving()
+    assert shop.fetch("web", "db") == "db"
 
     shop.shell("db", "touch /up")
     shop.ok("wait", "job/shop/primary/db")

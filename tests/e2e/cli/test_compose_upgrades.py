@@ -17,7 +17,7 @@ APPLY = "apply -f compose.yaml"
 FILE = """\
 services:
   db: {{image: db, restart: "on-failure:50", environment: [DB_PASSWORD], volumes: ["./db.conf:/db.conf:ro"], {db}}}
-  web: {{image: web, depends_on: [db], deploy: {{restart_policy: {{delay: 5s}}}}, cap_add: [cap_chown], {web}}}
+  web: {{image: web, depends_on: [db], deploy: {{restart_policy: {{delay: 5s}}}}, volumes: ["./site:/s:ro"], {web}}}
 """
 OLD = {"requiredCapacity": 0.1, "essential": False}
 CHECK = "healthcheck: {test: check}"
@@ -32,6 +32,7 @@ def apply(shop: Shop, db: str = "", web: str = "") -> list[Any]:
 
 def deploy_as_released(shop: Shop, db: str = "") -> list[Any]:
     write("db.conf", "a")
+    write("site/index.html", "a")
     jobs = apply(shop, db)
     jobs[0].pop("unhealthyAfterSeconds", None)
     jobs[0]["requirements"] = OLD | {"onRuntimeFailure": "avoidSpare"}
