@@ -34,8 +34,9 @@ def apply_overrides(bundle: BundleDraft) -> None:
 
 
 def sets(job: JobDraft, field: str) -> bool:
-    """Return True if `x-rmctl` sets a field such as `after.db`, even to null."""
-    return find(job.service.node, KEY, *field.split(".")) is not None
+    """Return True if `x-rmctl` sets a field such as `after.db`, or sets it or its parent to null."""
+    keys = field.split(".")
+    return any(isinstance(find(job.service.node, KEY, *path), Scalar) for path in (keys[:1], keys))
 
 
 def _warn_of_unknown_keys(bundle: BundleDraft, unknown: list[UnknownKey]) -> None:

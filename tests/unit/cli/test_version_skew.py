@@ -84,7 +84,8 @@ def apply(api: FakeApi, rmctl: Rmctl, file: Path, text: str) -> tuple[CliResult,
 def test_a_compose_file_without_volumes_needs_no_new_field(old_server: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
     text = 'name: cmp\nservices:\n  w: {image: "busybox:1", ports: ["127.0.0.1:9000-9040:80-120/udp", "70:80"]}'
     result, (spec,) = apply(old_server, rmctl, tmp_path / "compose.yaml", text)
-    assert (result.code, "warning" in result.err, sorted(spec)) == (0, False, ["jobs", "network", "pool"])
+    assert (result.code, result.err.count("warning"), sorted(spec)) == (0, 1, ["jobs", "network", "pool"])
+    assert "so each service reserves 0.1 vCPU. Upgrade the server" in result.err
     ports = [f"127.0.0.1:{9000 + offset}:{80 + offset}/udp" for offset in range(41)]
     assert spec["jobs"][0]["requirements"]["requiredHostPorts"] == [*ports, "70:80/tcp"]
 

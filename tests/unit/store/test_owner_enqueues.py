@@ -42,6 +42,7 @@ from rmctl.resources.kinds.job_fields.preemption import PreemptionStatus
 from rmctl.resources.kinds.job_fields.probe_trial import ProbeTrial
 from rmctl.resources.kinds.job_fields.protection import Protection
 from rmctl.resources.kinds.job_fields.references import Place
+from rmctl.resources.kinds.job_fields.startup import Startup
 from rmctl.resources.kinds.job_fields.tasks import TaskProgress
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.names import Ref
@@ -70,6 +71,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "cpus": "7",
     "unpinned_reason": "7",
     "started_at": 7.0,
+    "startup": Startup(instance_id="u.1.1", since=1.0, state="overdue"),
     "ready_at": 7.0,
     "ports": ("7",),
     "peers": {"db": "10.0.0.9:7"},
