@@ -84,7 +84,7 @@ class Manager:
             )
             for driver in drivers
         )
-        self.silence_detector = SilenceDetector(store, environment, self.reconciler.epoch)
+        self.silence_detector = SilenceDetector(store, environment, self.reconciler.epoch, self.fleet.min_silence)
         self.overdue_detector = OverdueDetector(store, environment)
         self.housekeeping = None if retention is None else Housekeeping(store, environment, retention, CHORES, secrets)
         self._taken_over = False

@@ -63,6 +63,7 @@ _silent_at = func.max(node_facts.c.last_heartbeat, bindparam("started")) + _sile
 _fell_silent = prepared(
     select(node_facts.c.node)
     .where(
+        node_facts.c.last_heartbeat <= bindparam("heard_before"),
         _silent_timeout > 0,
         _silent_at > bindparam("after"),
         _silent_at <= bindparam("until"),
@@ -158,12 +159,14 @@ def put_facts(tx: Tx, facts: NodeFacts) -> None:
     tx.notify(NodeReported(facts))
 
 
-def newly_silent(tx: Tx, *, after: float, until: float, started: float) -> tuple[str, ...]:
+def newly_silent(tx: Tx, *, after: float, until: float, started: float, min_timeout: float = 0.0) -> tuple[str, ...]:
     """Return the nodes that exceeded their own heartbeat timeout between `after` and `until`.
 
-    A node's timeout is measured from its last heartbeat or from `started`, whichever is later.
+    A node's timeout is measured from its last heartbeat or from `started`, whichever is later. No node's is
+    below `min_timeout`, which saves parsing the inventories of those that were heard more recently.
     """
-    rows = tx.execute(_fell_silent, {"after": after, "until": until, "started": started})
+    times = {"after": after, "until": until, "started": started, "heard_before": until - min_timeout + 1}
+    rows = tx.execute(_fell_silent, times)
     return tuple(row.node for row in rows)
 
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from rmctl.api.agents.join import Identified, PermissionDenied, Unauthenticated, identify, without_system_labels
 from rmctl.api.agents.messages import Hello, JobDirectory
 from rmctl.api.agents.old_agents import retry_refused_jobs
-from rmctl.api.agents.volumes import forgets_volumes, store_copies
+from rmctl.api.agents.volumes import enqueue_new_volumes, forgets_volumes, store_copies
 from rmctl.controllers.cloud.instance_description import permission_labels
 from rmctl.controllers.fleet import refused_agents, restart_audit
 from rmctl.controllers.fleet.proxy_targets import surviving_strays
@@ -150,6 +150,7 @@ def accept_hello(
         missing = ENDED_SINCE_BACKUP
     superseded = _store_instances(tx, hello, allocations, missing)
     retry_refused_jobs(tx, hello, before)
+    enqueue_new_volumes(tx, hello, allocations)
     unchanged = before is not None and not restarted and before.inventory == hello.inventory
     is_current = unchanged and node.status.phase == "running" and not unheard.is_marked(node.status.conditions)
     queue.enqueue(tx, node.ref, tx.now + (UNCHANGED_NODE_DELAY_SECONDS if is_current else 0.0))

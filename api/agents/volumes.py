@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from rmctl.api.agents.messages import Hello
 from rmctl.controllers.fleet.volumes.requests import ensure
 from rmctl.placement import CONTAINER
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, label_problem, volume_name
 from rmctl.resources.records.agent_report import Inventory
 from rmctl.resources.records.copies import VOLUMES_DRIVER, CopyRef, CopyReport, parse_legacy_name
-from rmctl.store import nodes, queue
-from rmctl.store.capacity import volumes
+from rmctl.store import nodes, queue, resources
+from rmctl.store.capacity import ledger, volumes
 from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
 
@@ -31,6 +33,16 @@ def store_copies(tx: Tx, node: str, reports: Sequence[CopyReport]) -> None:
         refs += (*owners.values(), *volumes.list_refs_on(tx, node))
     for ref in dict.fromkeys(refs):
         queue.enqueue(tx, ref)
+
+
+def enqueue_new_volumes(tx: Tx, hello: Hello, allocations: Iterable[ledger.JobAllocation]) -> None:
+    """A job that is about to start on the node may need a first copy, which waits for the agent to connect."""
+    started = {instance.id for instance in hello.instances}
+    for allocation in allocations:
+        if allocation.instance not in started and isinstance(job := resources.by_uid(tx, allocation.uid), Job):
+            for name in job.spec.volumes.values():
+                if resources.contains(tx, ref := Ref("volume", name, job.project)):
+                    queue.enqueue(tx, ref)
 
 
 def _volume_of(copy: CopyRef) -> Ref | None:

@@ -175,12 +175,7 @@ def apply(
         emit({"items": items, **admission, **pruned_field(response)}, output_format)
     else:
         _print_changes(response, output_format, f" ({dry_run} dry run)" if dry_run else "")
-    for entry in admission.get("admission", {}).get("unplaceable", ()):
-        warn(f"{_unschedulable_name(entry)} would be unschedulable: {entry.get('reason')}")
-    if problem := admission.get("admission", {}).get("incomplete"):
-        warn(f"the check for unschedulable jobs was cut short: {problem}")
-    if since := response.get("checkSurvivalSince"):
-        _check_survival(session, since)
+    _warn_of_capacity(session, response)
     if wait and not dry_run:
         _await_apply(session, response, timeout_seconds, compose, undo_on_failure=undo_on_failure)
     if output_format or dry_run:
@@ -268,6 +263,15 @@ def _await_apply(
         raise Stalled(error.message, hint=error.hint) from None
     if pruned := [_target(session, item) for item in pruned_items(response)]:
         await_goal(session, pruned, DeletedGoal(), max(1, round(deadline - session.now())))
+
+
+def _warn_of_capacity(session: Session, response: Document) -> None:
+    for entry in response.get("admission", {}).get("unplaceable", ()):
+        warn(f"{_unschedulable_name(entry)} would be unschedulable: {entry.get('reason')}")
+    if problem := response.get("admission", {}).get("incomplete"):
+        warn(f"the check for unschedulable jobs was cut short: {problem}")
+    if since := response.get("checkSurvivalSince"):
+        _check_survival(session, since)
 
 
 def _check_survival(session: Session, since: str) -> None:

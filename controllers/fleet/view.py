@@ -159,6 +159,10 @@ class Fleet:
         """The caller need not hold the lock."""
         return sorted(name for name, spec in tuple(self._pools.items()) if where(spec))
 
+    def min_silence(self) -> float:
+        """Return the shortest heartbeat timeout of any node, in seconds. Any thread may call it."""
+        return min((facts.silent_seconds for facts in list(self._facts.values())), default=0.0)
+
     def backlog(self, pool: str) -> Backlog:
         if pool not in self.backlogs:
             may_reject = any(plugin.filters or plugin.pickers or plugin.admit for plugin in self.scheduling.plugins)

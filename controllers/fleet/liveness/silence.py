@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import structlog
@@ -28,7 +28,10 @@ class SilenceDetector:
     The manager starts and stops the detector. If it misses a node, that node's periodic reconcile acts as a fallback.
     """
 
-    def __init__(self, store: Store, environment: Environment, epoch: ClockEpoch) -> None:
+    def __init__(
+        self, store: Store, environment: Environment, epoch: ClockEpoch, min_timeout: Callable[[], float] = lambda: 0.0
+    ) -> None:
+        self._min_timeout = min_timeout
         self._store = store
         self._epoch = epoch
         self._writer = RetryingWriter(store, environment)
@@ -52,7 +55,9 @@ class SilenceDetector:
         self._report_clock_change()
         with self._store.read() as tx:
             now = tx.now
-            names = nodes.newly_silent(tx, after=self._checked_until, until=now, started=started)
+            names = nodes.newly_silent(
+                tx, after=self._checked_until, until=now, started=started, min_timeout=self._min_timeout()
+            )
         if names:
             self._writer.write(partial(_enqueue_nodes, names=names))
         self._checked_until = now

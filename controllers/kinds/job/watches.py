@@ -13,12 +13,13 @@ from rmctl.controllers.kinds.job.start import after, volumes
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.controllers.workloads.disruption.policy import is_serving
-from rmctl.resources.kinds.edge import Edge
+from rmctl.resources.kinds.edge import Edge, service_name
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.kinds.route import Route
-from rmctl.resources.labels import PROXY_LABEL
+from rmctl.resources.labels import BUNDLE_LABEL, PROXY_LABEL
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_key
 from rmctl.store import listing, nodes, resources, tasks
@@ -32,13 +33,18 @@ def _migrated_job(_tx: Tx, migration: Migration) -> list[Ref]:
     return [] if key is None else [Ref("job", key.wire, migration.project)]
 
 
-def _proxies(tx: Tx, _changed: Route | Edge) -> Sequence[Ref]:
+def _proxies(tx: Tx, _changed: Edge) -> Sequence[Ref]:
     return listing.list_refs(tx, "job", (PROXY_LABEL, "true"))
+
+
+def _proxies_of(tx: Tx, route: Route) -> Sequence[Ref]:
+    jobs = listing.list_refs(tx, "job", (BUNDLE_LABEL, service_name(route.spec.proxy)))
+    return [ref for ref in jobs if ref.project == PROJECT]
 
 
 def _proxies_of_established(tx: Tx, route: Route) -> Sequence[Ref]:
     """Such a route has clients, so its changes are never debounced."""
-    return () if 0 <= tx.now - route.created_at < NEW_ROUTE_SECONDS else _proxies(tx, route)
+    return () if 0 <= tx.now - route.created_at < NEW_ROUTE_SECONDS else _proxies_of(tx, route)
 
 
 def _route_changed(before: Route, after: Route) -> bool:
@@ -88,7 +94,7 @@ WATCHES = (
     *after.WATCHES,
     *permits.PROTECTION_WATCHES,
     volumes.WATCH,
-    Watches(Route, _proxies, when=_route_changed, debounce_seconds=new_route_debounce_seconds),
+    Watches(Route, _proxies_of, when=_route_changed, debounce_seconds=new_route_debounce_seconds),
     Watches(Route, _proxies_of_established, when=_route_changed),
     Watches(Edge, _proxies, when=edge_changed),
 )

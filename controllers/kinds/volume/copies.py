@@ -12,6 +12,8 @@ from rmctl.resources.records.copy_requests import RemoveCopy, SetCopy
 
 RETRY_SECONDS = 5.0
 CONNECT_POLL_SECONDS = 1.0
+DISCONNECTED_POLL_SECONDS = 60.0
+"""Only a fallback: a connecting agent enqueues the volume."""
 """How often a new volume checks whether the node of its first user has connected."""
 
 
@@ -157,7 +159,9 @@ def follow_users(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     if builder.status.current is not None or not starting:
         return builder
     site = builder.view.sites[starting[0]]
-    if not site.connected or not (site.is_old or site.has_reported):
+    if not site.connected:
+        return builder.requeue_at(builder.now + DISCONNECTED_POLL_SECONDS)
+    if not (site.is_old or site.has_reported):
         return builder.requeue_at(builder.now + CONNECT_POLL_SECONDS)
     return _create_on_old_agent(builder, site.name) if site.is_old else _create(builder, site.name)
 

@@ -21,7 +21,7 @@ from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.copies import VOLUMES_DRIVER, CopyRef, Snapshot
 from rmctl.resources.records.copy_requests import BackUp, FillCopy
 from rmctl.resources.records.effect import PULL_REFUSED, Applied, Deferred
-from rmctl.store import events, resources
+from rmctl.store import events, queue, resources
 from rmctl.store.db.transaction import Tx
 from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.support.builders import a_pool
@@ -484,3 +484,14 @@ def test_a_move_does_not_stop_a_job_that_would_then_be_queued(fleet: ElasticFlee
     fleet.apply("bundle/large", {"pool": "local", "jobs": [service("large", vcpu=2, node="b")]})
     assert problem in run(fleet, "move").error
     assert (running(fleet)["a"], len(fleet.agents["a"].starts)) == (["db"], 1)
+
+
+def test_a_new_volume_waits_for_its_agent_without_polling(fleet):
+    agent = fleet.agents["a"]
+    fleet.disconnect("a")
+    shop(fleet)
+    with fleet.store.read() as tx:
+        assert all(key.available_at > tx.now + 5 for key in queue.list_all(tx) if key.kind == "volume")
+    fleet.agents["a"] = agent
+    fleet.restart_agent("a")
+    assert copies(fleet) == [("a", "current")]
