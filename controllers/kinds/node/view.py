@@ -6,6 +6,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from rmctl.api.http.metrics.usage_metrics import JOB_LABEL
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.reader import FleetReader
@@ -126,7 +127,7 @@ def observe(node: Node, reader: FleetReader) -> ObservedNode:
         drain=reader.by_name(Drain, node.name),
         interruption=_find_interruption(node, reader),
         services=services,
-        service_jobs=[name for name in services if reader.by_name(Job, name, PROJECT) is not None],
+        service_jobs=[job.name for job in reader.by_label(Job, JOB_LABEL, node.name, PROJECT)] if services else [],
         cohort=cohort,
         leftovers=leftovers.observe(node, allocations, reader) if node.status.no_schedule else (),
         stranded=stranded,
