@@ -1,4 +1,4 @@
-"""Samples the resource usage of all running instances."""
+"""Samples the resource usage of the machine and of all running instances."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.edge.request_log import RequestCounter
 from rmctl.agent.hardware.gpu_usage import GpuMeter
+from rmctl.agent.hardware.machine_usage import MachineMeter
 from rmctl.agent.jobs.environment import gpus_of
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.process_usage import ProcessTable, Reading, find_own_cgroup, is_container_init, read_cgroup
@@ -51,6 +52,7 @@ class UsageSampler:
         self._logs = logs
         self._requests = RequestCounter(time.time())
         self._images = images
+        self._machine = MachineMeter(logs.parent)
         self._gpus: GpuMeter | None = None
         self._meters: WeakKeyDictionary[JobInstance, Meter] = WeakKeyDictionary()
         self._latest: wire.Usage | None = None
@@ -69,8 +71,8 @@ class UsageSampler:
         latest, self._latest = self._latest, None
         return latest
 
-    async def sample(self) -> wire.Usage | None:
-        """Measure the running instances and update their consumption. Returns None if there are none."""
+    async def sample(self) -> wire.Usage:
+        """Measure the machine and the running instances, and update their consumption."""
         meters = {
             instance: self._meters.setdefault(instance, Meter(instance.started))
             for instance in self._instances()
@@ -80,7 +82,7 @@ class UsageSampler:
             for instance, meter in meters.items():
                 if instance.request.image and not meter.root:
                     await self._find_container(instance, meter)
-        return await wait_in_thread(self._measure_all, meters) if meters else None
+        return await wait_in_thread(self._measure_all, meters)
 
     async def _find_container(self, instance: JobInstance, meter: Meter) -> None:
         with suppress(EngineError):
@@ -90,6 +92,9 @@ class UsageSampler:
                 meter.root = pid
 
     def _measure_all(self, meters: dict[JobInstance, Meter]) -> wire.Usage:
+        machine = self._machine.measure()
+        if not meters:
+            return wire.Usage(machine=machine)
         processes, now = ProcessTable(), boottime()
         samples: dict[str, wire.InstanceUsage] = {}
         holders: defaultdict[str, dict[str, set[int]]] = defaultdict(dict)
@@ -104,7 +109,7 @@ class UsageSampler:
                 samples[instance_id].MergeFrom(
                     wire.InstanceUsage(gpu_milli=usage.milli, gpu_memory_bytes=usage.memory_bytes)
                 )
-        return wire.Usage(instances=samples.values(), requests=self._count_requests(meters))
+        return wire.Usage(instances=samples.values(), requests=self._count_requests(meters), machine=machine)
 
     def _count_requests(self, instances: Iterable[JobInstance]) -> wire.Requests | None:
         proxy = next((each.request for each in instances if each.request.proxy == "haproxy"), None)

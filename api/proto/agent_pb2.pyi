@@ -3078,25 +3078,70 @@ class Usage(_message.Message):
 
     INSTANCES_FIELD_NUMBER: _builtins.int
     REQUESTS_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def instances(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceUsage]: ...
     @_builtins.property
     def requests(self) -> Global___Requests:
         """Set while the node runs the edge's HAProxy."""
 
+    @_builtins.property
+    def machine(self) -> Global___MachineUsage:
+        """Absent from agents before 0.5.0."""
+
     def __init__(
         self,
         *,
         instances: _abc.Iterable[Global___InstanceUsage] | None = ...,
         requests: Global___Requests | None = ...,
+        machine: Global___MachineUsage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["machine", b"machine", "requests", b"requests"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "requests", b"requests"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "machine", b"machine", "requests", b"requests"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Usage: _TypeAlias = Usage  # noqa: Y015
+
+@_typing.final
+class MachineUsage(_message.Message):
+    """The whole machine, including what is not a job. A total of 0 means that the resource could not be measured."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CPU_MILLI_FIELD_NUMBER: _builtins.int
+    CPU_TOTAL_MILLI_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    MEMORY_TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    cpu_milli: _builtins.int
+    """The average since the previous sample, in thousandths of a vCPU."""
+    cpu_total_milli: _builtins.int
+    memory_bytes: _builtins.int
+    """Without reclaimable caches."""
+    memory_total_bytes: _builtins.int
+    disk_bytes: _builtins.int
+    """The file system of the agent's data directory."""
+    disk_total_bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        cpu_milli: _builtins.int = ...,
+        cpu_total_milli: _builtins.int = ...,
+        memory_bytes: _builtins.int = ...,
+        memory_total_bytes: _builtins.int = ...,
+        disk_bytes: _builtins.int = ...,
+        disk_total_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_milli", b"cpu_milli", "cpu_total_milli", b"cpu_total_milli", "disk_bytes", b"disk_bytes", "disk_total_bytes", b"disk_total_bytes", "memory_bytes", b"memory_bytes", "memory_total_bytes", b"memory_total_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MachineUsage: _TypeAlias = MachineUsage  # noqa: Y015
 
 @_typing.final
 class Requests(_message.Message):
