@@ -20,11 +20,11 @@ from rmctl.cli.manifests.documents import load
 from rmctl.cli.manifests.manifest import API_VERSION, Manifest
 from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.changes import volume_name
-from rmctl.cli.views.deploy_lines import published_endpoints
 from rmctl.cli.views.wire import name, spec
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.labels import COMPOSE_LABEL
 from rmctl.resources.names import ROLES
+from rmctl.resources.status.addresses import published_endpoints
 
 DEFAULT_POOL = "default"
 

@@ -30,7 +30,7 @@ from rmctl.cli.client.watching import Topic, Update, WatchChange
 from rmctl.cli.errors import CliError, Stalled, WaitTimedOut
 from rmctl.cli.output.progress import open_progress
 from rmctl.cli.output.terminal import print_info
-from rmctl.cli.views.deploy_lines import job_addresses, rollout_of, route_address, undo_targets
+from rmctl.cli.views.deploy_lines import rollout_of, route_address, undo_targets
 from rmctl.cli.views.logs import shown_attempt
 from rmctl.cli.views.wire import (
     Document,
@@ -48,6 +48,7 @@ from rmctl.cli.views.wire import (
 )
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quoting import ESCAPE_SEQUENCE
+from rmctl.resources.status.addresses import job_addresses
 from rmctl.resources.status.traffic_verdict import SAMPLE_NOTE, describe_traffic, quotes_counts
 
 OWNERS = (BUNDLE.name, "node-service")

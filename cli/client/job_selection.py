@@ -13,10 +13,10 @@ from rmctl.cli.client.patching import patch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, parse_bundle_name
 from rmctl.cli.errors import ApiStatusError
-from rmctl.cli.views.wire import Document, metadata, name, parse_timestamp, spec, status
-from rmctl.resources.graphs import reachable
+from rmctl.cli.views.wire import Document, metadata, name, spec
 from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import entry_name, job_key
+from rmctl.resources.status.stop_order import stop_ranks
 
 
 @dataclass(frozen=True)
@@ -40,23 +40,9 @@ class JobSelection:
     def was_active(self, target: Target) -> bool:
         return target.name in self.before and _is_active(self.before[target.name])
 
-    def oldest_first(self) -> list[Target]:
-        """Order the jobs by the start of their processes. Those without one come last."""
-
-        def started_at(target: Target) -> float:
-            return parse_timestamp(status(self.before.get(target.name, {})).get("startedAt")) or float("inf")
-
-        return sorted(self.targets, key=started_at)
-
-    def dependents_first(self) -> list[Target]:
-        """Put each job before those that it depends on. A stop waits only for dependents that are stopping too."""
-        entries, graph = {}, {}
-        for job in self.before.values():
-            bundle, _, entry = _entry_of(job)
-            entries[name(job)] = key = f"{bundle}/{entry}"
-            graph[key] = [other if "/" in other else f"{bundle}/{other}" for other in spec(job).get("after") or ()]
-        depths = {job: len(reachable(graph, key)) for job, key in entries.items()}
-        return sorted(self.targets, key=lambda target: -depths.get(target.name, 0))
+    def stop_order(self, *, now: bool) -> list[Target]:
+        ranks = stop_ranks(self.before, now=now)
+        return sorted(self.targets, key=lambda target: ranks.get(target.name, float("inf")))
 
     def patch(self, session: Session, changes: Document, order: Iterable[Target]) -> dict[Target, Document]:
         """Patch the jobs in `order`, and return them in the order of the arguments. Raises ApiStatusError.

@@ -1,46 +1,22 @@
-"""Reads the output of jobs as lines with times, and merges the lines of several jobs by time."""
+"""Merges the output of several jobs by time."""
 
 from __future__ import annotations
 
-import re
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from io import BytesIO
 from queue import Empty, Queue
 from threading import Thread
 from typing import NamedTuple
 
 from rmctl.resources.instants import rfc3339_milliseconds
+from rmctl.resources.records.log_lines import Line
 
-STAMP = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(\.\d{3})?Z ")
-SERVER_NOTICE = b"[rmctl: "
 REORDER_SECONDS = 1.0
 """How long a followed line waits for earlier lines of other jobs. The server polls each job twice per second."""
 RELIST_SECONDS = 3.0
 MAX_QUEUED_LINES = 10_000
-
-
-class Line(NamedTuple):
-    """A line of a job's output, with its newline.
-
-    `stamp` is the time as the node reported it, or empty. `order` is that time with milliseconds, which sorts as text;
-    a line without a time has its predecessor's.
-    """
-
-    order: str
-    stamp: str
-    job: str
-    text: bytes
-
-    @property
-    def is_precise(self) -> bool:
-        return self.stamp == self.order != ""
-
-    @property
-    def is_untimed(self) -> bool:
-        return not self.stamp and not self.text.startswith(SERVER_NOTICE)
 
 
 class Period(NamedTuple):
@@ -59,19 +35,6 @@ class Period(NamedTuple):
 
     def includes(self, line: Line) -> bool:
         return not self.is_before(line) and not (line.is_precise and line.order < self.since)
-
-
-def split_lines(job: str, blocks: Iterable[bytes], headers: Mapping[str, str], *, is_byte_tail: bool) -> Iterator[Line]:
-    """Split a response into lines. `headers` must be filled in by the time the first block arrives."""
-    order = ""
-    for index, text in enumerate(line for block in blocks for line in BytesIO(block)):
-        match = None if "rmctl-log-untimed" in headers else STAMP.match(text)
-        if match is None and index == 0 and is_byte_tail and "rmctl-log-truncated" in headers:
-            continue  # the tail starts within this line
-        stamp = ""
-        if match is not None:
-            stamp, order = match[0][:-1].decode(), f"{match[1].decode()}{(match[2] or b'.000').decode()}Z"
-        yield Line(order, stamp, job, text[match.end() if match else 0 :].removesuffix(b"\n") + b"\n")
 
 
 class ReorderBuffer:

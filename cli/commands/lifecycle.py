@@ -110,8 +110,7 @@ def stop(
     if now:
         changes["restartedAt"] = rfc3339(session.now())
     selection = JobSelection.of(session, names, manual=True)
-    # A rollout moves on once the job that it is waiting for is stopped, so the jobs that it has not reached go first.
-    patched = selection.patch(session, changes, selection.dependents_first() if now else selection.oldest_first())
+    patched = selection.patch(session, changes, selection.stop_order(now=now))
     targets, jobs = list(patched), list(patched.values())
     if output_format:
         emit_all(jobs, output_format)

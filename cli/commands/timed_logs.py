@@ -15,11 +15,12 @@ from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.outages import is_outage
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.timed_output import Line, Period, split_lines
+from rmctl.cli.client.timed_output import Period
 from rmctl.cli.errors import ApiStatusError, CliError, UsageError
 from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.logs import TAIL_BYTES, gap_warning, report_earlier_attempt, report_omissions, write_log
 from rmctl.resources.names import JobKey
+from rmctl.resources.records.log_lines import Line, split_lines
 
 MAX_MERGED = 64
 LINES_PER_WRITE = 1000

@@ -3,28 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
 
 from rmctl.cli.views.wire import Document, integer, metadata, spec, status
 from rmctl.resources.counted import BUILT_IN
-from rmctl.resources.quantities import format_milli, format_number
+from rmctl.resources.quantities import format_milli
 from rmctl.resources.records.allocation import is_available
+from rmctl.resources.status.claims import Claimed, claimed_gpus, total_claimed
 
 Row = tuple[str, ...]
 RESOURCES = ("vcpu", "gpu", "memory")
 """The candidates for the scarcest resource. The first one wins a tie."""
-
-
-class Claimed(NamedTuple):
-    amount: float = 0.0
-    capacity: float = 0.0
-
-    @property
-    def fraction(self) -> float:
-        return self.amount / self.capacity if self.capacity else 0.0
-
-    def __str__(self) -> str:
-        return f"{format_number(self.amount)} of {format_number(self.capacity)}"
 
 
 def node_table(nodes: Sequence[Document]) -> list[Row]:
@@ -145,14 +133,9 @@ def _list_counted(nodes: Sequence[Document]) -> list[str]:
 
 
 def _claimed(nodes: Iterable[Document], resource: str) -> Claimed:
-    """Total a resource over the nodes. An unhealthy GPU counts only while it is in use."""
-    amounts: list[dict[str, Any]] = []
-    for state in map(status, nodes):
-        if resource == "gpu":
-            gpus = state.get("gpus") or ()
-            amounts += [{**gpu, "cap": 1} for gpu in gpus if gpu.get("healthy", True) or gpu.get("reserved")]
-        else:
-            amounts.append((state.get("capacity") or {}).get(resource) or {})
+    if resource == "gpu":
+        return total_claimed(claimed_gpus(status(node)) for node in nodes)
+    amounts = [(status(node).get("capacity") or {}).get(resource) or {} for node in nodes]
     return Claimed(*(sum(_number(amount.get(field)) for amount in amounts) for field in ("reserved", "cap")))
 
 

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from rmctl.cli.views.wire import Document, name, parse_timestamp, ready, spec, status
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.exits import FAILURE_CAUSES, exit_status
-
-DEFAULT_PORTS = {"http": 80, "https": 443}
+from rmctl.resources.status.addresses import public_address
 
 
 def describe_step(job: Document) -> str:
@@ -71,38 +68,6 @@ def rollout_of(owner: Document) -> Document:
 
 def route_address(route: Document, edge: Document) -> str:
     """Add what keeps the route from serving. `NoBackend` is left out, since it lags behind the ready jobs."""
-    fields, state = spec(route), ready(route)
-    if host := fields.get("host"):
-        scheme = "http" if fields.get("tls") is False else "https"
-        port = spec(edge).get(f"{scheme}Port", DEFAULT_PORTS[scheme])
-        authority = host if port == DEFAULT_PORTS[scheme] else f"{host}:{port}"
-        address = f"{scheme}://{authority}{fields.get('path') or '/'}"
-    else:
-        address = f"port {fields.get('listen')} of the edge"
+    address, state = public_address(spec(route), spec(edge)), ready(route)
     is_blocked = state.nature in ("blocked", "needsOperator") and state.reason != "NoBackend"
     return f"{address} (route/{name(route)} {state.message})" if is_blocked else address
-
-
-def job_addresses(job: Document) -> Iterator[str]:
-    """Yield a running job's host ports. The first is a URL if the job's probe shows that it speaks HTTP."""
-    speaks_http = str((spec(job).get("readiness") or {}).get("http")).startswith("/")
-    for index, endpoint in enumerate(published_endpoints(job)):
-        yield f"http://{endpoint}" if speaks_http and index == 0 else endpoint
-
-
-def published_endpoints(job: Document) -> list[str]:
-    address = status(job).get("address")
-    if status(job).get("phase") != "running" or not address:
-        return []
-    ports = spec(job).get("requirements", {}).get("requiredHostPorts", ())
-    return [_endpoint(port, address, status(job).get("node")) for port in ports]
-
-
-def _endpoint(port: str, node_address: str, node: object) -> str:
-    """Format a port such as `8180:80/tcp` or `127.0.0.1:8180:80/udp`."""
-    numbers, _, protocol = port.partition("/")
-    first, *rest = numbers.split(":")
-    suffix = "" if protocol == "tcp" else f"/{protocol}"
-    if "." in first:
-        return f"{first}:{rest[0]}{suffix} (only from node {node})"
-    return f"[{node_address}]:{first}{suffix}" if ":" in node_address else f"{node_address}:{first}{suffix}"

@@ -9,7 +9,8 @@ from threading import Event
 import pytest
 
 from rmctl.cli.client import timed_output
-from rmctl.cli.client.timed_output import Line, ReorderBuffer
+from rmctl.cli.client.timed_output import ReorderBuffer
+from rmctl.resources.records.log_lines import Line
 from tests.support.cli_runs import CliResult, Rmctl
 from tests.support.fake_api import FakeApi, Response
 
