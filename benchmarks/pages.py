@@ -67,7 +67,7 @@ class PageReader:
 
 
 def measure(nodes: int = NODES) -> Iterator[BenchmarkResult]:
-    for name, max_kib in (("style.css", 16), ("live.js", 6)):
+    for name, max_kib in (("style.css", 16), ("detail.css", 6), ("live.js", 6)):
         size = (DIRECTORY / "static" / name).stat().st_size / 1024
         yield BenchmarkResult(f"pages {name}", f"{size:.1f} KiB", f"≤ {max_kib} KiB", size <= max_kib)
     with a_scene(JOBS, nodes) as scene:

@@ -1,4 +1,4 @@
-"""Regenerates the Quickstart's screenshot of the demo's overview. Run it with `./dev screenshot`; needs Chromium."""
+"""Regenerates the README's screenshot of the demo's overview. Run it with `./dev screenshot`; needs Chromium."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.browser import browser
 from tests.support.demo import a_demo
 
 TARGET = Path(__file__).resolve().parent / "images" / "overview.png"
-WIDTH, HEIGHT = 1100, 645
+WIDTH, HEIGHT = 1200, 980
 
 
 def main() -> None:
@@ -17,6 +17,8 @@ def main() -> None:
         (url,) = re.findall(r"http://\S+/ui\?token=\S+", demo.banner)
         page.show(WIDTH, HEIGHT, dark=False)
         page.visit(url)
+        page.until("!document.querySelector('.level:empty')")  # every agent has sent a sample
+        page.until_text("#live", "live")
         page.screenshot(TARGET, whole=False)
     print(f"wrote {TARGET.name}, {TARGET.stat().st_size // 1024} KiB")
 

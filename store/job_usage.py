@@ -6,7 +6,7 @@ hardly depends on the number of jobs until they are read.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from sqlalchemy import bindparam, func, select
@@ -18,6 +18,7 @@ from rmctl.store.db.tables import allocations, instances, job_consumption, node_
 from rmctl.store.db.transaction import Tx
 
 MAX_SAMPLE_AGE_SECONDS = 60.0
+UIDS_PER_QUERY = 500
 
 _put_samples = insert(node_samples)
 _upsert_samples = prepared(
@@ -69,6 +70,12 @@ def list_running(tx: Tx, *, uid: str | None = None, project: str | None = None) 
     if uid is not None:
         return list(tx.execute(_running_of_job, {"u": uid}))
     return list(tx.execute(_all_running) if project is None else tx.execute(_running_in_project, {"p": project}))
+
+
+def list_running_of(tx: Tx, uids: Sequence[str]) -> list[Any]:
+    """Like `list_running`, for several jobs."""
+    batches = (uids[first : first + UIDS_PER_QUERY] for first in range(0, len(uids), UIDS_PER_QUERY))
+    return [row for batch in batches for row in tx.execute(_running.where(allocations.c.uid.in_(batch)))]
 
 
 def add_consumption(tx: Tx, uid: str, consumption: Consumption) -> None:

@@ -165,6 +165,13 @@ def active_keys(tx: Tx, uid: str) -> list[str]:
     return [row.request_key for row in tx.execute(statement)]
 
 
+def any_exist(tx: Tx, projects: Collection[str] | None = None) -> bool:
+    query = select(table.c.run_id).limit(1)
+    if projects is not None:
+        query = query.where(table.c.owner_project.in_(sorted(projects)))
+    return tx.execute(query).first() is not None
+
+
 def list_all(
     tx: Tx,
     *,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from operator import add
 from typing import Any, NamedTuple
 
@@ -46,8 +46,22 @@ class PoolUsage(NamedTuple):
 
 def read_usage(tx: Tx, *, uid: str | None = None, project: str | None = None) -> dict[str, JobUsage]:
     """Return the usage of one job, one project's jobs, or all jobs, by UID. Jobs without a sample are omitted."""
+    return _sum_by_job(tx, job_usage.list_running(tx, uid=uid, project=project))
+
+
+def read_usage_of(tx: Tx, uids: Sequence[str], node: str | None = None) -> dict[str, JobUsage]:
+    """Like `read_usage`, for several jobs. With `node`, only their instances on that node count."""
+    return _sum_by_job(tx, [row for row in job_usage.list_running_of(tx, uids) if node in (None, row.node)])
+
+
+def read_machine_usage(tx: Tx, nodes: Collection[str]) -> dict[str, wire.MachineUsage]:
+    """Return the usage of whole machines, by node. Nodes without a recent sample are omitted."""
+    return {node: wire.Usage.FromString(data).machine for node, data in job_usage.read_samples(tx, nodes).items()}
+
+
+def _sum_by_job(tx: Tx, running: Sequence[Any]) -> dict[str, JobUsage]:
     jobs: dict[str, JobUsage] = {}
-    for allocation, sample in _match_samples(tx, uid, project):
+    for allocation, sample in _match_samples(tx, running):
         usage, job = _instance_usage(allocation, sample), allocation.uid
         jobs[job] = jobs[job].plus(usage) if job in jobs else usage
     return jobs
@@ -56,7 +70,7 @@ def read_usage(tx: Tx, *, uid: str | None = None, project: str | None = None) ->
 def read_pool_usage(tx: Tx) -> dict[str, PoolUsage]:
     """Return the sums over each pool's sampled instances, without building objects per job."""
     totals: defaultdict[str, list[int]] = defaultdict(lambda: [0] * 8)
-    for allocation, sample in _match_samples(tx, None, None):
+    for allocation, sample in _match_samples(tx, job_usage.list_running(tx)):
         amounts = (
             1,
             *(allocation.capacity_milli, allocation.memory_mib * MIB, _requested_gpu_milli(allocation) or 0),
@@ -66,12 +80,11 @@ def read_pool_usage(tx: Tx) -> dict[str, PoolUsage]:
     return {pool: PoolUsage(sums[0], Amounts(*sums[1:4]), Amounts(*sums[4:])) for pool, sums in totals.items()}
 
 
-def _match_samples(tx: Tx, uid: str | None, project: str | None) -> Iterator[tuple[Any, wire.InstanceUsage]]:
+def _match_samples(tx: Tx, running: Sequence[Any]) -> Iterator[tuple[Any, wire.InstanceUsage]]:
     """Yield each running instance's allocation row and sample. Only the instance's own node can supply the sample."""
-    running = job_usage.list_running(tx, uid=uid, project=project)
     if not running:
         return
-    stored = job_usage.read_samples(tx, None if uid is None else {row.node for row in running})
+    stored = job_usage.read_samples(tx, {row.node for row in running})
     samples = {
         (node, sample.instance_id): sample
         for node, data in stored.items()

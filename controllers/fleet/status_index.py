@@ -27,6 +27,7 @@ from rmctl.resources.reasons import UNRECONCILED, meaning_of
 from rmctl.resources.records.messages import on_one_line
 from rmctl.resources.records.problem import POSITIVE_CONDITIONS, ProblemCondition, Root
 from rmctl.resources.status import health
+from rmctl.resources.status.claims import NOTHING_CLAIMED, Claimed, claimed_gpus, total_claimed
 from rmctl.resources.status.health import ResourceHealth
 from rmctl.resources.status.incidents import Incident, Link, State, find_incidents
 from rmctl.store import changes, listing
@@ -93,6 +94,7 @@ class StatusEntry(NamedTuple):
     """True for a job that keeps running with its old spec while a change is waiting."""
     filling: str = ""
     """The action that is filling a volume. `since` is then the time at which it was requested."""
+    gpus: Claimed = NOTHING_CLAIMED
 
     @property
     def health(self) -> ResourceHealth:
@@ -158,6 +160,25 @@ class StatusSnapshot:
     def of(self, kind: str) -> tuple[StatusEntry, ...]:
         return self.by_kind.get(kind, ())
 
+    def jobs_of(self, bundle: StatusEntry) -> list[StatusEntry]:
+        # Jobs are sorted by name, so those of a bundle are adjacent. "0" is the character after the slash.
+        jobs = self.of("job")
+        first, end = (bisect_left(jobs, bundle.name + suffix, key=attrgetter("name")) for suffix in "/0")
+        return [job for job in jobs[first:end] if job.owner == bundle.uid]
+
+    def count_ready(self, kind: str) -> Mapping[str, int]:
+        """Count a kind's ready resources by reason. All others are in `unsettled`."""
+        if self.limited_to is not None:
+            return Counter(entry.reason for entry in self.of(kind) if entry.ready == "True")
+        return {key.reason: count for key, count in self.condition_counts.items() if key[:3] == (kind, "Ready", "True")}
+
+    def gpus_by_pool(self, unavailable_nodes: Collection[str]) -> dict[str, Claimed]:
+        by_pool: dict[str, list[Claimed]] = {pool.name: [] for pool in self.of("pool")}
+        for node in self.of("node"):
+            if node.gpus.capacity and node.name not in unavailable_nodes:
+                by_pool.setdefault(node.pool, []).append(node.gpus)
+        return {pool: total_claimed(parts) for pool, parts in by_pool.items()}
+
     @property
     def pending_jobs(self) -> list[StatusEntry]:
         return [entry for entry in self.unsettled.values() if entry.kind == "job" and entry.pending]
@@ -178,7 +199,7 @@ class StatusSnapshot:
         whole = self if self._whole is None else self._whole
         unready = (entry for entry in whole.unsettled.values() if entry.ready != "True")
         relevant = (entry for entry in unready if entry.caused_by or entry.stalled or not entry.is_queued)
-        return find_incidents((_state_of(entry, whole.of("job"), now) for entry in relevant), projects)
+        return find_incidents((_state_of(entry, whole, now) for entry in relevant), projects)
 
     def unready(self) -> int:
         """Return the number of resources that `rmctl get resources --problems` lists."""
@@ -248,12 +269,10 @@ class StatusIndex:
             self._committed = staged
 
 
-def _state_of(entry: StatusEntry, jobs: Sequence[StatusEntry], now: float) -> State:
+def _state_of(entry: StatusEntry, snapshot: StatusSnapshot, now: float) -> State:
     if entry.kind != "bundle" or entry.available != "False":
         return entry.state(now)
-    # Jobs are sorted by name, so those of a bundle are adjacent. "0" is the character after the slash.
-    first, end = (bisect_left(jobs, entry.name + suffix, key=attrgetter("name")) for suffix in "/0")
-    has_running_jobs = any(job.owner == entry.uid and job.is_running for job in jobs[first:end])
+    has_running_jobs = any(job.is_running for job in snapshot.jobs_of(entry))
     return entry.state(now)._replace(has_running_jobs=has_running_jobs)
 
 
@@ -390,6 +409,7 @@ def entry_of(row: Any) -> StatusEntry:
         alertable=() if verdict.is_cancelled else _alertable(row, conditions, labels),
         kept=kind == "job" and bool(status.get("kept")),
         filling=filling["action"] if filling else "",
+        gpus=claimed_gpus(status) if kind == "node" else NOTHING_CLAIMED,
     )
 
 

@@ -7,13 +7,17 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
-from sqlalchemy import and_, case, exists, func, select
+from sqlalchemy import and_, bindparam, case, exists, func, select
 
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import device_bookings, devices
 from rmctl.store.db.transaction import Tx
 
-_booked = exists().where(device_bookings.c.node == devices.c.node, device_bookings.c.device == devices.c.id)
+_booked = exists().where(
+    device_bookings.c.node == devices.c.node,
+    device_bookings.c.device == devices.c.id,
+    device_bookings.c.starts_at <= bindparam("now"),
+)
 _group_columns = (devices.c.node, devices.c["class"], devices.c.attributes)
 _counts = prepared(
     select(
@@ -28,7 +32,7 @@ _counts = prepared(
 
 
 class DeviceGroup(NamedTuple):
-    """A node's bookable devices that have identical attributes. `free` counts those that are healthy and unbooked."""
+    """A node's bookable devices with identical attributes. `free` counts the healthy ones that nothing holds now."""
 
     node: str
     sort: str
@@ -40,7 +44,8 @@ class DeviceGroup(NamedTuple):
 
 def list_all(tx: Tx) -> tuple[DeviceGroup, ...]:
     return tuple(
-        DeviceGroup(node, sort, _read_model(text), *numbers) for node, sort, text, *numbers in tx.execute(_counts)
+        DeviceGroup(node, sort, _read_model(text), *numbers)
+        for node, sort, text, *numbers in tx.execute(_counts, {"now": tx.now})
     )
 
 

@@ -1,34 +1,23 @@
-"""Bulk queries for fleet-wide capacity by pool, node and device class, and for instance prices."""
+"""Bulk queries for fleet-wide capacity by pool and node, and for instance prices."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from sqlalchemy import and_, case, exists, func, select
+from sqlalchemy import select
 
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.allocation import is_available
 from rmctl.store import resources
 from rmctl.store.db.statements import prepared
-from rmctl.store.db.tables import device_bookings, devices, machines, node_blocks, node_scalars, pool_rollup
+from rmctl.store.db.tables import machines, node_blocks, node_scalars, pool_rollup
 from rmctl.store.db.transaction import Tx
 
 _pools = prepared(select(pool_rollup).order_by(pool_rollup.c.pool))
 _nodes = prepared(select(node_scalars))
 _blocks = prepared(select(node_blocks.c.node, node_blocks.c.reason))
 _blocked_nodes = prepared(select(node_scalars).where(node_scalars.c.node.in_(select(node_blocks.c.node))))
-_booked = exists().where(device_bookings.c.node == devices.c.node, device_bookings.c.device == devices.c.id)
-_devices = prepared(
-    select(
-        devices.c.node,
-        devices.c["class"].label("sort"),
-        func.count().label("number"),
-        func.count(case((and_(devices.c.healthy == 1, ~_booked), 1))).label("free"),
-    )
-    .where(devices.c.bookable == 1)
-    .group_by(devices.c.node, devices.c["class"])
-)
 _prices = prepared(select(machines.c.node, machines.c.price))
 
 
@@ -41,14 +30,6 @@ class CapacityUsage(NamedTuple):
     @property
     def free(self) -> int:
         return max(0, self.capacity - self.claimed)
-
-
-class DeviceCount(NamedTuple):
-    """A node's devices of one class. `free` counts those that are healthy and unbooked."""
-
-    sort: str
-    number: int
-    free: int
 
 
 UsageByName = Mapping[str, Mapping[str, CapacityUsage]]
@@ -69,8 +50,8 @@ def of_pools(tx: Tx) -> UsageByName:
     return by_pool
 
 
-def of_nodes(tx: Tx) -> UsageByName:
-    return _by_node(tx.execute(_nodes))
+def of_nodes(tx: Tx, names: Collection[str] | None = None) -> UsageByName:
+    return _by_node(tx.execute(_nodes if names is None else select(node_scalars).where(node_scalars.c.node.in_(names))))
 
 
 def of_unavailable_nodes(tx: Tx) -> UsageByName:
@@ -93,13 +74,6 @@ def unschedulable_nodes(tx: Tx) -> frozenset[str]:
 
 def unavailable_nodes(tx: Tx) -> frozenset[str]:
     return frozenset(row.node for row in tx.execute(_blocks) if not is_available([row.reason]))
-
-
-def devices_of_nodes(tx: Tx) -> Mapping[str, tuple[DeviceCount, ...]]:
-    by_node: dict[str, tuple[DeviceCount, ...]] = {}
-    for row in tx.execute(_devices):
-        by_node[row.node] = (*by_node.get(row.node, ()), DeviceCount(row.sort, row.number, row.free))
-    return by_node
 
 
 def prices(tx: Tx) -> Mapping[str, float | None]:

@@ -6,7 +6,7 @@ from html.parser import HTMLParser
 
 from tests.support.http_serving import ApiServer
 
-VOID = {"meta", "link", "br", "hr", "img", "input", "rect"}
+VOID = {"meta", "link", "br", "wbr", "hr", "img", "input", "rect"}
 HTML = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
 
 

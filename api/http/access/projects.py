@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeGuard
 
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import Denied
@@ -71,15 +71,19 @@ def denied(caller: Caller, action: str, *, hint: str = "") -> Denied:
     return Denied(f'{caller.role} "{caller.name}" may not {action}: the token is limited to {scope}', hint=hint)
 
 
+def belongs_to_edge(resource: object) -> TypeGuard[Job]:
+    return isinstance(resource, Job) and resource.spec.proxy is not None
+
+
 def check_may_enter(caller: Caller, job: object) -> None:
     """The edge's jobs are in the default project, but hold the private keys of every project."""
-    if caller.is_limited and isinstance(job, Job) and job.spec.proxy is not None:
+    if caller.is_limited and belongs_to_edge(job):
         raise Denied(f"{job.ref} belongs to the edge, so entering it requires a token that is not limited to projects")
 
 
 def check_may_read_output(caller: Caller, job: object) -> None:
     """The edge's output holds the requests of every project."""
-    if caller.is_limited and isinstance(job, Job) and job.spec.proxy is not None:
+    if caller.is_limited and belongs_to_edge(job):
         message = f"{job.ref} belongs to the edge, so its output requires a token that is not limited to projects"
         raise Denied(message, hint="to read the requests of your own route, run `rmctl logs route/NAME`")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import get_args
 
-from rmctl.api.http.access.projects import SHARED_KINDS
+from rmctl.api.http.access.projects import SHARED_KINDS, belongs_to_edge
 from rmctl.api.http.presenters.report import Advice, Report, Row
 from rmctl.resources import commands
 from rmctl.resources.kinds.drain import DrainJobState
@@ -15,11 +15,13 @@ FLEET_VERBS = frozenset({"node", "drain", "evict", "interrupt", "cordon", "uncor
 READ_VERBS = ("get", "describe")
 
 
-def for_limited_caller(report: Report) -> Report:
+def for_limited_caller(report: Report, resource: object) -> Report:
+    """The edge's output is left out, because it holds the requests of every project."""
     return report._replace(
         sections=tuple(
             section if section.is_output else section._replace(rows=tuple(map(visible_row, section.rows)))
             for section in report.sections
+            if not (section.is_output and belongs_to_edge(resource))
         ),
         steps=tuple(dict.fromkeys(map(permitted_step, report.steps))),
         steps_after_describe=tuple(dict.fromkeys(map(permitted_step, report.steps_after_describe))),

@@ -60,12 +60,11 @@ class Why(RouteGroup):
             sources = Sources(explanation, partial(preview_drain, tx, fleet))
             report = build_report(tx, resource, sources._replace(explain_instance=partial(explain_instance, tx, fleet)))
             state = state_of(as_shown(tx, [resource])[0], tx.now)
-            if not (state.is_problem or state.cause):  # the first read of the index is expensive
-                return report
-            return with_root_cause(report, self._services.status_index.read(tx).within(caller.projects), tx.now)
+            if state.is_problem or state.cause:  # the first read of the index is expensive
+                report = with_root_cause(report, self._services.status_index.read(tx).within(caller.projects), tx.now)
+            return for_limited_caller(report, resource) if caller.is_limited else report
 
-        report = await self._threads.read(read)
-        return messages.json_response(report_document(for_limited_caller(report) if caller.is_limited else report))
+        return messages.json_response(report_document(await self._threads.read(read)))
 
 
 def build_report(tx: Tx, resource: ManagedResource[Any, Any], sources: Sources = STORE_ONLY) -> Report:

@@ -22,6 +22,7 @@ from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import to_display_name
 from rmctl.store import changes, effects, pauses, queue, resources
+from rmctl.store.capacity import fleet_capacity
 from rmctl.store.cluster import roster, servers
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import backups
@@ -35,6 +36,10 @@ POOL_GAUGES = (
     ("rm_pool_spare_target", "Desired number of spare nodes in a pool.", "spare_target"),
     ("rm_pool_used_capacity_fraction", "Allocated fraction of a pool's available capacity.", "used_capacity_fraction"),
     ("rm_pool_waiting_jobs", "Jobs waiting for capacity in a pool.", "waiting_jobs"),
+)
+GPU_GAUGES = (
+    ("rm_pool_gpus", "GPUs of a pool's available nodes.", "capacity"),
+    ("rm_pool_claimed_gpus", "GPUs held by a pool's jobs and active reservations.", "amount"),
 )
 COUNTERS = {
     "rm_placements_attempted_total": "Job placement attempts.",
@@ -212,6 +217,9 @@ def store_metrics(tx: Tx, lines: StatusSnapshot) -> Iterator[Metric]:
     pools = resources.list_all(tx, "pool")
     for name, help_text, field in POOL_GAUGES:
         yield _family(name, help_text, ("pool",), [((pool.name,), getattr(pool.status, field)) for pool in pools])
+    gpus = lines.gpus_by_pool(fleet_capacity.unavailable_nodes(tx))
+    for name, help_text, field in GPU_GAUGES:
+        yield _family(name, help_text, ("pool",), [((pool,), getattr(total, field)) for pool, total in gpus.items()])
     spend = [((pool.name,), pool.status.spend.per_hour) for pool in pools if pool.status.spend is not None]
     yield _family("rm_pool_spend_per_hour", "Hourly cost of the instances launched by a pool.", ("pool",), spend)
     promises = ((pool.name, conditions.find(pool.status.conditions, "Survives")) for pool in pools)

@@ -43,6 +43,10 @@ DRY_RUN = {"dryRun": "All"}
 CONFIRM_BY_NAME_MIN_JOBS = 10
 """The minimum job count at which deleting a bundle requires typing its name."""
 MAX_LISTED = 50
+RARE_ACTIONS = frozenset(
+    {"undo", "promote", "scale", "protect", "unprotect", "migrate", "requeue", "extend", "pause", "reconcile", "delete"}
+)
+"""These are in a menu, unless one of them is the remedy for the resource's state."""
 Form = Mapping[str, str]
 Row = tuple[str, str]
 """A resource, and what will happen to it."""
@@ -53,6 +57,7 @@ class ActionButton(NamedTuple):
 
     title: str
     href: str
+    is_rare: bool = False
 
 
 class FormField(NamedTuple):
@@ -84,7 +89,7 @@ RunFunction = Callable[[Request, ActionTarget, Form], Awaitable[str]]
 
 @dataclass(frozen=True)
 class Action:
-    """An action. `applies_to` selects its targets; `run` performs it in one write, and returns a message."""
+    """An action. `applies_to` selects its targets; `run` performs it, and returns a message."""
 
     title: str
     role: str
@@ -518,7 +523,7 @@ def available_actions(caller: Caller, target: ActionTarget, actions: Mapping[str
         return ()
     page, separator, query = target.page.partition("?")
     return tuple(
-        ActionButton(action.title, f"{page}/{name}{separator}{query}")
+        ActionButton(action.title, f"{page}/{name}{separator}{query}", name in RARE_ACTIONS)
         for name, action in actions.items()
         if allows(caller, action) and action.applies_to(target)
     )

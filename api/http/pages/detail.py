@@ -9,6 +9,9 @@ from typing import NamedTuple
 from rmctl.api.http.explain.incidents import with_root_cause
 from rmctl.api.http.explain.visibility import for_limited_caller
 from rmctl.api.http.explain.why import build_report
+from rmctl.api.http.pages.bundle_log import BundleLog
+from rmctl.api.http.pages.fleet import TierCapacity
+from rmctl.api.http.pages.parts.app import App
 from rmctl.api.http.pages.parts.attempts import AttemptRow, last_output, list_attempts
 from rmctl.api.http.pages.parts.charts import RestartChart, restart_chart
 from rmctl.api.http.pages.parts.columns import CustomColumn
@@ -21,7 +24,10 @@ from rmctl.api.http.pages.parts.entries import (
     events_of,
     node_capacities,
 )
+from rmctl.api.http.pages.parts.failure import Failure, Remedy
 from rmctl.api.http.pages.parts.funnel import Stage, funnel
+from rmctl.api.http.pages.parts.machine import Machine
+from rmctl.api.http.pages.parts.schedule import Schedule
 from rmctl.api.http.pages.parts.tasks import ArrayProgress, array_progress
 from rmctl.api.http.pages.parts.trends import DAY, MONTH, Trend, read_trends
 from rmctl.api.http.pages.parts.usage_graphs import UsageGraph
@@ -143,6 +149,13 @@ class Detail(NamedTuple):
     cause: str
     """The root cause and what it takes down, if that involves other resources."""
     usage: tuple[UsageGraph, ...] = ()
+    failure: Failure | None = None
+    remedy: Remedy | None = None
+    app: App | None = None
+    log: BundleLog | None = None
+    machine: Machine | None = None
+    tiers: tuple[TierCapacity, ...] = ()
+    schedule: Schedule | None = None
 
 
 def detail(
@@ -157,9 +170,11 @@ def detail(
     )
     report = with_root_cause(report, lines, tx.now, shows_age=False)
     if lines.limited_to is not None:
-        report = for_limited_caller(report)
+        report = for_limited_caller(report, resource)
     presenter, document = present(resource, tx.now), show(tx, resource)
     children = resources.children(tx, resource.uid)
+    if len(children) > MAX_CHILDREN:  # a problem must not be among those that are left out
+        children = tuple(sorted(children, key=lambda child: child.uid not in lines.unsettled))
     line, *owned = entries(tx, (resource, *children[:MAX_CHILDREN]))
     listed = (child.ref for child in children[:MAX_CHILDREN])
     ready = conditions.find(resource.status.conditions, "Ready")

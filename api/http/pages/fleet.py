@@ -11,15 +11,19 @@ from rmctl.api.http.pages.parts.devices import DeviceModelCount, count_models
 from rmctl.api.http.pages.parts.entries import ListRow, read_rows
 from rmctl.api.http.pages.parts.losses import Losses, read_losses
 from rmctl.api.http.pages.render import format_vcpu, page_url
-from rmctl.api.http.presentation import read_tiers
-from rmctl.api.http.presenters.base import Tiers
+from rmctl.api.http.presenters.base import joined
 from rmctl.api.http.problems import bad_request
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.controllers.fleet.view import Fleet as FleetState
 from rmctl.controllers.messages import describe_nodes
 from rmctl.controllers.planning.loss_forecast import Forecaster
-from rmctl.store.capacity import fleet_capacity, ledger
-from rmctl.store.capacity.fleet_capacity import CapacityUsage, DeviceCount, UsageByName
+from rmctl.resources.kinds.pool import Pool, Tier
+from rmctl.resources.kinds.pool_queue import GPU
+from rmctl.resources.status.claims import total_claimed
+from rmctl.store import resources
+from rmctl.store.capacity import device_counts, fleet_capacity, ledger
+from rmctl.store.capacity.device_counts import DeviceGroup
+from rmctl.store.capacity.fleet_capacity import CapacityUsage, UsageByName
 from rmctl.store.db.transaction import Tx
 
 MAX_ATTENTION_NODES = 50
@@ -42,6 +46,7 @@ class Square(NamedTuple):
     sign: str
     look: str
     href: str
+    is_spare: bool
 
 
 class TierCapacity(NamedTuple):
@@ -56,6 +61,10 @@ class TierCapacity(NamedTuple):
     squares: tuple[Square, ...]
     by_fill: tuple[int, ...]
     """The number of healthy nodes at each fill level. Replaces `squares` for large fleets."""
+    percent: int
+    spares: int
+    supply: str = ""
+    """Where the tier's nodes come from, such as `aws spot, at most 20`."""
 
 
 class PoolTiers(NamedTuple):
@@ -80,13 +89,14 @@ class MapInputs(NamedTuple):
     """The inputs for drawing the map."""
 
     capacity: UsageByName
-    devices: Mapping[str, tuple[DeviceCount, ...]]
+    devices: Mapping[str, Sequence[DeviceGroup]]
     prices: Mapping[str, float | None]
     unschedulable: frozenset[str]
     unavailable: frozenset[str]
     shown: str
     now: float
     has_squares: bool
+    spares: frozenset[str]
 
     def needs_attention(self, node: StatusEntry) -> bool:
         return node.ready != "True" or node.stored_name in self.unschedulable
@@ -117,17 +127,7 @@ def fleet(
     if pool and pool not in pools:
         raise bad_request(f'pool: expected one of {", ".join(pools)}, got "{printable(pool)}"')
     nodes = [node for node in lines.of("node") if pool in ("", node.pool)]
-    view = MapInputs(
-        fleet_capacity.of_nodes(tx),
-        fleet_capacity.devices_of_nodes(tx),
-        fleet_capacity.prices(tx),
-        fleet_capacity.unschedulable_nodes(tx),
-        fleet_capacity.unavailable_nodes(tx),
-        shown,
-        tx.now,
-        len(nodes) <= MAX_SQUARES,
-    )
-    tiers = read_tiers(tx)
+    view = _read_map(tx, nodes, shown)
     needing_attention = sorted(
         (node for node in nodes if view.needs_attention(node)), key=lambda node: (node.ready, node.name)
     )
@@ -136,11 +136,34 @@ def fleet(
         shown,
         tuple(_with_blocks(tx, row) for row in read_rows(tx, needing_attention[:MAX_ATTENTION_NODES])),
         max(0, len(needing_attention) - MAX_ATTENTION_NODES),
-        tuple(_pools([pool] if pool else pools, nodes, tiers, view)),
+        tuple(_pools(tx, [pool] if pool else pools, nodes, view)),
         pool,
         count_models(tx, view.available(nodes)),
         len(nodes) <= MAX_NAMED_SQUARES,
         read_losses(tx, copy, [pool] if pool else pools, forecaster or Forecaster()),
+    )
+
+
+def pool_tiers(tx: Tx, lines: StatusSnapshot, pool: Pool) -> tuple[TierCapacity, ...]:
+    nodes = [node for node in lines.of("node") if node.pool == pool.name]
+    return _tiers(pool, nodes, _read_map(tx, nodes, "vcpu"))
+
+
+def _read_map(tx: Tx, nodes: Sequence[StatusEntry], shown: str) -> MapInputs:
+    devices: dict[str, list[DeviceGroup]] = {}
+    for group in device_counts.list_all(tx):
+        devices.setdefault(group.node, []).append(group)
+    has_squares = len(nodes) <= MAX_SQUARES
+    return MapInputs(
+        fleet_capacity.of_nodes(tx, [node.name for node in nodes] if has_squares else None),
+        devices,
+        fleet_capacity.prices(tx),
+        fleet_capacity.unschedulable_nodes(tx),
+        fleet_capacity.unavailable_nodes(tx),
+        shown,
+        tx.now,
+        has_squares,
+        frozenset(spare.name for spares in resources.list_all(tx, "spare-pool") for spare in spares.status.nodes),
     )
 
 
@@ -164,15 +187,30 @@ def _headline(nodes: Sequence[StatusEntry]) -> str:
     return f"{connected:,} of {len(nodes):,} nodes {'is' if connected == 1 else 'are'} connected."
 
 
-def _pools(pools: Sequence[str], nodes: Sequence[StatusEntry], tiers: Tiers, view: MapInputs) -> list[PoolTiers]:
-    grouped: dict[str, dict[str, list[StatusEntry]]] = {pool: {} for pool in pools}
+def _pools(tx: Tx, names: Sequence[str], nodes: Sequence[StatusEntry], view: MapInputs) -> list[PoolTiers]:
+    grouped: dict[str, list[StatusEntry]] = {name: [] for name in names}
     for node in nodes:
-        tier = node.tier or tiers.get(node.pool) or ""
-        grouped.setdefault(node.pool, {}).setdefault(tier, []).append(node)
+        grouped.setdefault(node.pool, []).append(node)
     return [
-        PoolTiers(pool, tuple(_tier(tier, members, view) for tier, members in sorted(by_tier.items())))
-        for pool, by_tier in sorted(grouped.items())
+        PoolTiers(name, _tiers(resources.by_name(tx, Pool, name), members, view))
+        for name, members in sorted(grouped.items())
     ]
+
+
+def _tiers(pool: Pool | None, nodes: Sequence[StatusEntry], view: MapInputs) -> tuple[TierCapacity, ...]:
+    """Return the tiers in the order in which they are filled, and then the removed ones that still have nodes."""
+    supplies = {tier.name: _describe_supply(tier) for tier in pool.spec.tiers} if pool else {}
+    fixed = pool.spec.fixed_tier if pool else None
+    grouped: dict[str, list[StatusEntry]] = {name: [] for name in supplies}
+    for node in nodes:
+        grouped.setdefault(node.tier or (fixed.name if fixed else ""), []).append(node)
+    return tuple(_tier(name, own, view)._replace(supply=supplies.get(name, "")) for name, own in grouped.items())
+
+
+def _describe_supply(tier: Tier) -> str:
+    if tier.scale_out == "fixed":
+        return "fixed"
+    return joined(f"{tier.kind} {tier.launch_mode}", "" if tier.max_nodes is None else f"at most {tier.max_nodes}")
 
 
 def _tier(name: str, nodes: Sequence[StatusEntry], view: MapInputs) -> TierCapacity:
@@ -191,6 +229,8 @@ def _tier(name: str, nodes: Sequence[StatusEntry], view: MapInputs) -> TierCapac
         f"{sum(prices):,.2f} per hour" if prices else "",
         tuple(_square(node, view) for node in nodes) if view.has_squares else (),
         () if view.has_squares else tuple(fills[fill] for fill in range(FILL_LEVELS + 1)),
+        round(100 * claimed / capacity) if capacity else 0,
+        sum(node.name in view.spares for node in healthy),
     )
 
 
@@ -205,13 +245,15 @@ def _largest_fit(nodes: Sequence[StatusEntry], view: MapInputs) -> str:
 
 
 def _devices(nodes: Sequence[StatusEntry], view: MapInputs) -> str:
-    """Summarize each device class, as in `3 of 8 gpu free`."""
+    """Summarize each device class, as in `5 of 8 GPUs claimed, 1 of 2 capture free`."""
     totals: dict[str, tuple[int, int]] = {}
     for node in nodes:
         for count in view.devices.get(node.stored_name, ()):
             free, number = totals.get(count.sort, (0, 0))
             totals[count.sort] = free + count.free, number + count.number
-    return ", ".join(f"{free} of {number} {sort} free" for sort, (free, number) in sorted(totals.items()))
+    gpus = total_claimed(node.gpus for node in nodes)
+    others = (f"{free} of {number} {sort} free" for sort, (free, number) in sorted(totals.items()) if sort != GPU)
+    return joined(f"{gpus} GPUs claimed" if gpus.capacity else "", *others)
 
 
 def _fill(usage: CapacityUsage) -> int:
@@ -224,7 +266,7 @@ def _square(node: StatusEntry, view: MapInputs) -> Square:
     name = {"vcpu": "vCPU", "memory": "GiB", "devices": "devices"}[view.shown]
     claimed = f"{usage.claimed / unit:g} of {usage.capacity / unit:g} {name} claimed"
     fill = _fill(usage)
-    href = page_url("node", node.stored_name)
+    href, is_spare = page_url("node", node.stored_name), node.name in view.spares
     if not view.needs_attention(node):
-        return Square(node.name, f"{node.name}: {claimed}", fill, "", "", href)
-    return Square(node.name, f"{node.name}: {node.reason}, {claimed}", fill, SIGNS[look], look, href)
+        return Square(node.name, f"{node.name}: {claimed}", fill, "", "", href, is_spare)
+    return Square(node.name, f"{node.name}: {node.reason}, {claimed}", fill, SIGNS[look], look, href, is_spare)

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from rmctl.api.http.notices import pause_notice
+from rmctl.api.http.pages.render import NAVIGATION
 from rmctl.controllers.fleet.status_index import StatusSnapshot
+from rmctl.store import workflow_runs
 from rmctl.store.db.transaction import Tx
 
 
@@ -15,6 +17,21 @@ def read_frame(tx: Tx, lines: StatusSnapshot) -> dict[str, Any]:
     return {
         "now": tx.now,
         "pause": pause_notice(tx),
-        "has_cost": any(pool.elastic for pool in pools),
+        "places": _list_places(tx, lines),
         "held_pools": sorted((pool.name, pool.held) for pool in pools if pool.held),
     }
+
+
+def _list_places(tx: Tx, lines: StatusSnapshot) -> list[tuple[str, str]]:
+    """Return the navigation entries whose pages have something to show."""
+    has_content = {
+        "bundles": lines.of("bundle"),
+        "jobs": lines.of("job"),
+        "routes": lines.of("route"),
+        "volumes": lines.of("volume"),
+        "fleet": lines.of("pool") or lines.of("node"),
+        "moves": lines.of("migration") or lines.of("drain") or lines.of("interruption"),
+        "runs": workflow_runs.any_exist(tx, lines.limited_to),
+        "cost": any(pool.elastic for pool in lines.of("pool")),
+    }
+    return [(name, title) for name, title in NAVIGATION if has_content.get(name, True)]

@@ -5,7 +5,9 @@ from __future__ import annotations
 import base64
 import binascii
 import json
+from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain, islice
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
@@ -14,6 +16,7 @@ from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages import search
 from rmctl.api.http.pages.parts.columns import CustomColumn
 from rmctl.api.http.pages.parts.entries import ListRow, read_rows
+from rmctl.api.http.pages.parts.schedule import Schedule, reservation_schedule
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.presenters.registry import presenter_class
 from rmctl.api.http.problems import bad_request
@@ -77,6 +80,15 @@ class ListPage(NamedTuple):
     first: str
     next: str
     runs_instances: bool
+    schedule: Schedule | None
+
+
+class StatePage(NamedTuple):
+    """`next` is the cursor for the following page, or empty."""
+
+    lines: Sequence[StatusEntry]
+    total: int
+    next: str
 
 
 class ListParams(NamedTuple):
@@ -147,7 +159,23 @@ def list_page(
         params.url(kind) if start else "",
         params.url(kind, after=_encode_cursor(position_of(page[-1]))) if has_more else "",
         presenter_class(kind.name).runs_instances,
+        reservation_schedule(tx, page) if kind.name == "reservation" else None,
     )
+
+
+def page_by_state(lines: StatusSnapshot, kind: str, after: str, rows: int, now: float) -> StatePage:
+    """Return a page in a list's default order, without visiting the healthy resources of other pages."""
+    unready = [line for line in lines.unsettled.values() if line.kind == kind and line.ready != "True"]
+    unready.sort(key=SORT_KEY)
+    position_of, by_name, healthy_rank = _sort(unready, "state", now), lines.of(kind), LOOKS.index("good")
+    last = _decode_cursor(after) if after else ()
+    try:
+        first = bisect_right(by_name, last, key=lambda line: (healthy_rank, *SORT_KEY(line)))
+    except TypeError:
+        raise _invalid_cursor() from None
+    healthy = (line for line in islice(by_name, first, None) if line.ready == "True")
+    page = list(islice(chain(unready[_start(unready, position_of, after, reverse=False) :], healthy), rows + 1))
+    return StatePage(page[:rows], len(by_name), _encode_cursor(position_of(page[-2])) if page[rows:] else "")
 
 
 def _has_state(line: StatusEntry, state: str, now: float) -> bool:

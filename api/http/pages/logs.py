@@ -91,7 +91,7 @@ async def read(request: Request, ref: Ref, job: JobAttempts, now: float) -> Log:
         response = await call(
             request,
             "GET",
-            _path(ref),
+            log_path(ref),
             query={"tailBytes": str(size), **_attempt_query(attempt_query), **timestamps_query},
         )
         notice = _notice(response.headers)
@@ -154,7 +154,7 @@ def _query(fields: Mapping[str, str]) -> str:
     return f"?{urlencode(fields)}" if fields else ""
 
 
-def _path(ref: Ref) -> str:
+def log_path(ref: Ref) -> str:
     return f"{ROOT}/namespaces/{quote(ref.project)}/jobs/{quote(ref.name)}/log"
 
 
@@ -163,11 +163,14 @@ def text(request: Request, ref: Ref) -> Response:
     query = request.query_params
     if queries.flag(query, "follow"):
         return FollowedLogResponse(
-            request, _path(ref), {"follow": "true", "tailBytes": str(TAIL_BYTES), **_timestamps_query(query)}, HEADERS
+            request,
+            log_path(ref),
+            {"follow": "true", "tailBytes": str(TAIL_BYTES), **_timestamps_query(query)},
+            HEADERS,
         )
     name = f"{ref.name}.{query['attempt']}.log" if query.get("attempt", "").isdigit() else f"{ref.name}.log"
     headers = {**HEADERS, "Content-Disposition": f'attachment; filename="{quote(name)}"'}
-    return ForwardedResponse(request, _path(ref), _attempt_query(query), headers)
+    return ForwardedResponse(request, log_path(ref), _attempt_query(query), headers)
 
 
 class FollowedLogResponse(ForwardedResponse):

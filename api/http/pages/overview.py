@@ -1,7 +1,8 @@
-"""The overview page: overall health, the causes of any problems, and fleet totals."""
+"""The overview page: overall health, the causes of any problems, fleet totals, bundles and nodes."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ from rmctl.api.http.pages.parts.entries import (
     node_capacities,
     read_resources,
 )
+from rmctl.api.http.pages.parts.fleet_rows import RowPage, bundle_rows, node_rows
 from rmctl.api.http.pages.parts.pools import PoolCapacity, find_scarcest, pool_capacities, usage_by_pool
 from rmctl.api.http.pages.parts.trends import DAY_HOURLY, read_trends
 from rmctl.api.http.pages.render import HOME
@@ -28,6 +30,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.reasons import PROTECTED, QUEUED
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.registry import BUILT_IN, all_kinds, stored_kind
+from rmctl.resources.status.health import ResourceHealth
 from rmctl.store import events
 from rmctl.store.capacity import fleet_capacity
 from rmctl.store.capacity.fleet_capacity import UsageByName
@@ -81,6 +84,8 @@ class Overview(NamedTuple):
     kinds: tuple[KindCount, ...]
     events: tuple[EventRow, ...]
     revision: int
+    bundles: RowPage = RowPage()
+    nodes: RowPage = RowPage()
 
 
 class Resources(NamedTuple):
@@ -117,6 +122,11 @@ def overview(tx: Tx, lines: StatusSnapshot) -> Overview:
     )
 
 
+def overview_with_rows(tx: Tx, lines: StatusSnapshot, query: Mapping[str, str]) -> Overview:
+    """Add one page each of bundles and nodes. Raises a 400 problem if a cursor in `query` is invalid."""
+    return overview(tx, lines)._replace(bundles=bundle_rows(tx, lines, query), nodes=node_rows(tx, lines, query))
+
+
 def _recent_events(tx: Tx, projects: frozenset[str] | None) -> tuple[EventRow, ...]:
     """Return recent notable events, excluding web UI sign-ins."""
     if projects is None:
@@ -146,7 +156,7 @@ def _summary(lines: StatusSnapshot, ranked: Sequence[IncidentCard]) -> tuple[str
         rest = len(lines) - lines.unready()
         lead = f"{rest:,} of {len(lines):,} resources {'is' if rest == 1 else 'are'} healthy." if rest else ""
         return headline(ranked), f"{lead} {held}".strip(), ranked[0].command
-    running, nodes = sum(line.is_running for line in lines.of("job")), len(lines.of("node"))
+    running, nodes = _count_jobs(lines)[0].total(), len(lines.of("node"))
     jobs = f"{running:,} {'job is' if running == 1 else 'jobs are'} running" if running else "no jobs are running"
     where = f" on {nodes:,} {'node' if nodes == 1 else 'nodes'}" if running and lines.limited_to is None else ""
     queued = sum(line.is_queued for line in lines.pending_jobs)
@@ -178,26 +188,36 @@ def _describe_held_updates(protected: Sequence[Ref]) -> str:
     return f"The update of {protected[0]} is waiting for a protection to end." if protected else ""
 
 
+def _count_jobs(lines: StatusSnapshot) -> tuple[Counter[str], int]:
+    """Return the running jobs by reason, and the number of desired jobs, without visiting the ready ones."""
+    ready = {ResourceHealth("job", "True", reason): count for reason, count in lines.count_ready("job").items()}
+    unready = [line for line in lines.unsettled.values() if line.kind == "job" and line.ready != "True"]
+    running = Counter({health.reason: count for health, count in ready.items() if health.meaning.has_instance})
+    running.update(line.reason for line in unready if line.is_running)
+    counts = (*ready.items(), *((line.health, 1) for line in unready))
+    return running, sum(count for health, count in counts if health.reason != "Dormant" and health.nature != "ended")
+
+
 def _metrics(lines: StatusSnapshot, pools: UsageByName, prices: Mapping[str, float | None]) -> tuple[Metric, ...]:
-    jobs, nodes = lines.of("job"), lines.of("node")
-    running = [line for line in jobs if line.is_running]
-    running_filter = "?state=Running" if all(line.reason == "Running" for line in running) else ""
-    desired = sum(line.reason != "Dormant" and line.health.nature != "ended" for line in jobs)
-    connected = sum(line.ready == "True" for line in nodes)
+    running, desired = _count_jobs(lines)
+    running_filter = "?state=Running" if running.keys() <= {"Running"} else ""
+    connected = sum(lines.count_ready("node").values())
     scarcest = find_scarcest(pools.values())
     moving = sum(not line.is_finished for line in lines.of("migration"))
     drains = sum(not line.is_finished for line in lines.of("drain"))
     metrics = [
-        Metric("Jobs running", f"{len(running):,}", f"of {desired:,} desired", f"{HOME}/jobs{running_filter}"),
-        Metric("Nodes connected", f"{connected:,}", f"of {len(nodes):,}", f"{HOME}/fleet"),
+        Metric("Jobs running", f"{running.total():,}", f"of {desired:,} desired", f"{HOME}/jobs{running_filter}"),
+        Metric("Nodes connected", f"{connected:,}", f"of {len(lines.of('node')):,}", f"{HOME}/fleet"),
         Metric(
             f"{scarcest.title} claimed",
             "–" if scarcest.percent is None else f"{scarcest.percent}%",
             f"{scarcest.claimed} of {scarcest.capacity}",
             f"{HOME}/fleet",
         ),
-        Metric("Jobs moving", f"{moving:,}", counted(drains, "node draining", "nodes draining"), f"{HOME}/moves"),
     ]
+    if moving or drains:
+        note = counted(drains, "node draining", "nodes draining")
+        metrics.append(Metric("Jobs moving", f"{moving:,}", note, f"{HOME}/moves"))
     if queued := sum(line.is_queued for line in lines.pending_jobs):
         note = f"{sum(line.reason == 'NoFit' for line in lines.pending_jobs):,} unschedulable"
         metrics.insert(1, Metric("Jobs queued", f"{queued:,}", note, f"{HOME}/jobs?state={QUEUED}"))

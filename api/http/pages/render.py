@@ -37,7 +37,7 @@ HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-store",
 }
-STATIC = {"style.css": "text/css", "live.js": "text/javascript", "icon.svg": "image/svg+xml"}
+STATIC = {"style.css": "text/css", "detail.css": "text/css", "live.js": "text/javascript", "icon.svg": "image/svg+xml"}
 HOME = "/ui"
 NAVIGATION = (
     ("", "Overview"),
@@ -53,19 +53,20 @@ NAVIGATION = (
 )
 """The navigation entries, as (last path segment, title)."""
 AGES = re.compile(r"(<time [^>]*data-age>)[^<]*")
+MAX_UNBROKEN_NAME = 24
 MIN_COMPRESSED_BYTES = 1024
 
 
 def render(name: str, **values: Any) -> str:
     frame = {
-        "places": NAVIGATION,
+        "places": (NAVIGATION[0], NAVIGATION[-1]),
         "place": None,
         "is_live": True,
         "pause": "",
-        "has_cost": False,
         "held_pools": (),
         "caller": None,
         "offered": (),
+        "primary": None,
         "done": "",
         "now": 0.0,
     }
@@ -130,6 +131,7 @@ def _templates() -> Environment:
         "age": pass_context(_age),
         "instant": _instant,
         "log_address": log_url,
+        "breakable": breakable,
         "marked": format_code,
         "may_open": pass_context(_may_open),
         "money": "{:,.2f}".format,
@@ -181,6 +183,19 @@ def page_url(kind: str, name: str, project: str = "") -> str:
         return ""
     path = f"{HOME}/{quote(kind)}/{quote(name)}"
     return f"{path}?{urlencode({'project': project})}" if project and project != "default" else path
+
+
+def with_query(url: str, **fields: object) -> str:
+    """Append the fields that have a value to the URL's query."""
+    query = urlencode({name: value for name, value in fields.items() if value})
+    return f"{url}{'&' if '?' in url else '?'}{query}" if query else url
+
+
+def breakable(name: str) -> str:
+    """Let a long name wrap after its slashes. A browser would otherwise break it within a word."""
+    if len(name) <= MAX_UNBROKEN_NAME or isinstance(name, Markup):
+        return name
+    return Markup('/<wbr aria-hidden="true">').join(escape_invisible(name).split("/"))
 
 
 def format_code(text: str) -> Markup:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable, Mapping
+from functools import partial
 from typing import Any, TypeVar
 
 from starlette.requests import Request
@@ -16,7 +17,9 @@ from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.job_usage import read_usage
 from rmctl.api.http.pages import lists, logs, render
 from rmctl.api.http.pages.action_handler import ActionHandler
-from rmctl.api.http.pages.actions import ACTIONS, Action, available_actions
+from rmctl.api.http.pages.actions import ACTIONS, Action, ActionButton, available_actions
+from rmctl.api.http.pages.bundle_actions import BUNDLE_ACTIONS
+from rmctl.api.http.pages.bundle_log import BundleLog, BundleLogReader, list_members
 from rmctl.api.http.pages.cost import cost
 from rmctl.api.http.pages.detail import Detail, detail
 from rmctl.api.http.pages.etag_cache import ETagCache, stamp
@@ -25,9 +28,11 @@ from rmctl.api.http.pages.fleet import fleet
 from rmctl.api.http.pages.forms import viewer_id
 from rmctl.api.http.pages.frame import read_frame
 from rmctl.api.http.pages.moves import moves
-from rmctl.api.http.pages.overview import PAGE_LOGIN_AUDIT_VERB, kinds, overview, resources
+from rmctl.api.http.pages.overview import PAGE_LOGIN_AUDIT_VERB, kinds, overview_with_rows, resources
+from rmctl.api.http.pages.panels import with_panels
 from rmctl.api.http.pages.parts.causes import lost_servers
 from rmctl.api.http.pages.parts.columns import CustomColumn, find_columns
+from rmctl.api.http.pages.parts.failure import Remedy
 from rmctl.api.http.pages.parts.usage_graphs import usage_graphs
 from rmctl.api.http.pages.protection_actions import PROTECTION_ACTIONS
 from rmctl.api.http.pages.render import HOME
@@ -43,8 +48,9 @@ from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.records import get_run
 from rmctl.api.http.sandboxes import copy_fleet
-from rmctl.api.http.services import ServerInfo, Services
+from rmctl.api.http.services import Caller, ServerInfo, Services
 from rmctl.api.http.threads import Threads
+from rmctl.api.http.usage_history import INTERVAL_SECONDS
 from rmctl.controllers.fleet.status_index import StatusSnapshot
 from rmctl.controllers.planning.loss_forecast import Forecaster
 from rmctl.resources.canonical_json import Document
@@ -74,9 +80,17 @@ HTML_ONLY_FIELDS = (
     "closed_reasons",
     "owned_title",
     "marks",
+    "remedy",
 )
 """Fields omitted from a page's JSON form: links, charts, display text and index internals."""
-RESOURCE_ACTIONS = {**ROLLOUT_ACTIONS, **FAILOVER_ACTIONS, **VOLUME_ACTIONS, **PROTECTION_ACTIONS, **ACTIONS}
+RESOURCE_ACTIONS = {
+    **ROLLOUT_ACTIONS,
+    **FAILOVER_ACTIONS,
+    **VOLUME_ACTIONS,
+    **PROTECTION_ACTIONS,
+    **ACTIONS,
+    **BUNDLE_ACTIONS,
+}
 T = TypeVar("T")
 Read = Callable[[Tx, StatusSnapshot], T]
 
@@ -92,6 +106,7 @@ class Pages:
         self._threads = threads
         self._index = services.status_index
         self._etags = ETagCache()
+        self._bundle_logs = BundleLogReader()
         self._forecaster = Forecaster()
         self._actions = ActionHandler(services, threads)
 
@@ -117,9 +132,10 @@ class Pages:
         ]
 
     async def overview(self, request: Request) -> Response:
-        if not wants_json(request):
-            return await self._show(request, "overview", "", overview, lost_servers)
         query = request.query_params
+        overview = partial(overview_with_rows, query=query)
+        if not wants_json(request):
+            return await self._show(request, "overview", "", overview, lambda tx: (lost_servers(tx), _usage_period(tx)))
         project = query.get("project") or DEFAULT_PROJECT
         if label_problem(project):
             return self._error_page(request, bad_request(f"project: {label_problem(project)}"))
@@ -166,17 +182,24 @@ class Pages:
             return self._error_page(request, _unknown_kind(request.path_params["kind"]))
         ref = ref_of(request, kind)
         columns = await self._find_columns(kind, ref.project)
+        try:
+            log = await self._read_bundle_log(request, ref) if kind.name == "bundle" else None
+        except StoreError as error:
+            return self._error_page(request, messages.problem_of(error))
 
         def read(tx: Tx, statuses: StatusSnapshot) -> Detail:
             resource = stored.get(tx, ref)
             if not isinstance(resource, Job):
-                return detail(tx, statuses, resource, None, columns)
+                page = detail(tx, statuses, resource, None, columns)
+                return with_panels(page, tx, statuses, resource)._replace(log=log)
             is_pending = resource.status.phase == "pending" and not resource.deleting
             page = detail(tx, statuses, resource, self._services.explain(tx, resource) if is_pending else None)
             points = self._services.usage_history.points(nodes.list_instances(tx, uid=resource.uid))
-            return page._replace(usage=usage_graphs(resource, points, tx.now))
+            return with_panels(page, tx, statuses, resource)._replace(usage=usage_graphs(resource, points, tx.now))
 
         def reported(tx: Tx) -> Hashable:
+            if kind.name in ("bundle", "node"):
+                return log, _usage_period(tx)
             presenter = presenter_class(kind.name)
             if presenter.measured_columns:
                 return presenter.read_measurements(tx)(stored.get(tx, ref))
@@ -186,6 +209,10 @@ class Pages:
             return *(tail.text for tail in nodes.list_log_tails(tx, uid)), read_usage(tx, uid=uid).get(uid)
 
         return await self._show(request, "detail", nav_entry_for(kind), read, reported)
+
+    async def _read_bundle_log(self, request: Request, ref: Ref) -> BundleLog:
+        members = await self._threads.read(lambda tx: list_members(tx, self._index.read(tx), ref))
+        return await self._bundle_logs.read(request, ref, members)
 
     async def act(self, request: Request) -> Response:
         kind = kind_named(request.path_params["kind"])
@@ -299,6 +326,7 @@ class Pages:
                 case Detail() if caller.role != READ_ONLY_ROLE:
                     target = read_target(tx, ActionTarget(data.document, tx.now).ref)
                     frame["offered"] = available_actions(caller, target, RESOURCE_ACTIONS)
+                    frame["primary"] = data.remedy and _find_button(tx, caller, data.remedy, target)
                 case RunDetail():
                     frame["offered"] = available_actions(
                         caller, read_run(tx, request.path_params["run"], caller), RUN_ACTIONS
@@ -319,6 +347,22 @@ class Pages:
 
     def _error_page(self, request: Request, problem: Problem) -> Response:
         return error_page(request, problem, self._services.server)
+
+
+def _usage_period(tx: Tx) -> float:
+    """Samples add no revision, so a page that shows many of them is rendered again once per interval."""
+    return tx.now // INTERVAL_SECONDS
+
+
+def _find_button(tx: Tx, caller: Caller, remedy: Remedy, shown: ActionTarget) -> ActionButton | None:
+    """Return the remedy's button, if the caller may use it now. It names its target, unless the page does."""
+    if (caller.is_limited and not remedy.ref.project) or not stored.contains(tx, remedy.ref):
+        return None
+    target = shown if remedy.ref == shown.ref else read_target(tx, remedy.ref)
+    for button in available_actions(caller, target, {remedy.action: RESOURCE_ACTIONS[remedy.action]}):
+        title = button.title if target is shown else f"{button.title} {target.title}"
+        return ActionButton(title, render.with_query(button.href, to=remedy.generation))
+    return None
 
 
 def nav_entry_for(kind: Kind) -> str:

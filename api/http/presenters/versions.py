@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from rmctl.api.http.failed_versions import VersionHistory
 from rmctl.api.http.pending_starts import find_pending
@@ -26,21 +27,41 @@ from rmctl.store.specs.generations import Generation
 MAX_JOB_ROWS = 20
 
 
-def with_failed_deploys(tx: Tx, resource: AnyResource, findings: Findings) -> Findings:
-    """Name the change that deployed a failing version, and offer its undo. A rollout gives its own advice."""
+class Undo(NamedTuple):
+    """An undo that returns `ref` to generation `to`. Unless `is_plain`, it also reverts later changes."""
+
+    ref: Ref
+    to: int
+    is_plain: bool
+
+
+class FailedDeploy(NamedTuple):
+    change: str
+    problem: str
+    undo: Undo | None
+
+
+def list_failed_deploys(tx: Tx, resource: AnyResource) -> Iterator[FailedDeploy]:
+    """Yield the changes that deployed a failing version. They have no undo while a rollout gives its own advice."""
     owner = resources.find(tx, resource.belongs_to) if isinstance(resource, Job) else resource
     if not isinstance(owner, Bundle | NodeService) or owner.deleting:
-        return findings
-    rows, steps = [], []
+        return
     for record in owner.status.versions or ():
         if not record.current or (isinstance(resource, Job) and record.entry != entry_of(resource.spec)):
             continue
         problem = describe_failure(record) if record.state == "failed" else record.probe_failure
         for changed, number in _list_deploys(tx, owner, record) if problem else ():
             history = generations.of(tx, changed.uid)
-            rows += [f"generation {number} of {changed.ref}{_describe_write(history, number, tx.now)}", problem]
-            if not owner.status.rollout.is_active and (undo := _find_undo(tx, changed, history, number, record)):
-                steps.append(undo)
+            change = f"generation {number} of {changed.ref}{_describe_write(history, number, tx.now)}"
+            undo = None if owner.status.rollout.is_active else _find_undo(tx, changed, history, number, record)
+            yield FailedDeploy(change, problem, undo)
+
+
+def with_failed_deploys(tx: Tx, resource: AnyResource, findings: Findings) -> Findings:
+    """Name the change that deployed a failing version, and offer its undo."""
+    deploys = list(list_failed_deploys(tx, resource))
+    rows = [row for deploy in deploys for row in (deploy.change, deploy.problem)]
+    steps = [_undo_step(deploy.undo) for deploy in deploys if deploy.undo]
     if not rows:
         return findings
     section = Section("failed-deploy", "Failing since this deploy", tuple(dict.fromkeys(rows)))
@@ -64,13 +85,15 @@ def _describe_write(history: Sequence[Generation], number: int, now: float) -> s
 
 def _find_undo(
     tx: Tx, changed: AnyResource, history: Sequence[Generation], deployed: int, record: VersionRecord
-) -> str | None:
+) -> Undo | None:
     target = VersionHistory.read(tx, changed).find_fallback(history, deployed, [record])
-    if target is None:
-        return None
-    if changed.generation == deployed:
-        return f"{command('undo', changed.ref)}   # returns to generation {target.number}"
-    return f"{command('undo', changed.ref, '--to', str(target.number))}   # also reverts the changes since that deploy"
+    return None if target is None else Undo(changed.ref, target.number, changed.generation == deployed)
+
+
+def _undo_step(undo: Undo) -> str:
+    if undo.is_plain:
+        return f"{command('undo', undo.ref)}   # returns to generation {undo.to}"
+    return f"{command('undo', undo.ref, '--to', str(undo.to))}   # also reverts the changes since that deploy"
 
 
 def pending_section(tx: Tx, jobs: Iterable[Job]) -> Section:

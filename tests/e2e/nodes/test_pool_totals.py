@@ -71,7 +71,7 @@ def test_every_total_leaves_out_an_unavailable_node(fleet: ElasticFleet, fail: A
     assert [tile[:3] for tile in summary.figures if "claimed" in tile.title] == [("vCPU claimed", "25%", "1 of 4")]
     assert [(pool.nodes, pool.unavailable, pool.free) for pool in summary.pools] == [(2, 1, "3")]
     (tier,) = page.pools[0].tiers
-    assert tier[1:5] == ("1 of 2 nodes available", "1 of 4 vCPU claimed", "3 vCPU and 4 GiB", "1 of 1 gpu free")
+    assert tier[1:5] == ("1 of 2 nodes available", "1 of 4 vCPU claimed", "3 vCPU and 4 GiB", "0 of 1 GPUs claimed")
     assert [(model.number, model.free) for model in page.devices] == [(1, 1)]
 
 

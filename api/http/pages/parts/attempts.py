@@ -36,14 +36,14 @@ class AttemptRow(NamedTuple):
 def list_attempts(tx: Tx, uid: str, page: str) -> tuple[AttemptRow, ...]:
     """Return a job's attempts, newest first. `page` is the URL of the job's page."""
     started = (instance for instance in nodes.list_instances(tx, uid=uid) if instance.state != "prepared")
-    instances = sorted(started, key=_started_at, reverse=True)
-    first = min(map(_started_at, instances), default=tx.now)
+    instances = sorted(started, key=started_at, reverse=True)
+    first = min(map(started_at, instances), default=tx.now)
     scale = WIDTH / max(tx.now - first, 1.0)
     log, separator, query = log_url(page).partition("?")
     generations = owner_generations(effects.list_of(tx, uid))
     attempts: list[AttemptRow] = []
     for instance in instances:
-        start, number = _started_at(instance), instance.attempt
+        start, number = started_at(instance), instance.attempt
         seconds = (tx.now if instance.alive else max(instance.at, start)) - start
         width = max(seconds * scale, MIN_BAR_WIDTH)
         bar = Segment("claimed", round(min((start - first) * scale, WIDTH - width), 1), round(width, 1))
@@ -57,11 +57,15 @@ def list_attempts(tx: Tx, uid: str, page: str) -> tuple[AttemptRow, ...]:
     return tuple(attempts)
 
 
-def _started_at(instance: Instance) -> float:
+def started_at(instance: Instance) -> float:
     """Return the start time. If the instance failed to start, derive the time from its exit record."""
     return instance.at - instance.ran_seconds if instance.started_at is None else instance.started_at
 
 
 def last_output(tx: Tx, uid: str) -> str:
     tails = nodes.list_log_tails(tx, uid)
-    return "\n".join(OutputCleaner().clean(tails[0].text, last=True).splitlines()[-OUTPUT_LINES:]) if tails else ""
+    return last_lines(tails[0].text) if tails else ""
+
+
+def last_lines(output: bytes) -> str:
+    return "\n".join(OutputCleaner().clean(output, last=True).splitlines()[-OUTPUT_LINES:])

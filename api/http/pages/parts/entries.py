@@ -118,7 +118,11 @@ def entries(tx: Tx, stored: Sequence[AnyResource]) -> tuple[ResourceEntry, ...]:
 def _entry(resource: AnyResource, now: float, tiers: Tiers) -> ResourceEntry:
     presenter = present(resource, now)
     ready, reason, where, detail = presenter.summary(tiers)
-    if presenter.ready.is_unready:
+    health = presenter.ready
+    is_routine = (
+        ready == "False" and health.nature == "changing" and not health.needs_attention(now - presenter.since())
+    )
+    if health.is_unready and not is_routine:
         look = "unsure" if ready == "Unknown" else "bad"
     else:
         look = "good" if ready == "True" else "idle"

@@ -60,14 +60,10 @@ class PoolCapacity(NamedTuple):
 
 
 def usage_by_pool(tx: Tx, lines: StatusSnapshot) -> UsageByName:
-    """Return each pool's claimed CPU, memory and GPUs. A GPU that is shared or unhealthy counts as claimed."""
+    """Return each pool's claimed CPU, memory and GPUs. Like vCPUs, GPUs are counted in thousandths."""
     usage = {pool: dict(resources) for pool, resources in fleet_capacity.of_pools(tx).items()}
-    devices, unavailable = fleet_capacity.devices_of_nodes(tx), fleet_capacity.unavailable_nodes(tx)
-    for node in (node for node in lines.of("node") if node.stored_name not in unavailable):
-        for gpus in (count for count in devices.get(node.stored_name, ()) if count.sort == GPU):
-            pool = usage.setdefault(node.pool, {})
-            capacity, claimed = pool.get(GPU, CapacityUsage())
-            pool[GPU] = CapacityUsage(capacity + gpus.number, claimed + gpus.number - gpus.free)
+    for pool, gpus in lines.gpus_by_pool(fleet_capacity.unavailable_nodes(tx)).items():
+        usage.setdefault(pool, {})[GPU] = CapacityUsage(round(gpus.capacity * 1000), round(gpus.amount * 1000))
     return usage
 
 
@@ -79,7 +75,7 @@ def find_scarcest(pools: Iterable[Mapping[str, CapacityUsage]]) -> Scarcest:
     resource = max(TITLES, key=lambda name: claimed[name] / capacity[name] if capacity[name] else 0)
     usage = CapacityUsage(capacity[resource], claimed[resource])
     amounts = (_format(resource, amount) for amount in (usage.claimed, usage.capacity, usage.free))
-    return Scarcest(TITLES[resource], usage.claimed * 100 // usage.capacity if usage.capacity else None, *amounts)
+    return Scarcest(TITLES[resource], round(usage.claimed * 100 / usage.capacity) if usage.capacity else None, *amounts)
 
 
 def pool_capacities(
@@ -120,6 +116,4 @@ def _project_share(project: ProjectStatus) -> ProjectShare:
 
 
 def _format(resource: str, amount: int) -> str:
-    if resource == "vcpu":
-        return format_vcpu(amount)
-    return f"{amount:,} MiB" if resource == "memory" else f"{amount:,}"
+    return f"{amount:,} MiB" if resource == "memory" else format_vcpu(amount)

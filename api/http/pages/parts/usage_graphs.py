@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -12,7 +13,8 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.quantities import format_bytes, format_milli
 
 WIDTH, HEIGHT = 480, 100
-HEADROOM = 1.1
+HEADROOM = 1.5
+MAX_GAP_SECONDS = 2 * INTERVAL_SECONDS
 MIN_SPAN_SECONDS = 300.0
 
 
@@ -40,15 +42,15 @@ def usage_graphs(job: Job, points: Sequence[Point], now: float) -> tuple[UsageGr
 def _graph(
     title: str, values: Sequence[tuple[float, int]], requested: int, text: Callable[[int], str], now: float
 ) -> UsageGraph:
-    """Draw each sample as a column that ends at its time, so that a period without samples is a gap."""
+    """Draw a line, with a gap where samples are missing. A filled area would make steady usage look like a full bar."""
     end = max(values[-1][0], now - INTERVAL_SECONDS)  # moves only while samples are missing
     span = max(end - values[0][0] + INTERVAL_SECONDS, MIN_SPAN_SECONDS)
     peak = max(value for _, value in values)
-    top, width = max(peak, requested, 1) * HEADROOM, INTERVAL_SECONDS / span * WIDTH + 0.5
-    columns = "".join(
-        f"M{WIDTH - (end - at) / span * WIDTH:.1f} {HEIGHT}v-{max(value / top * HEIGHT, 1):.1f}h-{width:.1f}V{HEIGHT}z"
-        for at, value in values
-    )
+    top, line, previous = max(peak, requested, 1) * HEADROOM, "", -math.inf
+    for at, value in values:
+        point = f"{WIDTH - (end - at) / span * WIDTH:.1f} {HEIGHT - max(value / top * HEIGHT, 1):.1f}"
+        line += f"L{point}" if at - previous < MAX_GAP_SECONDS else f"M{point}h0"
+        previous = at
     request = f"M0 {HEIGHT - requested / top * HEIGHT:.1f}H{WIDTH}" if requested else ""
     label = f"latest {text(values[-1][1])}, peak {text(peak)}" + (f", requested {text(requested)}" if requested else "")
-    return UsageGraph(title, label, format_age(span), tuple(values), (columns, request))
+    return UsageGraph(title, label, format_age(span), tuple(values), (line, request))

@@ -30,6 +30,8 @@ class JobVersion(NamedTuple):
 
     name: str
     runs: str
+    generation: int = 0
+    """The bundle's generation, or 0 if it is unknown."""
 
 
 class VersionRow(NamedTuple):
@@ -66,8 +68,8 @@ def _version(bundle: Bundle, job: Job) -> JobVersion:
     runs = _cut(spec.image or shlex.join(spec.command or ()), MAX_PROGRAM_LENGTH)
     runs += f" ({spec.image_digest[:SHORT_DIGEST]})" if spec.image_digest else ""
     if job_display_name(job.name) in (*bundle.status.held, *bundle.status.surplus):
-        return JobVersion("previous", runs)
-    return JobVersion("new" if spec.entry in bundle.status.rollout.groups else "current", runs)
+        return JobVersion("previous", runs, spec.held_generation or 0)
+    return JobVersion("new" if spec.entry in bundle.status.rollout.groups else "current", runs, spec.owner_generation)
 
 
 def list_changes(tx: Tx, resource: AnyResource) -> tuple[VersionRow, ...]:

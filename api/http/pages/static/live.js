@@ -23,6 +23,7 @@ function age(seconds) {
 function update(old, fresh) {
   if (old.nodeType !== 1) return write(old, fresh.data);
   if (old === box || old.matches("input, select:focus, #news") || old.isEqualNode(fresh)) return;
+  if (old.id === "log" && old.scrollTop < -4) return held = true;
   for (const {name} of [...old.attributes]) if (name !== "open" && !fresh.hasAttribute(name)) old.removeAttribute(name);
   for (const {name, value} of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   const unused = new Map();
@@ -130,5 +131,6 @@ addEventListener("keydown", event => {
 });
 // A name such as acme/site#12 reaches the server without its "#12", so retry with the "#" encoded.
 if (query("#status-404") && location.hash && !location.search) location.replace(location.href.replace("#", "%23"));
+addEventListener("click", event => event.target.closest("#menu") || query("#menu")?.removeAttribute("open"));
 if (box) follow();
 if (live) run();

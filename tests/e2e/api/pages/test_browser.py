@@ -120,6 +120,15 @@ def test_a_log_is_followed_through_the_proxy(fleet):
         assert page.console_errors == []
 
 
+def test_the_agent_supplies_the_times_of_a_bundles_log_and_the_machines_usage(fleet):
+    with fleet.opened("bundle/seen") as address, browser() as page:
+        page.visit(address)
+        page.until(r"/^\d\d:\d\d:\d\d web it runs/.test(document.querySelector('#log')?.textContent)")
+        page.click('.places a[href="/ui"]')
+        page.until("document.querySelectorAll('#node-rows .gauge').length == 3")
+        assert page.console_errors == []
+
+
 def test_actions_go_through_the_proxy(fleet):
     with fleet.opened("job/seen/primary/web", "--act") as address, browser() as page:
         page.visit(address)
@@ -145,11 +154,13 @@ def test_a_failed_release_is_handled_on_the_bundles_page(fleet):
         page.click('.trail a[href="/ui/bundles"]')
         page.click('main a[href^="/ui/bundle/shop"]')
 
-    assert (release(fleet, "1").code, release(fleet, "2", "exit 3").code) == (0, 8)
+    assert (release(fleet, "1").code, release(fleet, "2", "echo no database; exit 3").code) == (0, 8)
     with fleet.opened("-n", "lab", "bundle/shop", "--act") as address, browser() as page:
         page.visit(address)
         assert page.text(".places [aria-current]") == "Bundles"
         assert "rmctl -n lab undo bundle/shop" in page.text(".halt")
+        page.until_text(".halt", "no database")
+        assert page.text(".main-button") == "Undo…"
         assert versions() == ["new", "previous"]
         assert "jobs[web].env.VERSION1 → 2" in page.text(".change")
 

@@ -41,7 +41,7 @@ def put_migration(served: ApiServer, name: str, *phases: str, **status: object) 
 
 def test_the_page_has_an_empty_state(served: ApiServer) -> None:
     assert "No jobs are moving." in see(served, "/ui/moves").text
-    assert "/ui/moves" in see(served, "/ui").links
+    assert "/ui/moves" not in see(served, "/ui").links
 
 
 def test_migrations_show_their_phases_and_finished_ones_come_last(served: ApiServer) -> None:
@@ -54,7 +54,7 @@ def test_migrations_show_their_phases_and_finished_ones_come_last(served: ApiSer
         page.text.index("Migrations in progress") < page.text.index("3f9c1e2a") < page.text.index("Finished migrations")
     )
     assert "pending 10s, preparing 10s, stoppingSource 10s, startingTarget 10s" in page.text
-    assert {"/ui/job/hello.primary.web", "/ui/migration/3f9c1e2a"} <= set(page.links)
+    assert {"/ui/moves", "/ui/job/hello.primary.web", "/ui/migration/3f9c1e2a"} <= set(page.links)
     body = served.client.get("/ui/moves").json()
     assert (body["kind"], [move["phase"] for move in body["moving"]]) == ("Moves", ["preparing"])
 

@@ -34,6 +34,13 @@ COLOR_RULES = "runOnly: {type: 'rule', values: ['color-contrast', 'link-in-text-
 OVERFLOWING = """[...document.querySelectorAll('html, main, main div:not(.log), tbody tr > *, p, h1, dd, form')]
     .filter(element => element.scrollWidth > Math.max(element.offsetWidth, element.clientWidth) + 1)
     .map(element => element.outerHTML.slice(0, 200))"""
+BROKEN_WORDS = """[...document.querySelectorAll('h1, tbody a, tbody .state')].flatMap(element => [...element.childNodes])
+    .flatMap(node => [...(node.data || '').matchAll(/\\b\\w{2,20}\\b/g)].filter(word => {
+        const range = new Range();
+        range.setStart(node, word.index);
+        range.setEnd(node, word.index + word[0].length);
+        return range.getClientRects().length > 1;
+    }).map(word => word[0]))"""
 JOB = FAILING_JOB
 WIDE, TABLET, PHONE = (1440, 900), (1024, 800), (390, 844)
 
@@ -191,6 +198,14 @@ def test_borders_and_bars_have_enough_contrast(scene, page, dark):
     )
 
 
+@pytest.mark.parametrize("path", ["", "/jobs", "/node/encode-0018", f"/job/{JOB}"])
+def test_names_and_states_do_not_break_within_a_word(scene, page, path):
+    page.visit(scene.home + path)
+    for size in (PHONE, TABLET, WIDE):
+        page.show(*size, dark=False)
+        assert page.evaluate(BROKEN_WORDS) == [], size
+
+
 def test_a_stacked_table_is_still_a_table_for_a_screen_reader(scene, page):
     page.show(*PHONE, dark=False)
     page.visit(f"{scene.home}/jobs?q=channel-0999")
@@ -314,6 +329,7 @@ def test_pages_stay_within_their_budget(scene):
     assert (sizes[""] < 5_000, sizes["/jobs"] < 6_000, sizes["/fleet"] < 9_000) == (True, True, True), sizes
     static = ROOT / "api" / "http" / "pages" / "static"
     assert (static / "style.css").stat().st_size <= 16 * 1024
+    assert (static / "detail.css").stat().st_size <= 6 * 1024
     assert (static / "live.js").stat().st_size <= 6 * 1024
 
 

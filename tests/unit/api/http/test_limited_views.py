@@ -129,7 +129,7 @@ def test_commands_in_steps_and_suggestions_are_adapted_but_not_in_job_output(com
     assert permitted_step(command) == expected
     assert visible_row(Advice("1. it had a node", command)) == f"1. it had a node: {expected}"
     output = Section("output", "Last output", (f"usage: {command}",), is_output=True)
-    assert for_limited_caller(Report(Ref("job", "j"), "", (), (), (), (output,), (), ())).sections == (output,)
+    assert for_limited_caller(Report(Ref("job", "j"), "", (), (), (), (output,), (), ()), None).sections == (output,)
 
 
 def test_no_page_links_to_a_forbidden_page(ana):

@@ -16,6 +16,7 @@ from rmctl.api.http.pages import lists, search
 from rmctl.api.http.pages.lists import ListPage, list_page, parse_params
 from rmctl.api.http.pages.overview import overview
 from rmctl.api.http.pages.parts.causes import causes, headline
+from rmctl.api.http.pages.parts.fleet_rows import ROWS, bundle_rows, node_rows
 from rmctl.api.http.problems import Problem
 from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.registry import WATCHES
@@ -133,6 +134,15 @@ def test_refreshing_the_overview_reads_no_job_rows(fleet):
         page = overview(counted, fleet.index.read(counted))
     assert page.figures[0][:3] == ("Jobs running", "9,984", "of 10,000 desired")
     assert (counted.statements <= 12, counted.rows <= 120) == (True, True), (counted.statements, counted.rows)
+
+
+def test_the_overviews_tables_read_only_their_own_rows(fleet):
+    with fleet.store.read() as tx:
+        lines, counted = fleet.index.read(tx), CountingTx(tx)
+        pages = bundle_rows(counted, lines, {}), node_rows(counted, lines, {})
+    assert [(len(page.rows), page.total) for page in pages] == [(ROWS, 10_000), (ROWS, 300)]
+    assert counted.statements <= 12
+    assert counted.rows <= 4 * ROWS
 
 
 def test_a_list_page_reads_only_its_own_rows(fleet):

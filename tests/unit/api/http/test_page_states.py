@@ -72,7 +72,7 @@ def act(served: ApiServer, path: str, **fields: str) -> str:
 def test_a_dormant_job_can_be_started_but_not_restarted(served):
     assert available_actions(served, REPORT) == ["start", "reconcile"]
     act(served, f"{REPORT}/start")
-    assert available_actions(served, REPORT) == ["protect", "restart", "stop", "reconcile"]
+    assert available_actions(served, REPORT) == ["restart", "stop", "protect", "reconcile"]
     assert "<h1>Reconcile job/ch-1/primary/report?" in text(served, f"{REPORT}/reconcile")
 
 

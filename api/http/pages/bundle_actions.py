@@ -1,0 +1,117 @@
+"""The actions that stop and start a bundle. Like the commands, they patch its jobs one by one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from starlette.requests import Request
+
+from rmctl.api.http.pages.actions import MAX_LISTED, Action, Confirmation, Form, FormField, limited, patch
+from rmctl.api.http.pages.target import ActionTarget
+from rmctl.api.http.problems import Problem
+from rmctl.api.http.threads import around_writes
+from rmctl.controllers.messages import counted
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import Name, quoted
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import job_display_name
+from rmctl.resources.status.endings import ending_of
+from rmctl.resources.status.stop_order import stop_ranks
+from rmctl.resources.wire import to_wire
+
+
+def _jobs(target: ActionTarget) -> list[Job]:
+    return [job for job in target.jobs if not job.deleting] if target.kind == "bundle" else []
+
+
+def _has_process(job: Job) -> bool:
+    return job.status.phase in ("starting", "running")
+
+
+def _stoppable(target: ActionTarget) -> list[Job]:
+    return [job for job in _jobs(target) if (job.spec.active and ending_of(job) is None) or _has_process(job)]
+
+
+def _startable(target: ActionTarget) -> list[Job]:
+    return [job for job in _jobs(target) if not job.spec.active and job.spec.start_mode != "manual"]
+
+
+async def _confirm_stop(request: Request, target: ActionTarget) -> Confirmation:
+    jobs = _stoppable(target)
+    warnings = await _dry_run(request, target, jobs, {"active": False})
+    message = (
+        f"{counted(len(jobs), 'job')} will no longer be restarted. "
+        "A process runs until it exits, unless you end it now."
+    )
+    rows = [(job_display_name(job.name), _describe_stop(job)) for job in jobs]
+    is_harmless = not any(job.status.protection or _would_lose_work(job) for job in jobs)
+    now = FormField("now", "End the processes now", "tick", is_ticked=is_harmless)
+    return Confirmation(message, limited(rows), warnings, (now,))
+
+
+def _would_lose_work(job: Job) -> bool:
+    return _has_process(job) and (job.spec.runs_to_completion or job.spec.is_cron or job.spec.tasks is not None)
+
+
+def _describe_stop(job: Job) -> str:
+    if (protection := job.status.protection) is not None:
+        return f"is protected until {rfc3339(protection.until)}; ending its process overrides that"
+    return "loses its unfinished work if you end its process" if _would_lose_work(job) else "will be stopped"
+
+
+async def _stop(request: Request, target: ActionTarget, form: Form) -> str:
+    now = bool(form.get("now"))
+    ranks = stop_ranks({job.name: to_wire(job) for job in target.jobs}, now=now)
+    jobs = sorted(_stoppable(target), key=lambda job: ranks[job.name])
+    changes = {"active": False, "restartedAt": rfc3339(target.now)} if now else {"active": False}
+    result = "is stopping" if now else "will not restart its jobs, which keep running until they exit"
+    problem = await _patch_all(request, target, jobs, changes)
+    return problem or f"{target.title} {result}. To undo: {quoted('start', Name(target.ref))}."
+
+
+async def _confirm_start(request: Request, target: ActionTarget) -> Confirmation:
+    jobs = _startable(target)
+    warnings = await _dry_run(request, target, jobs, {"active": True})
+    rows = [(job_display_name(job.name), _describe_start(job)) for job in jobs]
+    return Confirmation(
+        "The stopped jobs will be started, except those with startMode manual.", limited(rows), warnings
+    )
+
+
+def _describe_start(job: Job) -> str:
+    if ending_of(job) is not None:
+        return "has ended, and will not run again"
+    return "keeps running" if _has_process(job) else "will be scheduled"
+
+
+async def _start(request: Request, target: ActionTarget, _form: Form) -> str:
+    problem = await _patch_all(request, target, _startable(target), {"active": True})
+    return problem or f"{target.title} is starting. To undo: {quoted('stop', Name(target.ref), '--now')}."
+
+
+async def _dry_run(request: Request, target: ActionTarget, jobs: Sequence[Job], changes: Document) -> tuple[str, ...]:
+    warnings: list[str] = []
+    for job in jobs[:MAX_LISTED]:
+        warnings += await patch(request, ActionTarget(to_wire(job), target.now), {"spec": changes}, dry_run=True)
+    return tuple(dict.fromkeys(warnings))
+
+
+async def _patch_all(request: Request, target: ActionTarget, jobs: Sequence[Job], changes: Document) -> str | None:
+    """Return what went wrong after the first job was patched, if anything. Before that, raise the problem."""
+    first, *others = (ActionTarget(to_wire(job), target.now) for job in jobs)
+    await patch(request, first, {"spec": changes})
+    # Only the first write can be checked against the preview, since it makes the bundle differ from that.
+    with around_writes(lambda write, tx: write(tx)):
+        for done, job in enumerate(others, 1):
+            try:
+                await patch(request, job, {"spec": changes})
+            except Problem as problem:
+                return f"Only {done} of {len(jobs)} jobs changed: {problem.message}. Repeat the action for the rest."
+    return None
+
+
+BUNDLE_ACTIONS: Mapping[str, Action] = {
+    "stop-jobs": Action("Stop", "operator", lambda target: bool(_stoppable(target)), _confirm_stop, _stop),
+    "start-jobs": Action("Start", "operator", lambda target: bool(_startable(target)), _confirm_start, _start),
+}
