@@ -19,6 +19,7 @@ def main() -> None:
         page.visit(url)
         page.until("!document.querySelector('.level:empty')")  # every agent has sent a sample
         page.until_text("#live", "live")
+        page.evaluate("document.documentElement.style.scrollbarGutter = 'auto'")
         page.screenshot(TARGET, whole=False)
     print(f"wrote {TARGET.name}, {TARGET.stat().st_size // 1024} KiB")
 

@@ -1,4 +1,4 @@
-"""Claimed capacity. `top`, the web pages and the metrics all count GPUs here."""
+"""Claimed capacity, and the count of GPUs that `top`, the web pages and the metrics share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The actions that stop and start a bundle. Like the commands, they patch its jobs one by one."""
+"""The actions that stop and start a bundle by patching its jobs one by one, as the commands do."""
 
 from __future__ import annotations
 

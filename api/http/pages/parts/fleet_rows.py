@@ -1,4 +1,4 @@
-"""The overview's tables of bundles and nodes. Only the rows of one page are read from the store."""
+"""The overview's tables of bundles and nodes, which read only the rows that they show."""
 
 from __future__ import annotations
 

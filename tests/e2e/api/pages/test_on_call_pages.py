@@ -34,7 +34,7 @@ COLOR_RULES = "runOnly: {type: 'rule', values: ['color-contrast', 'link-in-text-
 OVERFLOWING = """[...document.querySelectorAll('html, main, main div:not(.log), tbody tr > *, p, h1, dd, form')]
     .filter(element => element.scrollWidth > Math.max(element.offsetWidth, element.clientWidth) + 1)
     .map(element => element.outerHTML.slice(0, 200))"""
-BROKEN_WORDS = """[...document.querySelectorAll('h1, tbody a, tbody .state')].flatMap(element => [...element.childNodes])
+BROKEN_WORDS = """[...document.querySelectorAll('h1, tbody a, tbody .state')].flatMap(each => [...each.childNodes])
     .flatMap(node => [...(node.data || '').matchAll(/\\b\\w{2,20}\\b/g)].filter(word => {
         const range = new Range();
         range.setStart(node, word.index);

@@ -7,7 +7,6 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import product
-from pathlib import Path
 from typing import NamedTuple
 
 import httpx
@@ -22,10 +21,10 @@ from rmctl.resources.kinds.failover import Role, SwitchRequest
 from rmctl.resources.model import updated
 from rmctl.resources.records.effect import Rejected
 from rmctl.store import resources
+from tests.fixtures.incidents import served_incident_scene  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import ref_of
-from tests.support.incident_scene import BACKUP, DB, HOST, PG, PRIMARY, IncidentScene, incident_scene
+from tests.support.incident_scene import BACKUP, DB, HOST, PG, PRIMARY, IncidentScene
 
 pytestmark = pytest.mark.slow
 TOKEN = re.compile(r'name="token" value="([^"]+)"')
@@ -68,12 +67,6 @@ class User:
         preview = self.preview(path)
         assert self.submit(path, preview, **fields) == ""
         return preview
-
-
-@pytest.fixture
-def scene(tmp_path: Path, clouds: Clouds) -> Iterator[IncidentScene]:
-    with incident_scene(tmp_path, clouds) as scene:
-        yield scene
 
 
 @contextmanager

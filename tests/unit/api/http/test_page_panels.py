@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import html
 import re
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import httpx
@@ -18,22 +16,16 @@ from rmctl.resources.devices import Device
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.agent_report import LogTail
 from rmctl.store import job_usage, nodes
+from tests.fixtures.incidents import served_incident_scene  # noqa: F401
 from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import FIXED, SMALL, a_tier
 from tests.support.html_pages import Page
-from tests.support.incident_scene import BACKUP, DB, HOST, PRIMARY, IncidentScene, incident_scene
+from tests.support.incident_scene import BACKUP, DB, HOST, PRIMARY, IncidentScene
 
 pytestmark = pytest.mark.slow
 WEB = "job/app/primary/web"
 GIB = 2**30
-
-
-@pytest.fixture
-def scene(tmp_path: Path, clouds: Clouds) -> Iterator[IncidentScene]:
-    with incident_scene(tmp_path, clouds) as scene:
-        yield scene
 
 
 def data(scene: IncidentScene, path: str) -> Any:
