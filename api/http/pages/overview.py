@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from rmctl.api.http.explain.visibility import permitted_step
 from rmctl.api.http.notices import RESUME, pause_notice
+from rmctl.api.http.pages.overview_rows import RowPage, bundle_rows, node_rows
 from rmctl.api.http.pages.parts.causes import MAX_CAUSES, IncidentCard, causes, headline, lost_servers
 from rmctl.api.http.pages.parts.entries import (
     EventRow,
@@ -18,7 +19,6 @@ from rmctl.api.http.pages.parts.entries import (
     node_capacities,
     read_resources,
 )
-from rmctl.api.http.pages.parts.fleet_rows import RowPage, bundle_rows, node_rows
 from rmctl.api.http.pages.parts.pools import PoolCapacity, find_scarcest, pool_capacities, usage_by_pool
 from rmctl.api.http.pages.parts.trends import DAY_HOURLY, read_trends
 from rmctl.api.http.pages.render import HOME

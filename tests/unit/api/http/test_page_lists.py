@@ -15,8 +15,8 @@ import pytest
 from rmctl.api.http.pages import lists, search
 from rmctl.api.http.pages.lists import ListPage, list_page, parse_params
 from rmctl.api.http.pages.overview import overview
+from rmctl.api.http.pages.overview_rows import ROWS, bundle_rows, node_rows
 from rmctl.api.http.pages.parts.causes import causes, headline
-from rmctl.api.http.pages.parts.fleet_rows import ROWS, bundle_rows, node_rows
 from rmctl.api.http.problems import Problem
 from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.registry import WATCHES

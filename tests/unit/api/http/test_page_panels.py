@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
-from rmctl.api.http.pages.parts import fleet_rows
+from rmctl.api.http.pages import overview_rows
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.cli.views.claims import pool_table
 from rmctl.resources.devices import Device
@@ -167,7 +167,7 @@ def test_a_bundle_is_not_stopped_if_it_has_changed_since_the_preview(scene):
 
 
 def test_the_overview_pages_its_rows_with_problems_first(scene, monkeypatch):
-    monkeypatch.setattr(fleet_rows, "ROWS", 2)
+    monkeypatch.setattr(overview_rows, "ROWS", 2)
     scene.silence("c")
     first = data(scene, "")["nodes"]
     second = data(scene, first["next"].removeprefix("/ui"))["nodes"]
