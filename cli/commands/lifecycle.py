@@ -62,7 +62,7 @@ def start(context: typer.Context, names: Jobs) -> int:
     session: Session = context.obj
     output_format = session.output("json", "yaml", "name")
     selection = JobSelection.of(session, names, manual=False)
-    patched = selection.patch(session, {"active": True}, selection.dependencies_first())
+    patched = selection.patch(session, {"active": True}, selection.start_order())
     targets, jobs = list(patched), list(patched.values())
     ended = {target: end for target, job in zip(targets, jobs, strict=True) if (end := _describe_end(job))}
     unchanged = {*ended, *filter(selection.was_active, targets)}
@@ -110,8 +110,7 @@ def stop(
     if now:
         changes["restartedAt"] = rfc3339(session.now())
     selection = JobSelection.of(session, names, manual=True)
-    # A rollout moves on once the job that it is waiting for is stopped, so the jobs that it has not reached go first.
-    patched = selection.patch(session, changes, selection.dependents_first() if now else selection.oldest_first())
+    patched = selection.patch(session, changes, selection.stop_order(now=now))
     targets, jobs = list(patched), list(patched.values())
     if output_format:
         emit_all(jobs, output_format)

@@ -6,12 +6,12 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from rmctl.api.http.metrics.usage_metrics import JOB_LABEL
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes import retained_volumes
 from rmctl.controllers.kinds.node import health, leftovers, machine, phases
+from rmctl.controllers.workloads.expansion.bundle_jobs import JOB_LABEL
 from rmctl.resources.conditions import find
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain
