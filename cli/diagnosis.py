@@ -18,6 +18,7 @@ from rmctl.cli.views.wire import parse_timestamp
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quantities import format_bytes
+from rmctl.resources.records.image_volumes import MOVE_TO_NAMED_VOLUME
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.version import is_older
 
@@ -244,6 +245,9 @@ def volumes(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     if unprotected := facts.get("volumesWithoutBackup"):
         remedy = "set spec.backup, or run `rmctl volume backup NAME` if it is set"
         yield DoctorFinding("warn", "volumes", f"no backup of {abridged(unprotected, MAX_NAMED_VOLUMES)}; {remedy}")
+    for index, files in enumerate(facts.get("imageFiles", ())):
+        remedy = "" if index else f"; {MOVE_TO_NAMED_VOLUME}"
+        yield DoctorFinding("warn", "volumes", f"{files}, which has no backup{remedy}")
 
 
 def stored_specs(facts: dict[str, Any]) -> Iterator[DoctorFinding]:

@@ -41,6 +41,7 @@ OPTIONAL_FACTS = (
     "pace_seconds",
     "steady_since",
     "hosts_without_backend",
+    "image_files",
     "address_problem",
     "agent_address",
     "earlier_addresses",

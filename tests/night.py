@@ -73,6 +73,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("slurm", 5, ("tests.slurm",)),
         # This soak keeps one core busy. The suites below it tolerate that, and the next four need only the other core.
         Suite("soak-server", 35, ("tests.soak", "server", "--jobs", "10000"), in_background=True),
+        Suite("restic", 35, ("tests.restic_versions",), in_background=True),
         Suite("mutants", 7, ("tests.mutants", *(mutant.name for mutant in some_mutants))),
         Suite("powerloss", 1.5, ("tests.powerloss", "1000", str(seed))),
         Suite("manual", 2, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),

@@ -42,12 +42,22 @@ def chown_empty_volumes(engine: Engine, container: str, paths: Iterable[str]) ->
             engine.extract_archive(container, path, archive_of(entry))
 
 
-def has_files(engine: Engine, container: str, path: str) -> bool:
-    """Return True if there is anything but directories at `path`, or too much to tell. Raises EngineError."""
+def has_files(engine: Engine, container: str, path: str, mounts: Iterable[str] = ()) -> bool | None:
+    """Return True if there is anything but directories at `path`, or too much to tell. Raises EngineError.
+
+    Docker also lists the `mounts` below the path. Their files do not count, and None means that they hide the rest.
+    """
     archive = engine.read_archive(container, path, MAX_LISTING_BYTES)
+    skipped, has_skipped = tuple(f"{posixpath.relpath(mount, path)}/" for mount in mounts), False
     with suppress(tarfile.TarError), tarfile.open(fileobj=BytesIO(archive), mode="r:") as tar:
-        return len(archive) == MAX_LISTING_BYTES or any(not entry.isdir() for entry in tar)
-    return True
+        for entry in tar:
+            if f"{entry.name.partition('/')[2]}/".startswith(skipped):
+                has_skipped = True
+            elif not entry.isdir():
+                return True
+        if len(archive) < MAX_LISTING_BYTES:
+            return False
+    return None if has_skipped else True
 
 
 def archive_of(*entries: tarfile.TarInfo) -> bytes:

@@ -63,6 +63,8 @@ class Copies:
         self._locks: WeakValueDictionary[str, anyio.Lock] = WeakValueDictionary()
         self.importing: set[str] = set()
         """The copies whose stored `problem` applies only if this agent dies."""
+        self.image_files: dict[str, bool] = {}
+        """As in `NodeFacts`. It is replaced, and never changed in place."""
         self.version = 0
         self.on_change: Callable[[], None] = lambda: None
 
@@ -230,6 +232,11 @@ class Copies:
             size = copy.size_bytes if size_bytes is None else size_bytes
             self._records[name] = replace(copy, size_bytes=size, done_bytes=done_bytes)
             self._changed()
+
+    def note_image_files(self, has_files: dict[str, bool]) -> None:
+        if has_files != self.image_files:
+            self.image_files = has_files
+            self.on_change()
 
     async def _save(self, copy: CopyReport) -> None:
         document = asdict(replace(copy, done_bytes=0))

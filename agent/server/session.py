@@ -82,6 +82,7 @@ class Session:
         self._heartbeats = Heartbeats(boottime())
         self._reported_images = tuple(hello.inventory.images)
         self._reported_copies = hello.copies if hello.HasField("copies") else None
+        self._reported_image_files: dict[str, bool] = {}
         self._copies_version = parts.supervisor.copies.version
         self._notice: tuple[int, wire.Notice] | None = None
         """The sequence number of the heartbeat that follows the last notice sent, and that notice.
@@ -156,7 +157,8 @@ class Session:
         while True:
             messages = list(self._parts.outbox.take())  # first, so that a result follows the copies that it changed
             copies, ranks, hosts = self._changed_copies(), self._changed_ranks(), self._changed_hosts()
-            has_news = any(each is not None for each in (copies, ranks, hosts))
+            image_files = self._changed_image_files()
+            has_news = any(each is not None for each in (copies, ranks, hosts, image_files))
             if boottime() >= due or has_news or self._pace != self._promised_pace:
                 interval = min(self._welcome.heartbeat_seconds, self._pace or math.inf)
                 seq, due = seq + 1, boottime() + until_heartbeat(interval, time.time())
@@ -168,6 +170,7 @@ class Session:
                     images=self._changed_images(),
                     removable_images=removable,
                     copies=copies,
+                    image_files=image_files,
                     ranks=ranks,
                     hosts_without_backend=hosts,
                     pace_seconds=self._pace,
@@ -203,6 +206,12 @@ class Session:
             return None
         self._reported_copies = current
         return current
+
+    def _changed_image_files(self) -> wire.ImageFiles | None:
+        if (has_files := self._parts.supervisor.copies.image_files) == self._reported_image_files:
+            return None
+        self._reported_image_files = has_files
+        return wire.ImageFiles(has_files=has_files)
 
     def _changed_ranks(self) -> wire.Ranks | None:
         if (ranks := list_ranks(self._parts.commands)) == self._reported_ranks:

@@ -5,21 +5,21 @@ from __future__ import annotations
 import posixpath
 from collections import Counter
 from collections.abc import Collection, Iterable
-from functools import partial
 from typing import NamedTuple
 
-from rmctl.agent.containers.engine import EngineNotFound
-from rmctl.agent.containers.images import ImageManager
-from rmctl.agent.containers.volumes import has_files
-from rmctl.agent.jobs import image_volumes
 from rmctl.agent.jobs.containers import mount_points
 from rmctl.agent.jobs.instance import JobInstance
-from rmctl.agent.jobs.volume_copies import Copies
-from rmctl.agent.volumes.helper import Helper, Helpers, OperationFailed
-from rmctl.resources.records.image_volumes import MOUNT_PREFIX, is_below, mount_name, stored_name
+from rmctl.agent.volumes.helper import Helper, OperationFailed
+from rmctl.agent.volumes.image_files import ImageFiles, list_paths
+from rmctl.resources.quoting import inline_output
+from rmctl.resources.records.image_volumes import (
+    MOUNT_PREFIX,
+    MOVE_TO_NAMED_VOLUME,
+    describe_files,
+    is_below,
+)
 from rmctl.resources.records.messages import abridged
 
-FIND_FILE = "find /data/volume ! -type d -print -quit 2>/dev/null || :"
 LIST_DIRECTORY = r"""
 cd "/data/volume/$1" 2>/dev/null || exit 0
 shopt -s dotglob nullglob
@@ -29,15 +29,36 @@ for entry in *; do
 done
 """
 """Prints the top-level names, with a slash after each directory that contains a file."""
+LIST_OUTSIDE = r"""
+shopt -s dotglob nullglob
+inside=$(realpath -m "/data/volume/$1")
+while [[ $inside = /data/volume/* ]]; do
+    for entry in "${inside%/*}"/*; do
+        [[ $entry = "$inside" ]] && continue
+        if [[ -d $entry && ! -L $entry ]]; then
+            [[ $(find "$entry" ! -type d -print -quit 2>/dev/null) ]] || continue
+            entry+=/
+        fi
+        printf '%s\n' "${entry#/data/volume/}"
+    done
+    inside=${inside%/*}
+done
+"""
+"""Prints the files beside a directory and its parents, and the directories there that contain a file."""
 FIND_PARENTS = r"""
 names=(); for name; do names+=(-o -name "$name"); done
 find /data/volume -mindepth 1 -maxdepth 5 \( -false "${names[@]}" \) -printf '%h\n' 2>/dev/null | head -1000 || :
 """
 MAX_SEARCHED_NAMES = 20
 MAX_NAMED = 3
-MOVE_TO_NAMED_VOLUME = (
-    "first save that data, then mount a named volume at exactly that path, which starts empty, and import the data"
-)
+COVER_OUTSIDE = "to back those up too, give them their own volume, or replace dump with stop: true"
+
+
+class Omission(NamedTuple):
+    """Files that a job has in an image's `VOLUME`. A `problem` makes the backup incomplete."""
+
+    problem: str = ""
+    warning: str = ""
 
 
 class Directory(NamedTuple):
@@ -67,9 +88,17 @@ class Directory(NamedTuple):
     async def list_entries(self, helper: Helper) -> set[str]:
         return lines_of(await helper.run(f"list {self}", LIST_DIRECTORY, self.relative))
 
+    async def describe_outside(self, helper: Helper) -> str:
+        """Name the volume's files that are not in this directory, with hidden ones last. Empty if there are none."""
+        if self.relative == ".":
+            return ""
+        names = lines_of(await helper.run("list the volume", LIST_OUTSIDE, self.relative))
+        ordered = sorted(names, key=lambda name: (name.startswith("."), name))
+        return inline_output(abridged([posixpath.join(self.mount_point, name) for name in ordered], MAX_NAMED))
+
 
 def _find_cover(instance: JobInstance, point: str, path: str, own: Collection[str]) -> str:
-    """Return the mount below `point` that holds `path`. An image's `VOLUME` is reported by `Omissions`."""
+    """Return the mount below `point` that holds `path`. An image's `VOLUME` is reported by `find_omission`."""
     volumes = instance.request.container.volumes
     mounted = (posixpath.normpath(other) for other, source in volumes.items() if not source.startswith(MOUNT_PREFIX))
     below = (other for other in mounted if other not in own and is_below(other, point))
@@ -97,58 +126,40 @@ async def find_mismatch(
     else:
         return None
     likely = await _find_likely_path(helper, directory, archived)
-    return f"{problem}; set dump.path to {likely or 'the directory in the volume that the archive represents'}"
+    if likely is None:
+        return f"{problem}; set dump.path to the directory in the volume that the archive represents"
+    if outside := await likely.describe_outside(helper):
+        return f"{problem}; set dump.path to {likely}, which leaves {outside} without a backup; {COVER_OUTSIDE}"
+    return f"{problem}; set dump.path to {likely}"
 
 
-async def _find_likely_path(helper: Helper, directory: Directory, archived: set[str]) -> str:
+async def _find_likely_path(helper: Helper, directory: Directory, archived: set[str]) -> Directory | None:
     names = sorted(archived)[:MAX_SEARCHED_NAMES]
     printed = await helper.run("search the volume", FIND_PARENTS, *names)
     for parent, count in Counter(printed.decode(errors="replace").splitlines()).most_common():
         other = directory._replace(relative=posixpath.relpath(parent, "/data/volume"))
         if count * 2 > len(names) and other != directory:
-            return str(other)
-    return ""
+            return other
+    return None
 
 
-class Omissions(NamedTuple):
-    """Looks for data that a job has in an image's `VOLUME`, where its user expects it to be in a named volume."""
+async def find_omission(helper: Helper, copy: str, users: Iterable[JobInstance], files: ImageFiles) -> Omission:
+    """Look for data in an image's `VOLUME` that its user probably expects to be in the copy.
 
-    images: ImageManager
-    copies: Copies
-    helpers: Helpers
-
-    async def find(self, helper: Helper, copy: str, instances: Iterable[JobInstance]) -> str | None:
-        """Check the `VOLUME` paths below the copy's mount points and, if the copy is empty, those above them."""
-        ordered = sorted(instances, key=lambda instance: (instance.facts.alive, instance.facts.at))
-        for instance in {instance.request.directory_name: instance for instance in ordered}.values():
-            points = mount_points(instance.request, copy)
-            for path in _list_paths(instance):
-                is_hidden = any(is_below(path, point) for point in points)
-                is_bypassed = any(is_below(point, path) for point in points) and not await _has_files(helper)
-                if (is_hidden or is_bypassed) and await self._has_data(instance, path):
-                    where = f"{path}, which is a separate VOLUME of the image {instance.request.image}"
-                    return f"it lacks the data in {where}; {MOVE_TO_NAMED_VOLUME}"
-        return None
-
-    async def _has_data(self, instance: JobInstance, path: str) -> bool:
-        request = instance.request
-        if instance.facts.alive:
-            try:
-                return await self.images.call(partial(has_files, container=request.instance, path=path))
-            except EngineNotFound:
-                pass  # the container has just exited, or is about to start
-        volume = stored_name(request.job, mount_name(path))
-        for copy in image_volumes.list_current(request.project, volume, self.copies):
-            async with self.helpers.open(copy.copy.name) as helper:
-                return await _has_files(helper)
-        return False
-
-
-def _list_paths(instance: JobInstance) -> list[str]:
-    """After a restart of the agent, an exited instance has only its request."""
-    kept = (path for path, source in instance.request.container.volumes.items() if source.startswith(MOUNT_PREFIX))
-    return sorted({*instance.facts.image_volumes, *kept})
-
-
-async def _has_files(helper: Helper) -> bool:
-    return bool(await helper.run("read the volume", FIND_FILE))
+    Beside a copy that has files, an unrelated path is usually a cache, so only `doctor` and `describe` name it.
+    """
+    paths, omitted = list_paths(users), []
+    is_empty = bool(paths) and not await helper.has_files()
+    for instance, path in paths:
+        points = mount_points(instance.request, copy)
+        is_hidden = any(is_below(path, point) for point in points)
+        is_above = any(is_below(point, path) for point in points)
+        if not ((is_hidden or is_above or is_empty) and await files.check(instance, path)):
+            continue
+        if is_hidden or (is_above and is_empty):
+            where = f"{path}, which is a separate VOLUME of the image {instance.request.image}"
+            return Omission(problem=f"it lacks the data in {where}; {MOVE_TO_NAMED_VOLUME}")
+        omitted.append(describe_files(instance.request.job, path))
+    if not omitted:
+        return Omission()
+    return Omission(warning=f"{abridged(omitted, MAX_NAMED)}, which has no backup; {MOVE_TO_NAMED_VOLUME}")

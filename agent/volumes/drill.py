@@ -61,7 +61,7 @@ async def _describe_exit(instance: JobInstance, program: str) -> CheckResult:
     tail = await to_thread.run_sync(read_tail, instance.directory.path, instance.mask.longest)
     cause = facts.reason or (f"signal {facts.signal}" if facts.signal else f"exit code {facts.code}")
     data = instance.mask.apply(tail.data)[instance.mask.longest if tail.truncated else 0 :]
-    return CheckResult(f"the job ended ({cause}) before {program} succeeded", _text_of(data))
+    return CheckResult(f"the job ended ({cause}) before {program} succeeded", _text_of(data), job_ended=True)
 
 
 class _Output:

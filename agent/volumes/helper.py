@@ -28,6 +28,8 @@ from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.copies import OPERATION_FAILED, RESTIC, RSYNC, helper_host_prefix
+from rmctl.resources.records.messages import join_clauses
+from rmctl.resources.records.restic_errors import list_lines
 
 IMAGE = "localhost/rmctl-helper:1"
 LABEL = "rmctl.helper"
@@ -54,11 +56,11 @@ Feed = Callable[[Write], Awaitable[None]]
 
 
 class OperationFailed(JobRejected):
-    """An operation has failed. `status` is the exit status of the program that failed it, if any."""
+    """An operation has failed. `status` and `errors` come from the program that failed it, if any."""
 
-    def __init__(self, detail: str, status: int | None = None) -> None:
+    def __init__(self, detail: str, status: int | None = None, errors: str = "") -> None:
         super().__init__(OPERATION_FAILED, detail)
-        self.status = status
+        self.status, self.errors = status, errors
 
 
 def find_tools() -> dict[str, str]:
@@ -68,7 +70,7 @@ def find_tools() -> dict[str, str]:
 
 def summarize(errors: bytes | bytearray) -> str:
     """Return the first and last lines of a program's error output, one of which usually names the cause."""
-    lines = [line.strip()[:MAX_LINE_LENGTH] for line in errors.decode(errors="replace").splitlines() if line.strip()]
+    lines = [line[:MAX_LINE_LENGTH] for line in list_lines(errors.decode(errors="replace"))]
     return "; ".join(dict.fromkeys((*lines[:2], *lines[-1:])))
 
 
@@ -212,9 +214,10 @@ class Helper:
             raise root_cause(group) from None
         if self._stall.cancelled_caught:
             reason = "; ".join(filter(None, (f"no progress for {format_duration(stall_seconds)}", summarize(errors))))
-            raise OperationFailed(f"cannot {action}: {reason}")
+            raise OperationFailed(f"cannot {action}: {reason}", errors=errors.decode(errors="replace"))
         if code:
-            raise OperationFailed(f"cannot {action}: {summarize(errors) or f'exit code {code}'}", code)
+            reason = summarize(errors) or f"exit code {code}"
+            raise OperationFailed(f"cannot {action}: {reason}", code, errors.decode(errors="replace"))
         return bytes(printed)
 
     def note_progress(self) -> None:
@@ -226,14 +229,17 @@ class Helper:
         printed = await self.run("measure the volume", 'du -sxB1 "$@" /data/volume | cut -f1 || :', *options)
         return int(printed.strip() or 0)
 
-    async def require_space(self, size_bytes: int) -> None:
+    async def has_files(self, directory: str = ".") -> bool:
+        script = 'find "/data/volume/$1/" ! -type d -print -quit 2>/dev/null || :'
+        return bool(await self.run("read the volume", script, directory))
+
+    async def require_space(self, size_bytes: int, remedy: str = "") -> None:
         """Fail unless the volume's file system can hold `size_bytes` plus 10%, counting what it holds."""
         script = "mkdir -p /data/volume; df -B1 --output=avail /data/volume | tail -1; du -sxB1 /data/volume | cut -f1"
         free = sum(map(int, (await self.run("check the free space", script)).split()))
         if free < (needed := size_bytes * 11 // 10):
-            raise OperationFailed(
-                f"not enough disk space: {format_bytes(needed)} is needed, but {format_bytes(free)} is free"
-            )
+            problem = f"not enough disk space: {format_bytes(needed)} is needed, but {format_bytes(free)} is free"
+            raise OperationFailed(join_clauses(problem, remedy))
 
     async def _watch(self) -> None:
         last = 0

@@ -21,6 +21,7 @@ import structlog
 
 CONFIG = "config"
 PATHS = (CONFIG, "keys/", "snapshots/")
+DEFAULT_REGION = "us-east-1"
 TIMEOUT_SECONDS = 10.0
 MAX_RESPONSE_BYTES = 64 * 1024
 KEY = re.compile(r"<Key>([^<]*)</Key>")
@@ -42,7 +43,7 @@ class Bucket:
     host: str
     name: str
     has_tls: bool
-    region: str = "us-east-1"
+    region: str
 
 
 def sftp_listing(url: str) -> tuple[str, str]:
@@ -56,11 +57,11 @@ def is_lost_on_sftp(printed: str) -> bool:
     return _is_lost([line for line in printed.splitlines() if line and not line.startswith("sftp>")])
 
 
-def is_lost_on_s3(url: str, credentials: Credentials) -> bool:
+def is_lost_on_s3(url: str, credentials: Credentials, region: str = "") -> bool:
     location = url.removeprefix("s3:")
     host, _, path = location.rpartition("://")[2].partition("/")
     name, _, directory = posixpath.normpath(path.lstrip("/")).partition("/")
-    bucket = Bucket(host, name, has_tls=not location.startswith("http://"))
+    bucket = Bucket(host, name, has_tls=not location.startswith("http://"), region=region or DEFAULT_REGION)
     prefixes = [posixpath.join(directory, each) for each in PATHS]
     try:
         keys = [key for prefix in prefixes for key in _list_keys(bucket, prefix, credentials)]

@@ -6,7 +6,7 @@ import errno
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from weakref import WeakValueDictionary
 
@@ -18,21 +18,24 @@ from rmctl.agent.containers.engine import EngineError, EngineUnreachable
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import CopyBusy, JobRejected, JoinRejected
 from rmctl.agent.jobs.containers import mount_points
+from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
 from rmctl.agent.start_request import Applied, CommandDeferred, CommandRejected, Outcome
 from rmctl.agent.streams.stream import Stream
 from rmctl.agent.tasks import supervised
-from rmctl.agent.volumes import archives, drill, restic, rsync
-from rmctl.agent.volumes.completeness import Omissions
+from rmctl.agent.volumes import archives, completeness, drill, restic, rsync
+from rmctl.agent.volumes.completeness import Omission
 from rmctl.agent.volumes.helper import Helper, Helpers, OperationFailed
+from rmctl.agent.volumes.image_files import ImageFiles, list_paths
 from rmctl.api.stream_calls import PULL_TICKET, AgentCall, Disconnected
 from rmctl.resources.records import copy_requests
-from rmctl.resources.records.copies import OPERATION_FAILED, RSYNC, CheckResult, Snapshot
+from rmctl.resources.records.copies import OPERATION_FAILED, RSYNC, CheckResult, Inspection, Snapshot
 from rmctl.resources.records.copy_requests import (
     BackUp,
     CheckCopy,
     CopyRequest,
     FillCopy,
+    InspectCopy,
     RemoveCopy,
     Repository,
     SetCopy,
@@ -49,7 +52,7 @@ RESULT_WAIT_SECONDS = 5.0
 """How long a command waits for its operation, so that the server learns of the end without delay."""
 POLL_SECONDS = 0.1
 
-Result = Snapshot | CheckResult | None
+Result = Snapshot | CheckResult | Inspection | None
 Connect = Callable[[str], AbstractAsyncContextManager[AgentCall]]
 
 log = structlog.get_logger()
@@ -71,8 +74,8 @@ class CopyOperations:
         self._supervisor = supervisor
         self._copies = supervisor.copies
         self.helpers = Helpers(supervisor.data, supervisor.node, images, self._copies)
-        self._omissions = Omissions(images, self._copies, self.helpers)
-        self._omitted_before_stop: dict[str, str] = {}
+        self._image_files = ImageFiles(supervisor, images, self._reading)
+        self._omitted_before_stop: dict[str, Omission] = {}
         """What each copy's backup was about to lack. A stop discards a `VOLUME` that its job does not keep."""
         self._operations: dict[str, Operation] = {}
         self._work: dict[anyio.CancelScope, tuple[str, anyio.Event]] = {}
@@ -87,6 +90,7 @@ class CopyOperations:
                 await self._refresh()
             task_status.started()
             self._tasks.start_soon(supervised, self._measure_periodically)
+            self._tasks.start_soon(supervised, self._image_files.watch)
             while True:
                 await anyio.sleep(LIST_INTERVAL_SECONDS if self._copies.list_all() is not None else RETRY_SECONDS)
                 with suppress(EngineError):
@@ -111,7 +115,7 @@ class CopyOperations:
             due = {name: due.get(name, 0.0) for name in names}
 
     async def _measure(self, name: str) -> None:
-        async with self._using(name), self.helpers.open(name) as helper:
+        async with self._reading(name) as helper:
             self._copies.note(name, size_bytes=await helper.measure())
 
     async def execute(self, effect: str, document: str) -> Outcome:
@@ -122,7 +126,7 @@ class CopyOperations:
             return CommandRejected(UNSUPPORTED, f"{error}; upgrade this agent")
         name = request.copy.name
         async with self._queues.setdefault(name, anyio.Lock(fast_acquire=True)):
-            if not isinstance(request, FillCopy | BackUp | CheckCopy):
+            if not isinstance(request, FillCopy | BackUp | CheckCopy | InspectCopy):
                 return await _outcome(self._change(request))
             operation = self._operations.get(name)
             if operation is None or operation.effect != effect:
@@ -156,7 +160,7 @@ class CopyOperations:
             case _:
                 raise JobRejected(UNSUPPORTED, "this agent does not support the command: upgrade it")
 
-    async def _operate(self, operation: Operation, request: FillCopy | BackUp | CheckCopy) -> None:
+    async def _operate(self, operation: Operation, request: FillCopy | BackUp | CheckCopy | InspectCopy) -> None:
         work: Awaitable[Result]
         match request:
             case FillCopy():
@@ -165,6 +169,8 @@ class CopyOperations:
                 work = self._back_up(request)
             case CheckCopy():
                 work = self._check(request)
+            case InspectCopy():
+                work = self._inspect(request.copy.name)
         operation.outcome = await _outcome(_without_retries(work))
         self._copies.note(request.copy.name)
         operation.ended.set()
@@ -179,11 +185,22 @@ class CopyOperations:
             find_omission = partial(self._find_omission, helper, name)
             return await restic.back_up(helper, request, instance, partial(self._copies.note, name), find_omission)
 
-    async def _find_omission(self, helper: Helper, name: str) -> str:
-        earlier = self._omitted_before_stop.pop(name, "")
-        users = (instance for instance in self._supervisor.instances() if mount_points(instance.request, name))
-        is_sealed = self._copies.get(name).state == "sealed"
-        return await self._omissions.find(helper, name, users) or (earlier if is_sealed else "")
+    async def _find_omission(self, helper: Helper, name: str) -> Omission:
+        earlier = self._omitted_before_stop.pop(name, Omission())
+        current = await completeness.find_omission(helper, name, self._list_users(name), self._image_files)
+        if self._copies.get(name).state != "sealed":
+            return current
+        return Omission(current.problem or earlier.problem, current.warning or earlier.warning)
+
+    def _list_users(self, name: str) -> list[JobInstance]:
+        """Unlike `Copies.list_users`, include the instances that have exited."""
+        return [instance for instance in self._supervisor.instances() if mount_points(instance.request, name)]
+
+    async def _inspect(self, name: str) -> Inspection:
+        paths = list_paths(self._list_users(name))
+        used = [(user.request.job, path) for user, path in paths if await self._image_files.check(user, path)]
+        async with self._reading(name) as helper:
+            return Inspection(await helper.has_files(), tuple(used))
 
     async def _check(self, request: CheckCopy) -> CheckResult:
         async with self._using(request.copy.name):
@@ -202,6 +219,12 @@ class CopyOperations:
                     snapshot = await restic.get_snapshot(helper, request.snapshot, request.own)
                     await restic.restore(helper, snapshot, request.directory)
                     await drill.empty_directories(helper, request.covered)
+                    if not await helper.has_files():
+                        snapshot = replace(
+                            snapshot,
+                            warning=snapshot.warning or restic.describe_empty(snapshot.id),
+                            is_empty=request.inspect,
+                        )
                     size = await helper.measure()
             elif request.source:
                 async with self.helpers.open(name, writable=True, tool=RSYNC) as helper:
@@ -295,6 +318,11 @@ class CopyOperations:
             released.set()
         if scope.cancelled_caught:
             raise OperationFailed(f'interrupted by another operation on the copy "{name}"')
+
+    @asynccontextmanager
+    async def _reading(self, name: str) -> AsyncIterator[Helper]:
+        async with self._using(name), self.helpers.open(name) as helper:
+            yield helper
 
     async def _interrupt(self, name: str) -> None:
         while work := [(scope, released) for scope, (copy, released) in self._work.items() if copy == name]:

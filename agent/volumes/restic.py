@@ -13,6 +13,7 @@ from pathlib import PurePosixPath
 from typing import Any
 from urllib.parse import quote, unquote
 
+import anyio
 import structlog
 
 from rmctl.agent.errors import JobRejected
@@ -21,12 +22,14 @@ from rmctl.agent.streams import exec as commands
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.agent.volumes import archives, completeness, lost_config
 from rmctl.agent.volumes.helper import MAX_ERROR_BYTES, Helper, Helpers, OperationFailed, Write, summarize
-from rmctl.resources.records import locks, retention
+from rmctl.resources.quoting import inline_output
+from rmctl.resources.records import locks, restic_errors, retention
 from rmctl.resources.records.copies import (
     GOOD_TAG,
     INCOMPLETE_TAG,
     MANUAL_TAG,
     NOT_RESTORABLE,
+    REPOSITORY_DAMAGED,
     RESTIC,
     Snapshot,
     check_repository,
@@ -35,6 +38,7 @@ from rmctl.resources.records.copies import (
     helper_host_prefix,
 )
 from rmctl.resources.records.copy_requests import BackUp, Repository
+from rmctl.resources.records.messages import join_clauses
 from rmctl.resources.streams import Exec, StreamChannel
 
 VARIABLES = {
@@ -53,7 +57,9 @@ printf '%s\n' 'IdentityFile /dev/shm/key' 'UserKnownHostsFile /dev/shm/hosts' 'B
 FIND_REMAINS = "[[ -e /repository/config ]] || find /repository/{keys,snapshots} -type f -print -quit 2>/dev/null || :"
 LIST_OVER_SFTP = 'sftp -b - "$1" <<<"$2" 2>/dev/null || :'
 OPEN = "restic unlock 2>&1 | tee /tmp/problem >&2 || { ! grep -q password /tmp/problem && echo unreadable; }"
-CREATE = "cat /tmp/problem >&2; restic init"
+PROBE = '{ timeout -s KILL "$1" restic cat config --no-lock -q 2>&1 >/dev/null; } 2>/dev/null | head -n 3 >&2'
+"""Closing the pipe ends restic at its fourth retry, after about 10 seconds."""
+PROBE_SECONDS, KILLED = 40, 137
 SAVE = """
 cd /data
 RESTIC_PROGRESS_FPS=0.5 restic backup "$@" 2>&1 >/io/out | tee /tmp/errors >&2 ||
@@ -78,15 +84,27 @@ SAVED = re.compile(rb"^snapshot (\w+) saved$", re.MULTILINE)
 OPEN_SECONDS = 45.0
 """restic retries an unreachable server for many minutes."""
 RESTORE_FILES = """
-restic restore "$1" --no-lock --verify --target=/data --include=/volume $(restic restore --help | grep -ow -e --sparse)
+help=$(restic restore --help) options=() label=
+[[ $help = *--sparse* ]] && options+=(--sparse)
+if [[ $help = *--exclude-xattr* ]]; then
+    options+=(--exclude-xattr=security.selinux)
+else
+    label=$(stat -c %C /data/volume 2>/dev/null) || label=
+fi
+restic restore "$1" --no-lock --verify --target=/data --include=/volume "${options[@]}"
+if [[ $label ]]; then chcon -hR "$label" /data/volume 2>/dev/null || :; fi
 sync -f /data/volume
 """
+"""Before 0.18, restic cannot skip SELinux labels, so the files get the new copy's label back."""
+SPACE_REMEDY = (
+    'free some, or use another node; to replace the current copy in place, see "Restore on a full disk" in '
+    "docs/volumes.md"
+)
 TAR_BLOCK_BYTES = 512
 
 Note = Callable[[int], None]
 """Receives the number of bytes that have been backed up."""
-FindOmission = Callable[[], Awaitable[str]]
-"""Returns what a backup of the volume's files would lack, or an empty string."""
+FindOmission = Callable[[], Awaitable[completeness.Omission]]
 
 log = structlog.get_logger()
 
@@ -104,14 +122,20 @@ async def open_repository(
     variables = VARIABLES[""] | VARIABLES[scheme]
     if missing := [key for key in variables if not repository.values.get(key)]:
         raise OperationFailed(f"the backup secret has no {' or '.join(missing)}, which {url} requires")
-    binds = [] if scheme else [f"{share(url)}:/repository:{'rw' if copy and not filling else 'ro'}"]
+    is_backup = bool(copy) and not filling
+    binds = [] if scheme else [f"{share(url)}:/repository:{'rw' if is_backup else 'ro'}"]
     async with helpers.open(copy, writable=filling, tool=RESTIC, binds=binds, online=bool(scheme)) as helper:
         helper.env = {variable: repository.values[key] for key, variable in variables.items()}
         helper.env["RESTIC_REPOSITORY"] = url if scheme else "/repository"
         if scheme == "sftp":
             await helper.run("configure ssh", SET_UP_SSH)
+        problem = await _connect_to_s3(helper, repository.values.get("region", "")) if scheme == "s3" else None
+        if problem and not is_backup:
+            raise OperationFailed(f"cannot open the repository {url}: {problem}")
         try:
-            if (old := repository.values.get("oldPassword")) not in (None, "", repository.values["password"]):
+            if problem:
+                helper.env["UNREADABLE"] = problem  # the backup may create it
+            elif (old := repository.values.get("oldPassword")) not in (None, "", repository.values["password"]):
                 await _fall_back_to(helper, old)
             yield helper
         except OperationFailed as failure:
@@ -121,7 +145,39 @@ async def open_repository(
             if "already locked" in detail:
                 unlock = f"`restic -r {shlex.quote(url)} unlock --remove-all`"
                 detail += f"; once no restic is using the repository, run {unlock}, or wait 30 minutes"
+            if restic_errors.DAMAGE.search(failure.errors):
+                raise JobRejected(REPOSITORY_DAMAGED, f"{detail}; {restic_errors.describe_damage(url)}") from None
             raise OperationFailed(detail) from None
+
+
+async def _connect_to_s3(helper: Helper, region: str) -> str | None:
+    """Return why the repository cannot be read, or None.
+
+    The region is used only if the store refuses a request without it. Releases up to 0.4.0 ignored that key, so it may
+    be meant for another user of the secret, and a wrong region would break backups that work.
+    """
+    deadline = anyio.current_time() + PROBE_SECONDS
+    problem = await _probe(helper, deadline)
+    if problem is None or not region or restic_errors.MISSING.search(problem):
+        return problem
+    helper.env["AWS_DEFAULT_REGION"] = region
+    regional = await _probe(helper, deadline)
+    if regional is None or restic_errors.MISSING.search(regional):
+        return regional
+    del helper.env["AWS_DEFAULT_REGION"]
+    return problem if regional == problem else f"{problem}; with the secret's region: {regional}"
+
+
+async def _probe(helper: Helper, deadline: float) -> str | None:
+    """A wrong password is left to the next command, which may have the old one."""
+    try:
+        await helper.run("open the repository", PROBE, str(max(1, round(deadline - anyio.current_time()))))
+    except OperationFailed as failure:
+        cause = restic_errors.find_cause(failure.errors) or "its server does not respond"
+        if failure.status == KILLED:
+            raise OperationFailed(f"cannot open the repository {helper.env['RESTIC_REPOSITORY']}: {cause}") from None
+        return None if "wrong password" in cause else cause
+    return None
 
 
 async def _fall_back_to(helper: Helper, old: str) -> None:
@@ -176,19 +232,25 @@ async def back_up(
 
 async def _open_or_create(helper: Helper, *, must_exist: bool) -> bool:
     """Remove the repository's stale locks. Return True if it had to be created."""
-    if not await helper.run("open the repository", OPEN, stall_seconds=OPEN_SECONDS):
-        return False
+    if not (problem := helper.env.pop("UNREADABLE", "")):
+        if not await helper.run("open the repository", OPEN, stall_seconds=OPEN_SECONDS):
+            return False
+        problem = summarize(await helper.run("open the repository", "cat /tmp/problem"))
     if await _has_lost_config(helper):
         raise OperationFailed(f"cannot open the repository: {describe_missing_config('/repository')}")
     if must_exist:
-        problem = summarize(await helper.run("open the repository", "cat /tmp/problem"))
         is_local = helper.env["RESTIC_REPOSITORY"].startswith("/")
         remedy = "check that its file system is mounted" if is_local else "check its server and the secret"
         raise OperationFailed(
             f"cannot open the repository, which used to exist: {problem}; {remedy}; "
             "while it is missing, `rmctl volume backup` starts a new one, without the earlier backups"
         )
-    await helper.run("open the repository", CREATE, stall_seconds=OPEN_SECONDS)
+    try:
+        await helper.run("create it", "restic init", stall_seconds=OPEN_SECONDS)
+    except OperationFailed as failure:
+        is_refused = helper.env["RESTIC_REPOSITORY"].startswith("s3:") and not restic_errors.MISSING.search(problem)
+        advice = "check backup.to, and the secret's accessKey, secretKey and region" if is_refused else failure.detail
+        raise OperationFailed(f"cannot open the repository /repository: {problem}; {advice}") from None
     return True
 
 
@@ -196,7 +258,9 @@ async def _has_lost_config(helper: Helper) -> bool:
     url = helper.env["RESTIC_REPOSITORY"]
     if url.startswith("s3:"):
         credentials = lost_config.Credentials(helper.env["AWS_ACCESS_KEY_ID"], helper.env["AWS_SECRET_ACCESS_KEY"])
-        return await wait_in_thread(lost_config.is_lost_on_s3, url, credentials)
+        return await wait_in_thread(
+            lost_config.is_lost_on_s3, url, credentials, helper.env.get("AWS_DEFAULT_REGION", "")
+        )
     if url.startswith("sftp:"):
         listing = lost_config.sftp_listing(url)
         printed = await helper.run("open the repository", LIST_OVER_SFTP, *listing, stall_seconds=OPEN_SECONDS)
@@ -214,7 +278,9 @@ async def tidy(helper: Helper, request: BackUp, snapshot: Snapshot, now: datetim
             await helper.run("prune the repository", "restic prune -q")
             await helper.run("check the repository", "restic check --quiet --read-data-subset=10%")
     except OperationFailed as failure:
-        snapshot = replace(snapshot, warning=failure.detail)
+        is_damaged = restic_errors.DAMAGE.search(failure.errors)
+        advice = restic_errors.describe_damage(request.repository.url) if is_damaged else ""
+        snapshot = replace(snapshot, warning=join_clauses(snapshot.warning, failure.detail, advice))
     return snapshot if request.trigger else replace(snapshot, expired=(), discarded=0)
 
 
@@ -270,8 +336,11 @@ async def _save(
         printed[:] = (printed + data)[-MAX_ERROR_BYTES:]
         note(dump.size_bytes or int(size * max(map(float, PERCENTAGE.findall(printed)), default=0) / 100))
 
-    piped, tags, mismatch = (*options, "--stdin", "--stdin-filename=dump"), [], ""
+    piped = (*options, "--stdin", "--stdin-filename=dump")
+    tags: list[str] = []
+    mismatch, outside, is_empty = "", "", False
     if kind == "files":
+        is_empty = not await helper.has_files()
         await helper.run("back up the volume", SAVE, *options, "volume", output=follow)
     elif kind == "dump":
         await helper.run("back up the dump", f"exec </io/in{SAVE}", *piped, feed=dump.run, output=follow)
@@ -282,8 +351,12 @@ async def _save(
         archived = completeness.lines_of(await helper.run("list the archive", "sort -u /tmp/names"))
         mismatch = await completeness.find_mismatch(helper, directory, before, archived) or ""
         if not mismatch:
-            tags.append(f"directory={quote(directory.relative)}")
-    problem = "" if kind == "dump" else await find_omission() or mismatch  # a plain dump is loaded by its own program
+            outside, is_empty = await directory.describe_outside(helper), not await helper.has_files(directory.relative)
+            tags += (f"directory={quote(directory.relative)}", f"outside={quote(outside)}")
+    if is_empty:
+        tags.append("empty")
+    omission = completeness.Omission() if kind == "dump" else await find_omission()  # its own program loads a dump
+    problem = omission.problem or (mismatch and join_clauses(mismatch, omission.warning))
     saved = b"".join(SAVED.findall(printed)).decode() or "(unknown)"
     tags += (INCOMPLETE_TAG if problem else GOOD_TAG, f"bytes={size or dump.size_bytes}")
     if request.trigger == "manual":
@@ -291,7 +364,8 @@ async def _save(
     await helper.run("tag the backup", 'restic tag "$@"', f"--add={','.join(tags)}", saved)
     for document in await _list_documents(helper):
         if document.get("original", "").startswith(saved):  # tagging changes the ID
-            return replace(_snapshot(document), warning=problem)
+            snapshot, advice = _snapshot(document), completeness.COVER_OUTSIDE if outside else ""
+            return replace(snapshot, warning=problem or join_clauses(snapshot.warning, advice, omission.warning))
     raise OperationFailed(f"cannot tag the backup: snapshot {saved} is not in the repository")
 
 
@@ -374,9 +448,26 @@ def _snapshot(document: dict[str, Any]) -> Snapshot:
         int(size) if size.isdecimal() else 0,
         kind,
         document.get("hostname", ""),
+        warning=_describe_contents(document["id"], tags),
         incomplete=GOOD_TAG not in tags,
         directory=unquote(tags.get("directory", "")),
     )
+
+
+def _describe_contents(snapshot_id: str, tags: dict[str, str]) -> str:
+    """Say what a restore would not bring back. An agent before 0.5.0 did not look outside `dump.path`."""
+    outside, directory = "", inline_output(unquote(tags.get("directory", ".")))
+    if tags.get("outside"):
+        outside = (
+            f"backup {snapshot_id[:8]} lacks the files outside dump.path: {inline_output(unquote(tags['outside']))}"
+        )
+    elif "outside" not in tags and directory != ".":
+        outside = f"backup {snapshot_id[:8]} lacks any files outside the volume's directory {directory}"
+    return join_clauses(describe_empty(snapshot_id) if "empty" in tags else "", outside)
+
+
+def describe_empty(snapshot_id: str) -> str:
+    return f"backup {snapshot_id[:8]} has no files"
 
 
 async def get_snapshot(helper: Helper, wanted: str, own: Collection[str]) -> Snapshot:
@@ -399,7 +490,7 @@ async def restore(helper: Helper, snapshot: Snapshot, directory: str = "") -> No
     directory = snapshot.directory or directory or "."
     if ".." in PurePosixPath(directory).parts:
         raise JobRejected(NOT_RESTORABLE, f'backup {snapshot.id[:8]} is for "{directory}", which is outside the volume')
-    await helper.require_space(snapshot.size_bytes)
+    await helper.require_space(snapshot.size_bytes, SPACE_REMEDY)
     unpack = f'{archives.UNPACK}\nrestic dump --no-lock "$1" /dump | unpack "$2"'
     script = f"find /data/volume -mindepth 1 -delete\n{RESTORE_FILES if snapshot.kind == 'files' else unpack}"
     await helper.run(f"restore backup {snapshot.id[:8]}", script, snapshot.id, directory)

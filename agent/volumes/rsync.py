@@ -20,8 +20,9 @@ rsync --server --daemon --config=/tmp/rsyncd.conf . >/io/out </io/in
 """
 PULL = r"""
 rsync -aHAXS --numeric-ids --delete --blocking-io --rsh="bash -c 'cat <&0 >/io/out & exec cat /io/in'" \
-    "$@" source::volume/ /data/volume/
+    --filter='-x security.selinux' --filter='-x system.*' "$@" source::volume/ /data/volume/
 """
+"""A node with SELinux refuses to remove a label. Any `x` rule replaces rsync's own, which leaves `system.*` to `-A`."""
 FILES_CHANGED = (23, 24)
 """The exit codes for files that changed or vanished, which a later pass corrects."""
 UNAVAILABLE = 503

@@ -215,6 +215,9 @@ class AgentFacts:
     def copies(self, node: str, reports: Sequence[CopyReport]) -> None:
         self._store.write(lambda tx: store_copies(tx, node, reports))
 
+    def image_files(self, node: str, has_files: dict[str, bool]) -> None:
+        self._store.write(lambda tx: _update_facts(tx, node, image_files=has_files))
+
     def find_unneeded_images(self, references: tuple[str, ...]) -> tuple[str, ...]:
         """Return the references and bare digests that no job or template uses.
 

@@ -389,6 +389,8 @@ class AgentService:
             ack.gone.extend(directories_to_wire(stale))
         if heartbeat.HasField("copies"):
             await self._write(self._facts.copies, node, parse_copies(heartbeat.copies))
+        if heartbeat.HasField("image_files"):
+            await self._write(self._facts.image_files, node, dict(heartbeat.image_files.has_files))
         if heartbeat.HasField("usage"):
             self._facts.add_samples(node, heartbeat.usage.SerializeToString())
             if heartbeat.usage.HasField("requests"):

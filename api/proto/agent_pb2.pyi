@@ -768,6 +768,7 @@ class Heartbeat(_message.Message):
     RANKS_FIELD_NUMBER: _builtins.int
     HOSTS_WITHOUT_BACKEND_FIELD_NUMBER: _builtins.int
     REACHABLE_SERVERS_FIELD_NUMBER: _builtins.int
+    IMAGE_FILES_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     pace_seconds: _builtins.float
     """The interval from `Ack.pace_seconds`, once the agent keeps to it. An agent that is about to exit sends 0, unless
@@ -803,6 +804,10 @@ class Heartbeat(_message.Message):
     def hosts_without_backend(self) -> Global___Hosts:
         """Set if the list has changed. It is empty at the start of a connection."""
 
+    @_builtins.property
+    def image_files(self) -> Global___ImageFiles:
+        """Set if the map has changed. It is empty at the start of a connection."""
+
     def __init__(
         self,
         *,
@@ -816,14 +821,57 @@ class Heartbeat(_message.Message):
         ranks: Global___Ranks | None = ...,
         hosts_without_backend: Global___Hosts | None = ...,
         reachable_servers: _builtins.int = ...,
+        image_files: Global___ImageFiles | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "images", b"images", "ranks", b"ranks", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "image_files", b"image_files", "images", b"images", "ranks", b"ranks", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "images", b"images", "kept", b"kept", "pace_seconds", b"pace_seconds", "ranks", b"ranks", "reachable_servers", b"reachable_servers", "removable_images", b"removable_images", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "image_files", b"image_files", "images", b"images", "kept", b"kept", "pace_seconds", b"pace_seconds", "ranks", b"ranks", "reachable_servers", b"reachable_servers", "removable_images", b"removable_images", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
+
+@_typing.final
+class ImageFiles(_message.Message):
+    """Whether the VOLUME paths that the agent has checked have files, by PROJECT/VOLUME."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class HasFilesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bool
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    HAS_FILES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def has_files(self) -> _containers.ScalarMap[_builtins.str, _builtins.bool]: ...
+    def __init__(
+        self,
+        *,
+        has_files: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_files", b"has_files"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageFiles: _TypeAlias = ImageFiles  # noqa: Y015
 
 @_typing.final
 class Hosts(_message.Message):

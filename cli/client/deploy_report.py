@@ -29,7 +29,7 @@ from rmctl.cli.client.waiting import (
 from rmctl.cli.client.watching import Topic, Update, WatchChange
 from rmctl.cli.errors import CliError, Stalled, WaitTimedOut
 from rmctl.cli.output.progress import open_progress
-from rmctl.cli.output.terminal import print_info
+from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.deploy_lines import job_addresses, rollout_of, route_address, undo_targets
 from rmctl.cli.views.logs import shown_attempt
 from rmctl.cli.views.wire import (
@@ -48,6 +48,7 @@ from rmctl.cli.views.wire import (
 )
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quoting import ESCAPE_SEQUENCE
+from rmctl.resources.records.image_volumes import describe_addition
 from rmctl.resources.status.traffic_verdict import SAMPLE_NOTE, describe_traffic, quotes_counts
 
 OWNERS = (BUNDLE.name, "node-service")
@@ -146,6 +147,14 @@ class DeployReport:
             self._jobs.add(job)
         for job in jobs:
             self._jobs.observe(job)
+            self._warn_of_image_volumes(job)
+
+    def _warn_of_image_volumes(self, job: Document) -> None:
+        """Only the job's node can read its image, so the server's response to the write could not name these."""
+        added, key = status(job).get("addedImageVolumes"), (namespace(job), title(job))
+        if added and added["generation"] == metadata(job).get("generation") and key in self._restarted:
+            for path in added["paths"]:
+                warn(f"{title(job)} {describe_addition(path)}")
 
     def _list(self, kind: KindName, project: str = "", query: Mapping[str, str] | None = None) -> list[Document]:
         try:

@@ -96,7 +96,7 @@ def restore(
     session, target = _arguments(context, volume)
     bundle = Target(BUNDLE, volume.partition("/")[2]) if volume.startswith("bundle/") else None
     members, others = ([target], []) if bundle is None else _split_by_backups(session, bundle)
-    chosen = {member: _choose_snapshot(session, member, snapshot, to) for member in members}
+    chosen = {member: _choose_snapshot(session, member, snapshot, to, verify_only=verify_only) for member in members}
     if not verify_only:
         plans = [
             f"This restores {member} to backup {s.id[:8]} ({format_bytes(s.size_bytes)}). Writes since "
@@ -106,6 +106,8 @@ def restore(
         ]
         plans += (f"{other} has no backups, and is not restored." for other in others)
         plans += _describe_protections(session, members)
+        if not yes:  # the restore warns too, but only when it has finished
+            plans += (f"The {backup.warning}." for backup in chosen.values() if backup.warning)
         is_group = bundle is not None and len(chosen) > 1
         if is_group and session.client.server.predates(BUNDLE_RESTORES_SINCE):
             plans.append("The server is too old to switch them together, so the jobs will run on a mix in between.")
@@ -138,7 +140,8 @@ def _split_by_backups(session: Session, bundle: Target) -> tuple[list[Target], l
 
 def _get_snapshot(session: Session, volume: Target, wanted: str, node: str | None) -> Snapshot:
     """Warn if the backup is incomplete or of other data, or if `latest` skips a backup of other data."""
-    snapshots, own = _snapshots(session, volume, node), _own_backups(fetch(session, volume))
+    snapshots, document = _snapshots(session, volume, node), fetch(session, volume)
+    own = _own_backups(document)
     if wanted == "latest":
         matching = list(filter(None, [find_latest(snapshots, own)]))
     else:
@@ -149,7 +152,7 @@ def _get_snapshot(session: Session, volume: Target, wanted: str, node: str | Non
     chosen, newest = matching[-1], find_latest(snapshots, ())
     if chosen.incomplete:
         warn(f"backup {chosen.id[:8]} is incomplete, so it may not bring back the data of {volume}")
-    if own and chosen.host not in list_origins(snapshots, own):
+    if own and chosen.host not in {*list_origins(snapshots, own), *status(document).get("deletedOrigins", ())}:
         warn(f"backup {chosen.id[:8]} is of other data (origin {chosen.host}), not of a copy that {volume} still has")
     elif wanted == "latest" and newest is not None and newest != chosen:
         skipped = f"skipping the newer backup {newest.id[:8]}, which is of other data (origin {newest.host})"
@@ -163,11 +166,13 @@ def _own_backups(volume: Document) -> list[str]:
     return [*origins, last["id"]] if (last := status(volume).get("lastBackup")) else origins
 
 
-def _choose_snapshot(session: Session, volume: Target, wanted: str, node: str | None) -> Snapshot:
+def _choose_snapshot(session: Session, volume: Target, wanted: str, node: str | None, *, verify_only: bool) -> Snapshot:
     if (snapshot := _get_snapshot(session, volume, wanted, node)).kind == "dump":
         export = session.command("volume export", volume, "--from", snapshot.id[:8])
         load = f"{export} | {session.command('exec -i --timeout 0 JOB -- COMMAND')}"
         hint = f"start empty with `{session.command('volume reset', volume)}`, and then run `{load}`"
+        if verify_only:
+            hint = f"to test it, run `{export} >FILE`, and load that file into a scratch database"
         raise UsageError(f"backup {snapshot.id[:8]} is a dump, which only its own program can load", hint=hint)
     return snapshot
 
@@ -283,6 +288,8 @@ def export(
     else:
         chosen = _get_snapshot(session, target, snapshot, node)
         snapshot = chosen.id
+        if chosen.warning:
+            warn(chosen.warning)
         print_info(f"writing backup {chosen.id[:8]} of {rfc3339(int(chosen.at))}: {CONTENTS[chosen.kind]}")
     done, total = 0, sum(copy.get("sizeBytes", 0) for copy in volumes.copies_in(fetch(session, target), "current"))
     with (

@@ -12,7 +12,7 @@ from pathlib import Path
 import structlog
 
 from rmctl.api.http.access.audit import SERVER, SERVER_UID
-from rmctl.cli.server.restic import Repository, host_of
+from rmctl.cli.server.restic import Inaccessible, Repository, host_of
 from rmctl.cli.server.settings import Backup
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.resources.backups import Keep
@@ -118,6 +118,8 @@ class ServerBackups:
             try:
                 self._repository.run("init")
             except Refused as error:
+                if isinstance(unreadable, Inaccessible):  # `init` has only met the same obstacle
+                    raise unreadable from None
                 raise Refused(f"{unreadable}; {error}") from None
             return
         if not all(snapshot.is_history_of(epoch) for snapshot in snapshots):

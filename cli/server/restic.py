@@ -14,14 +14,20 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.agent.volumes import lost_config
-from rmctl.resources.records import locks
+from rmctl.resources.records import locks, restic_errors
 from rmctl.resources.records.copies import GOOD_TAG
 from rmctl.store.errors import Refused
 from rmctl.store.maintenance.epochs import Epoch
 
 TIMEOUT_SECONDS = 1800
+RETRY_SECONDS, OPEN_SECONDS = 10, 40
+"""How long restic may retry an S3 server's refusal, and how long it may wait for the first response."""
 MAX_ERROR_LINES = 3
 S3_KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+
+
+class Inaccessible(Refused):
+    """An S3 repository cannot be opened, for another reason than that it is missing."""
 
 
 class Snapshot(NamedTuple):
@@ -51,6 +57,8 @@ class Repository:
 
     def snapshots(self) -> list[Snapshot]:
         """Return the good snapshots, oldest first."""
+        if self.url.startswith("s3:"):
+            self._probe(self._password_file)
         listed = json.loads(self.run("snapshots", "--no-lock", "--json", f"--tag={GOOD_TAG}")) or ()
         return sorted(Snapshot(datetime.fromisoformat(s["time"]), s["short_id"], s["hostname"]) for s in listed)
 
@@ -66,7 +74,8 @@ class Repository:
     def has_lost_config(self) -> bool:
         if self.url.startswith("s3:"):
             keys = [os.environ.get(name, "") for name in (*S3_KEYS, "AWS_SESSION_TOKEN")]
-            return all(keys[:2]) and lost_config.is_lost_on_s3(self.url, lost_config.Credentials(*keys))
+            region = os.environ.get("AWS_DEFAULT_REGION", "")
+            return all(keys[:2]) and lost_config.is_lost_on_s3(self.url, lost_config.Credentials(*keys), region)
         if self.url.startswith("sftp:"):
             return lost_config.is_lost_on_sftp(self._list_over_sftp())
         path = Path(self.url)
@@ -83,15 +92,46 @@ class Repository:
 
     def opens_with(self, password_file: Path) -> bool:
         try:
-            self.run("cat", "config", "--no-lock", password_file=password_file)
+            self._probe(password_file)
         except Refused:
             return False
         return True
+
+    def _probe(self, password_file: Path) -> None:
+        """Open the repository, without waiting for all of restic's retries."""
+        with self._start("cat", ("config", "--no-lock"), None, password_file) as process:
+            for _ in range(OPEN_SECONDS // RETRY_SECONDS):
+                try:
+                    errors = process.communicate(timeout=RETRY_SECONDS)[1]
+                    break
+                except subprocess.TimeoutExpired as running:
+                    errors = (running.stderr or b"").decode(errors="replace")
+                    if restic_errors.RETRY.search(errors):
+                        break
+            process.kill()
+        if process.returncode:
+            cause = restic_errors.find_cause(errors) or "its server does not respond"
+            error = Refused if restic_errors.MISSING.search(cause) else Inaccessible
+            raise error(f"cannot open {self.url}: {cause}")
 
     def change_password(self, old_file: Path) -> None:
         self.run("key", "passwd", f"--new-password-file={self._password_file}", password_file=old_file)
 
     def run(self, command: str, *arguments: str, cwd: Path | None = None, password_file: Path | None = None) -> str:
+        with self._start(command, arguments, cwd, password_file) as process:
+            try:
+                output, errors = process.communicate(timeout=TIMEOUT_SECONDS)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                raise Refused(f"restic {command} on {self.url} timed out after {TIMEOUT_SECONDS} s") from None
+        if process.returncode:
+            lines = restic_errors.list_lines(errors)
+            raise Refused(f"restic {command} on {self.url} failed: {'; '.join(lines[-MAX_ERROR_LINES:])}")
+        return output
+
+    def _start(
+        self, command: str, arguments: tuple[str, ...], cwd: Path | None, password_file: Path | None
+    ) -> subprocess.Popen[str]:
         if self._interrupted:
             raise Refused("the server was stopped")
         if shutil.which("restic") is None:
@@ -100,17 +140,8 @@ class Repository:
             raise Refused(f"{self.url} needs {' and '.join(S3_KEYS)} in the environment")
         options = (f"--repo={self.url}", f"--password-file={password_file or self._password_file}", "--no-cache")
         argv, pipe = ("restic", command, *options, "--quiet", *arguments), subprocess.PIPE
-        with subprocess.Popen(argv, cwd=cwd, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, text=True) as process:
-            self._process = process
-            try:
-                output, errors = process.communicate(timeout=TIMEOUT_SECONDS)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                raise Refused(f"restic {command} on {self.url} timed out after {TIMEOUT_SECONDS} s") from None
-        if process.returncode:
-            lines = [line.strip().removeprefix("Fatal: ") for line in errors.splitlines() if line.strip()]
-            raise Refused(f"restic {command} on {self.url} failed: {'; '.join(lines[-MAX_ERROR_LINES:])}")
-        return output
+        self._process = subprocess.Popen(argv, cwd=cwd, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, text=True)
+        return self._process
 
     def interrupt(self) -> None:
         """End the running command from another thread, and refuse further ones."""

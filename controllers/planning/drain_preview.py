@@ -196,7 +196,8 @@ def _with_warnings(planned: _Planned, victims: Mapping[str, str]) -> DrainedJobP
     if job is not None and _cuts_grace_short(planned, job):
         kill, grace = format_duration(KILL_GRACE_SECONDS), format_duration(job.spec.stop_grace_seconds)
         warnings.append(f"would be killed {kill} after its eviction, although its stopGraceSeconds is {grace}")
-    if job is not None and not job.deleting and (planned.preview.target or planned.terms.forced):
+    follows_volume = planned.preview.obstacle is None and planned.terms.volume_move_of(planned.seen.ref) is not None
+    if job is not None and not job.deleting and (planned.preview.target or planned.terms.forced or follows_volume):
         warnings.append(describe_move(job))
     if victims:
         warnings.append(f"would preempt {name_victims(victims)}")

@@ -12,6 +12,7 @@ from rmctl.resources.records.copy_requests import (
     CheckCopy,
     CopyRequest,
     FillCopy,
+    InspectCopy,
     RemoveCopy,
     Repository,
     SetCopy,
@@ -19,8 +20,8 @@ from rmctl.resources.records.copy_requests import (
 )
 from rmctl.resources.records.effect import EffectRecord, Rejected
 
-COPY_EFFECTS = frozenset(kind.__name__ for kind in (FillCopy, SetCopy, BackUp, CheckCopy, RemoveCopy))
-SECRET_KEYS = ("password", "oldPassword", "accessKey", "secretKey", "sshKey", "knownHosts")
+COPY_EFFECTS = frozenset(kind.__name__ for kind in (FillCopy, SetCopy, BackUp, CheckCopy, InspectCopy, RemoveCopy))
+SECRET_KEYS = ("password", "oldPassword", "accessKey", "secretKey", "region", "sshKey", "knownHosts")
 Secrets = Callable[[str, str, str], str | None]
 """Returns the value for (project, secret, key)."""
 

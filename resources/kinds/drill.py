@@ -26,6 +26,8 @@ class Verify(Frozen):
     """The program and its arguments, run in the job's container until it exits with 0. It should fail on empty data."""
     job: JobName | None = None
     """The name of the job to start, such as `db`. Required if several jobs mount the volume."""
+    standalone: Bool = False
+    """Run `sleep` in place of the job's own program, for a job that exits without its peers."""
     schedule: DrillSchedule = DrillSchedule()
     """When drills run."""
     timeout_seconds: Annotated[Number, Field(ge=1, le=86_400)] = 600
@@ -37,6 +39,8 @@ class DrillProgress(Frozen):
 
     restored_at: Instant | None = None
     """When the temporary copy was filled."""
+    awaits_inspection: Bool = False
+    """Set for a copy without files, until the live data has been checked."""
     passed: Bool = False
     """Whether the command has succeeded."""
     output: str = ""

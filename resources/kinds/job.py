@@ -732,6 +732,15 @@ class FailedReplacement(Frozen):
     """How the new instance failed."""
 
 
+class AddedImageVolumes(Frozen):
+    """The `VOLUME` paths that an earlier instance of the job did not have."""
+
+    generation: int
+    """The job's generation when they appeared."""
+    paths: tuple[str, ...]
+    """The paths."""
+
+
 class PendingStop(Frozen):
     """An instance that keeps running until it has left other jobs' ready lists, and its dependents have exited."""
 
@@ -897,6 +906,8 @@ class JobStatus(Status):
     """The stored names of the volumes that the job names, and of its own volumes that it no longer mounts."""
     image_volumes: tuple[str, ...] = ()
     """The `VOLUME` paths of its image at which the job mounts nothing else, as of its last instance."""
+    added_image_volumes: AddedImageVolumes | None = None
+    """The last addition to those paths."""
     resuming: bool = False
     """Whether the job was stopped for a volume, a new address or a switch, and may restart on its cordoned node."""
     shares_replica: bool = False

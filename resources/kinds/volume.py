@@ -17,6 +17,8 @@ from rmctl.resources.resource import ManagedResource, Spec, Status
 
 VOLUME_FINALIZER = "rmctl/copies"
 ABORTED = "it was aborted"
+DISPLACED = "it gave way to another operation"
+MAX_FINISHED = 5
 SERVER_RESTORED = "the server was restored from a backup"
 ABANDON_ANNOTATION = "rmctl/abandon-volumes"
 """Allows the deletion of a node that holds persistent volumes."""
@@ -57,8 +59,8 @@ class VolumeBackup(BackupPolicy):
     """Scheduled backups of a volume, to the repository `TO/PROJECT/NAME`."""
 
     secret: JobName
-    """The secret with the key `password`, plus `accessKey` and `secretKey` for S3, or `sshKey` and `knownHosts` for
-    SFTP. To change the password, set `oldPassword` to the previous one until the next backup has succeeded."""
+    """The secret with the key `password`, plus `accessKey`, `secretKey` and optionally `region` for S3, or `sshKey` and
+    `knownHosts` for SFTP. To change the password, keep the previous one in `oldPassword` until a backup succeeds."""
     dump: Dump | None = None
     """Back up this command's output. If none of the volume's users is running, the files are backed up instead."""
     stop: Bool = False
@@ -154,6 +156,8 @@ class Backup(Frozen):
     """`files`, `tar` or `dump`. A plain `dump` can be exported, but not restored."""
     incomplete: Bool | None = None
     """Set if the backup would not bring back its jobs' data. Such a backup is used only if it is named by its ID."""
+    repository: str | None = None
+    """The repository that holds it. If unset, that is `status.repository`."""
 
 
 class BackupFailure(Frozen):
@@ -183,6 +187,8 @@ class RepositoryStatus(Frozen):
     """When the repository is checked."""
     others: int = 0
     """The number of backups of other data that the check has found."""
+    damaged: Bool | None = None
+    """Set once a restore has met damaged data, until the last backup has been verified."""
 
 
 class Operation(Frozen):
@@ -234,6 +240,9 @@ class Operation(Frozen):
     warning: str = ""
     """A problem that did not fail the operation, such as a failed repository check."""
 
+    def used_other_repository(self, url: str | None) -> bool:
+        return self.backup is not None and self.backup.repository not in (None, url)
+
 
 class VolumeStatus(Status):
     """The observed state of a volume."""
@@ -247,6 +256,8 @@ class VolumeStatus(Status):
     """All known copies, oldest first."""
     tracked_since: Instant | None = None
     """When this server began to track the copies. It cannot know whether an older copy had been replaced."""
+    deleted_origins: tuple[str, ...] = ()
+    """The origins of the last copies that were deleted by name."""
     image_path: str | None = None
     """For a volume that stands in for an image's `VOLUME`, that path, once its job has reported it."""
     users: tuple[str, ...] = ()
@@ -323,6 +334,17 @@ class VolumeStatus(Status):
         if current is None or operation.phase != "filling":
             return status
         return status.with_copy(updated(current, sealed=True))  # unsealing a copy cancels its backup
+
+    def without_scheduled_drill(self, now: float) -> VolumeStatus:
+        """End a scheduled drill without a verdict, so that it stays due."""
+        operation = self.operation
+        if operation is None or operation.action != "verify" or not operation.automatic or operation.error:
+            return self
+        ended = updated(operation, phase="failed", error=DISPLACED, ended_at=now)
+        status = updated(self, operation=None, finished=(ended, *self.finished)[:MAX_FINISHED])
+        if (copy := self.find_copy(operation.copy_id)) is None or copy.state != "filling":
+            return status
+        return status.with_copy(updated(copy.entering("removing", now), remove_if="unopened"))
 
     def find_named(self, node: str, name: str) -> Copy | None:
         return next((copy for copy in self.copies if (copy.node, copy.name) == (node, name)), None)

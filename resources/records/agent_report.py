@@ -104,6 +104,8 @@ class NodeFacts:
     """The floating addresses that the node is set up for."""
     hosts_without_backend: tuple[str, ...] = ()
     """The host names for which the node's proxy gets no response from any backend."""
+    image_files: Mapping[str, bool] = field(default_factory=dict)
+    """Whether the `VOLUME` paths that the agent has checked have files, by `image_volumes.report_key`."""
     address_problem: str = ""
     """Set while the agent's `--address` differs from the node's address, with the remedy."""
     agent_address: str = ""

@@ -31,6 +31,7 @@ COPY_OPENED = "COPY_OPENED"
 COPY_NOT_SEALED = "COPY_NOT_SEALED"
 NOT_RESTORABLE = "NOT_RESTORABLE"
 OPERATION_FAILED = "OPERATION_FAILED"
+REPOSITORY_DAMAGED = "REPOSITORY_DAMAGED"
 
 CopyState = Literal["filling", "filled", "current", "sealed", "retired"]
 
@@ -94,7 +95,7 @@ class Snapshot:
     kind: Literal["files", "tar", "dump"]
     host: str
     warning: str = ""
-    """Why a new backup is incomplete, or why the retention or maintenance that followed it failed."""
+    """What the backup lacks, and why the retention or maintenance that followed it failed."""
     is_first: bool = False
     """Whether the repository had to be created."""
     expired: tuple[tuple[str, float], ...] = ()
@@ -106,6 +107,8 @@ class Snapshot:
     incomplete: bool = False
     directory: str = ""
     """The directory in the volume that a `tar` dump is known to represent, such as `.`. It stays on the node."""
+    is_empty: bool = False
+    """Whether the restored copy has no files, if the request asked for that."""
 
     @staticmethod
     def parse(text: str) -> Snapshot:
@@ -114,7 +117,7 @@ class Snapshot:
 
     def encode(self) -> str:
         """Newer fields are omitted if they are empty, because servers and clients of 0.3.0 reject unknown fields."""
-        newer = ("expired", "discarded", "others", "incomplete")
+        newer = ("expired", "discarded", "others", "incomplete", "is_empty")
         values = {name: value for name, value in asdict(self).items() if name != "directory"}
         return json.dumps({name: value for name, value in values.items() if value or name not in newer})
 
@@ -137,11 +140,29 @@ class CheckResult(NamedTuple):
 
     problem: str = ""
     output: str = ""
+    job_ended: bool = False
 
     @staticmethod
     def parse(text: str) -> CheckResult:
         values = json.loads(text)
-        return CheckResult(values["problem"], values["output"][-MAX_CHECK_OUTPUT_BYTES:])
+        return CheckResult(
+            values["problem"], values["output"][-MAX_CHECK_OUTPUT_BYTES:], values.get("job_ended", False)
+        )
+
+    def encode(self) -> str:
+        return json.dumps(self._asdict())
+
+
+class Inspection(NamedTuple):
+    """Where the jobs of a copy have files. `image_paths` pairs a job with a `VOLUME` of its image."""
+
+    has_files: bool
+    image_paths: tuple[tuple[str, str], ...] = ()
+
+    @staticmethod
+    def parse(text: str) -> Inspection:
+        values = json.loads(text)
+        return Inspection(values["has_files"], tuple(map(tuple, values["image_paths"])))
 
     def encode(self) -> str:
         return json.dumps(self._asdict())

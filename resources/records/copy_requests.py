@@ -39,6 +39,8 @@ class FillCopy:
     """The directories to empty in a drill's copy, because the original job has other mounts over them."""
     own: tuple[str, ...] = ()
     """For the snapshot `latest`, what tells the volume's own backups from those of other data."""
+    inspect: bool = False
+    """Also report whether the restored copy has no files."""
 
 
 @dataclass(frozen=True)
@@ -87,6 +89,13 @@ class CheckCopy:
 
 
 @dataclass(frozen=True)
+class InspectCopy:
+    """Look for files in a copy, and in the `VOLUME` paths of its jobs' images."""
+
+    copy: CopyRef
+
+
+@dataclass(frozen=True)
 class RemoveCopy:
     """Remove a copy, unless the node finds that `only_if` does not hold."""
 
@@ -108,7 +117,7 @@ class VolumeStream:
     """As in `FillCopy`."""
 
 
-CopyRequest = FillCopy | SetCopy | BackUp | CheckCopy | RemoveCopy | VolumeStream
+CopyRequest = FillCopy | SetCopy | BackUp | CheckCopy | InspectCopy | RemoveCopy | VolumeStream
 KINDS = {kind.__name__: kind for kind in get_args(CopyRequest)}
 
 

@@ -27,6 +27,11 @@ def abridged(names: Sequence[str], limit: int) -> str:
     return ", ".join(names[:limit]) + more
 
 
+def join_clauses(*clauses: str | None) -> str:
+    """Join the distinct clauses that are not empty."""
+    return "; ".join(dict.fromkeys(filter(None, clauses)))
+
+
 NOT_READY = "it is not ready there yet"
 """The reason for a move that completed before the job became ready. Do not reword it: clients up to 0.4
 compare against this text, and their servers stored no `targetUnready`."""

@@ -55,6 +55,13 @@ def back_up_all(mix: VolumeMix) -> None:
         mix.request(partial(_begin_backup, ref, {"backup": POLICY | {"stop": True}}))
 
 
+def move_repository(mix: VolumeMix) -> None:
+    mix.request(partial(_begin_backup, SHARED, {"backup": POLICY}))
+    mix.world.scheduler.sleep(mix.pick(0.1, 0.5, 6.0))
+    mix.request(partial(stories.put, SHARED, {"backup": POLICY | {"to": "/other", "stop": mix.pick(True, False)}}))
+    mix.world.scheduler.sleep(6.0)
+
+
 def _begin_backup(ref: Ref, spec: Document, tx: Tx) -> None:
     stories.put(ref, spec, tx)
     volume_requests.begin(tx, ref, "backup", automatic=True)

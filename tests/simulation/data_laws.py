@@ -77,6 +77,7 @@ class DataLaws(LossAware):
             self._changed(note.before, volume)
 
     def _changed(self, before: Volume, volume: Volume) -> None:
+        self._check_last_backup(volume)
         for copy in volume.status.copies:
             old = before.status.find_copy(copy.id)
             if copy.state == "removing" and old is not None and (old.expires_at or copy.since + 1) <= copy.since:
@@ -105,7 +106,7 @@ class DataLaws(LossAware):
             is_in_use = before.status.repository is not None and before.status.repository.state == "inUse"
             last, copy = before.status.last_backup, before.status.current
             has_moved = last is None or copy is None or copy.since > last.at  # the directory may be the old node's
-            is_stray = (volume.repository, done.backup.id) in self.world.storage.strays
+            is_stray = (done.backup.repository, done.backup.id) in self.world.storage.strays
             if done.automatic and is_in_use and is_stray and not has_moved:
                 self.world.fail(f"a scheduled backup of {volume.ref} has gone to the node's own disk")
         if done is not None and done.action == "restore" and done.group and self.rewound.isdisjoint(done.group):
@@ -113,11 +114,18 @@ class DataLaws(LossAware):
             if self._group_outcomes.setdefault(done.id, has_switched) != has_switched:
                 self.world.fail(f"only some of {', '.join(done.group)} have switched to their restored copies")
 
+    def _check_last_backup(self, volume: Volume) -> None:
+        last, shown = volume.status.last_backup, volume.status.repository
+        if last is None or shown is None or not shown.url:
+            return
+        if all(snapshot.id != last.id for snapshot, _ in self.world.storage.snapshots.get(shown.url, ())):
+            self.world.fail(f"{volume.ref} reports a last backup that {shown.url} does not hold")
+
     def _check_origin(self, before: Volume, operation: Operation) -> None:
         storage, last = self.world.storage, before.status.last_backup
         if not storage.other_fleet or last is None or operation.backup is None or before.name in self.rewound:
             return
-        snapshots = storage.snapshots.get(before.repository or "", ())
+        snapshots = storage.snapshots.get(operation.backup.repository or "", ())
         foreign = {snapshot.id for snapshot, _ in snapshots if snapshot.host == storage.other_fleet}
         if operation.backup.id in foreign and last.id not in foreign:
             self.world.fail(f"the {operation.action} of {before.ref} uses the backup of another fleet")
@@ -146,7 +154,7 @@ class DataLaws(LossAware):
 
     def _check_backup(self, volume: Volume, backup: Backup, copy_id: str | None) -> None:
         self.world.counts["backups"] += 1
-        snapshots = self.world.storage.snapshots[volume.repository or ""]
+        snapshots = self.world.storage.snapshots[backup.repository or ""]
         saved = next(writes for snapshot, writes in snapshots if snapshot.id == backup.id)
         earlier = {
             number for number, (copy, at) in enumerate(self._writes) if copy.ref.id == copy_id and at < backup.at

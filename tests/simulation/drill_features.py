@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.model import updated
+from rmctl.resources.records.copies import Snapshot
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation.volume_mix import SHARED
@@ -26,6 +27,20 @@ def run_drills(mix: VolumeMix) -> None:
         verify = {"job": mix.store["jobName"], "command": [mix.pick("count", "count", "false")]}
         mix.request(partial(_set_verify, verify))
         mix.request(mix.pick(_make_due, partial(volume_requests.begin, ref=SHARED, action="verify")))
+
+
+def drill_empty_backup(mix: VolumeMix) -> None:
+    """The backup is from before the volume's first write."""
+    mix.begin("backup")
+    mix.world.scheduler.sleep(8.0)
+    volume = mix.world.data_laws.volumes.get(SHARED.name)
+    if volume is None or not (snapshots := mix.world.storage.snapshots.get(volume.repository or "")):
+        return
+    empty = Snapshot("eeeeeeee", 0.0, 0, "files", snapshots[0][0].host)
+    snapshots.insert(0, (empty, frozenset()))
+    mix.request(partial(_set_verify, {"job": mix.store["jobName"], "command": ["true"]}))
+    mix.begin("verify", snapshot=empty.id)
+    mix.world.scheduler.sleep(8.0)
 
 
 def _set_verify(verify: Document, tx: Tx) -> None:

@@ -4,11 +4,13 @@
    mounts that copy.
 2. A backup is reported as proven only if the command has succeeded in a process that had all of the backup's writes.
 3. Once faults stop, no job, process or copy of a drill is left.
+4. A backup without files is not proven if the live volume had files, unless the drill says that this is unknown.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.providers.agent_commands import StartJob
@@ -22,6 +24,11 @@ if TYPE_CHECKING:
 
 
 class DrillLaws(Laws):
+    @cached_property
+    def _had_files(self) -> dict[str, bool]:
+        """Whether the live copy had any writes when each drill began."""
+        return {}
+
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         spec, temporary = command.spec, [mount.copy.is_temporary for mount in command.mounts.values()]
         if spec.drill is None:
@@ -37,6 +44,11 @@ class DrillLaws(Laws):
     def notified(self, note: object) -> None:
         if not (isinstance(note, ResourceWritten) and isinstance(volume := note.resource, Volume)):
             return
+        operation, current = volume.status.operation, volume.status.current
+        if operation is not None and operation.drill is not None and current is not None:
+            node = self.world.find_node(current.node)
+            live = None if node is None else node.machine.volumes.by_name.get(current.name)
+            self._had_files.setdefault(operation.id, live is not None and bool(live.writes))
         done = volume.status.finished[:1]
         if not isinstance(note.before, Volume) or done == note.before.status.finished[:1]:
             return
@@ -44,11 +56,13 @@ class DrillLaws(Laws):
             self.world.counts[f"drills {drill.phase}"] += 1
             if drill.phase != "done":
                 continue
-            snapshots = self.world.storage.snapshots[volume.repository or ""]
+            snapshots = self.world.storage.snapshots[drill.backup.repository]
             saved = next(writes for snapshot, writes in snapshots if snapshot.id == drill.backup.id)
             checked = self.world.storage.checked.get(drill.copy_id)
             if checked is None or saved - checked:
                 self.world.fail(f"a backup of {volume.ref} counts as proven, but no command has succeeded on its data")
+            if not saved and self._had_files.get(drill.id) and "not known" not in drill.warning:
+                self.world.fail(f"a backup without files counts as proven, although {volume.ref} has files")
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
         yield from (f"{job.ref} is left from a drill" for job in self.world.watcher.jobs.values() if job.spec.drill)

@@ -57,6 +57,8 @@ FIRST_SEEDS = {
     "cancelled_dependent": 15_000,
     "restart_after_stop": 15_000,
     "unmounted_backups": 15_000,
+    "moved_repository": 31_000_000,
+    "empty_backup": 31_000_000,
     "failed_migration": 16_000,
     "late_crash": 2_000_000,
     "changed_probe": 2_000_000,
@@ -296,6 +298,19 @@ def held_restart(mix: EverythingMix) -> None:
 def drills(mix: EverythingMix) -> None:
     """Restore drills prove the backups."""
     mix.openings.append(partial(mix.later, partial(drill_features.run_drills, mix), 1.0))
+
+
+@register(TRAITS, 0.5, requires=("backups",))
+def moved_repository(mix: EverythingMix) -> None:
+    """`backup.to` changes around the time of a backup."""
+    mix.openings.append(partial(backup_features.move_repository, mix))
+
+
+@register(TRAITS, 0.5, requires=("backups",))
+def empty_backup(mix: EverythingMix) -> None:
+    """A drill whose command always succeeds gets a backup without files."""
+    mix.world.storage.inspects_copies = True
+    mix.openings.append(partial(drill_features.drill_empty_backup, mix))
 
 
 @register(TRAITS, 0.5)

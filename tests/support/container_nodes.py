@@ -66,9 +66,9 @@ class ContainerNode:
         assert result.returncode == 0, result.stderr.decode()
         return result.stdout.decode()
 
-    def mount_small_disk(self, path: Path) -> None:
+    def mount_small_disk(self, path: Path, size: str = "64k") -> None:
         """Only the engine and its containers see it."""
-        subprocess.run([*self._enter_all, "mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", path], check=True)
+        subprocess.run([*self._enter_all, "mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", path], check=True)
 
     def networks(self) -> dict[str, tuple[str, ...]]:
         """Return the subnets of each network, except for the engine's default network."""

@@ -21,11 +21,20 @@ from rmctl.resources.records.copies import (
     CopyRef,
     CopyReport,
     CopyState,
+    Inspection,
     Mount,
     Snapshot,
     find_latest,
 )
-from rmctl.resources.records.copy_requests import BackUp, CheckCopy, CopyRequest, FillCopy, RemoveCopy, SetCopy
+from rmctl.resources.records.copy_requests import (
+    BackUp,
+    CheckCopy,
+    CopyRequest,
+    FillCopy,
+    InspectCopy,
+    RemoveCopy,
+    SetCopy,
+)
 from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Rejected
 from rmctl.resources.records.image_volumes import MOUNT_PREFIX, find_job, mount_name, stored_name
 from rmctl.resources.version import VERSION
@@ -61,6 +70,8 @@ class Storage:
     """Whether the repositories that exist are out of reach, so that a backup finds an empty mount point."""
     strays: set[tuple[str, str]] = field(default_factory=set)
     """The repository and ID of each backup that a current agent has written to its own disk because of that."""
+    inspects_copies: bool = False
+    """Whether a copy without writes counts as having no files, rather than as an empty database."""
 
 
 @dataclass
@@ -70,6 +81,8 @@ class FakeCopies:
     now: Callable[[], float]
     removing: Callable[[FakeCopy], None] = lambda _copy: None
     by_name: dict[str, FakeCopy] = field(default_factory=dict)
+    image_paths: dict[str, dict[tuple[str, str], FakeCopy]] = field(default_factory=dict)
+    """For each named copy, the copies for the `VOLUME` paths of its jobs, by job and path."""
 
     def reports(self) -> tuple[CopyReport, ...]:
         return tuple(
@@ -86,7 +99,9 @@ class FakeCopies:
     def attach(self, start: StartJob, paths: Iterable[str]) -> StartJob:
         """Return the command with a copy for each `VOLUME` of its image, as the agent's `image_volumes` chooses it."""
         mounts = {name: mount for name, mount in start.mounts.items() if not name.startswith(MOUNT_PREFIX)}
-        for name in map(mount_name, paths if start.keep_image_volumes else ()):
+        beside = [mount.copy.name for mount in mounts.values()]
+        for path in paths if start.keep_image_volumes else ():
+            name = mount_name(path)
             volume, named = stored_name(start.job, name), start.mounts.get(name)
             current = [copy for copy in self.by_name.values() if (copy.ref.volume, copy.state) == (volume, "current")]
             own = (copy for copy in reversed(current) if copy.job_uid in ("", start.job_uid))
@@ -99,6 +114,8 @@ class FakeCopies:
                 copy.state = "retired"
             chosen.state = "current" if chosen.state == "retired" else chosen.state
             chosen.job_uid, mounts[name] = start.job_uid, Mount(chosen.ref)
+            for other in beside:
+                self.image_paths.setdefault(other, {})[start.job, path] = chosen
         return replace(start, mounts=mounts)
 
     def open(self, start: StartJob) -> Deferred | None:
@@ -135,6 +152,9 @@ class FakeCopies:
                 return Applied("")
             case CheckCopy():
                 return Applied(self._check(copy, request.command).encode())
+            case InspectCopy():
+                used = tuple(key for key, other in self.image_paths.get(name, {}).items() if other.writes)
+                return Applied(Inspection(bool(copy.writes), used).encode())
             case BackUp(must_exist=True) if self.storage.is_unmounted:
                 return Rejected("cannot open the repository", OPERATION_FAILED)
             case BackUp():
@@ -151,10 +171,10 @@ class FakeCopies:
                 return Applied(snapshot.encode())
 
     def _check(self, copy: FakeCopy, command: tuple[str, ...]) -> CheckResult:
-        """Any command but `false` succeeds if the copy has a write."""
+        """`true` succeeds, `false` fails, and any other command succeeds if the copy has a write."""
         if not self.is_open(copy.ref.name):
             return CheckResult("the job ended before the command succeeded")
-        if command == ("false",) or not copy.writes:
+        if command == ("false",) or not (copy.writes or command == ("true",)):
             return CheckResult("the command failed", f"{len(copy.writes)} rows\n")
         self.storage.checked[copy.ref.id] = copy.writes
         return CheckResult(output=f"{len(copy.writes)} rows\n")
@@ -175,7 +195,10 @@ class FakeCopies:
             if not matches:
                 return Rejected("the repository has no such backup", OPERATION_FAILED)
             copy.state, copy.writes = "filled", matches[-1][1]
-            return Applied(matches[-1][0].encode())
+            restored = matches[-1][0]
+            if self.storage.inspects_copies and not copy.writes:
+                restored = replace(restored, warning=f"backup {restored.id} has no files", is_empty=request.inspect)
+            return Applied(restored.encode())
         if request.source:
             node = self.storage.find_node(request.source_node)
             if node is None:

@@ -127,7 +127,8 @@ class DatabaseSite(ContainerFleet):
         """Start moto or sshd in node a's network namespace, and return the location for backups."""
         host, key = self.hosts["a"], self.backups / "key"
         if scheme == "s3":
-            command, port, location = [sys.executable, "-m", "moto.server"], "5000", "s3:http://127.0.0.1:5000/backups"
+            command = [sys.executable, "-m", "tests.support.restic", "5000"]
+            port, location = "5000", "s3:http://127.0.0.1:5000/backups"
         else:
             subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
             self.ok("secret", "set", "backups", "sshKey", stdin=key.read_text())
@@ -178,7 +179,7 @@ def image_archive(image: str = IMAGE, *, standalone: bool = False) -> bytes:
         "etc/passwd": b"postgres:x:999:999::/tmp:/bin/sh\n",
         "start": START.encode(),
     }
-    links = {"bin/sh": "busybox", "lib": "usr/lib", "lib64": "usr/lib64"}
+    links = {"bin/sh": "busybox", "bin/sleep": "busybox", "lib": "usr/lib", "lib64": "usr/lib64"}
     layer = _archive(
         files,
         links,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import sys
 import threading
 from base64 import b64encode
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from hashlib import scrypt, sha256
 from pathlib import Path
+from typing import Any
 
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.poly1305 import Poly1305
@@ -70,23 +72,43 @@ def snapshots_in(path: Path) -> list[dict]:
     return json.loads(subprocess.check_output(command, env={**os.environ, "RESTIC_PASSWORD": PASSWORD})) or []
 
 
-def damage_packs(path: Path) -> None:
+def damage_packs(path: Path, min_bytes: int = 0) -> None:
     for pack in (path / "data").glob("*/*"):
         data = pack.read_bytes()
+        if len(data) < min_bytes:
+            continue
         pack.chmod(0o600)
         pack.write_bytes(data[:20] + bytes([data[20] ^ 1]) + data[21:])
 
 
 @contextmanager
-def an_s3_server() -> Iterator[str]:
-    """Yield the URL of a moto server."""
+def an_s3_server(port: int = 0) -> Iterator[str]:
+    """Yield the URL of a moto server. It refuses the access key `wrong`, and `*-abroad` outside eu-west-1."""
     from moto.moto_server.werkzeug_app import create_backend_app
     from werkzeug.serving import make_server
 
-    server = make_server("127.0.0.1", 0, create_backend_app("s3"), threaded=True)
+    moto = create_backend_app("s3")
+
+    def authorize(request: dict[str, Any], start_response: Any) -> Any:
+        signature, bucket = request.get("HTTP_AUTHORIZATION", ""), request["PATH_INFO"].split("/")[1]
+        if "Credential=wrong/" in signature:
+            code, message = "InvalidAccessKeyId", "The access key is unknown"
+        elif ("/eu-west-1/" if bucket.endswith("-abroad") else "/us-east-1/") not in signature:
+            code, message = "SignatureDoesNotMatch", "The region must be specified"
+        else:
+            return moto(request, start_response)
+        start_response("403 Forbidden", [])
+        return [f"<Error><Code>{code}</Code><Message>{message}</Message></Error>".encode()]
+
+    server = make_server("127.0.0.1", port, authorize, threaded=True)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     try:
         yield f"http://127.0.0.1:{server.port}"
     finally:
         server.shutdown()
         server.server_close()
+
+
+if __name__ == "__main__":
+    with an_s3_server(int(sys.argv[1])):
+        threading.Event().wait()

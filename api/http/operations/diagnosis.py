@@ -16,6 +16,7 @@ from rmctl.api.http.envelope import printable
 from rmctl.api.http.operations.members import describe_redundancy, member_documents
 from rmctl.api.http.operations.server import find_write_problem
 from rmctl.api.http.operations.spec_checks import check_specs
+from rmctl.api.http.presenters import image_files
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.controllers.fleet import refused_agents
@@ -27,6 +28,7 @@ from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.copies import RESTIC, RSYNC, VOLUMES_DRIVER
+from rmctl.resources.records.restic_errors import describe_damage
 from rmctl.resources.status.health import SERVER_ERRORS, health_of
 from rmctl.store import diagnosis, listing, nodes, resources
 from rmctl.store.capacity import device_bookings, ledger
@@ -130,9 +132,15 @@ def describe_volumes(tx: Tx) -> Document:
             health, overdue = health_of(volume), conditions.find(volume.status.conditions, OVERDUE)
             if health.meaning.concerns_backups:
                 problems.append(f"{name} {health.message}")
+            elif (known := volume.status.repository) is not None and known.url and known.damaged:
+                problems.append(f"{name}: {describe_damage(known.url)}")
             elif overdue is not None and overdue.status == "True":
                 problems.append(f"{name} {overdue.message}")
-    return {"volumesWithoutBackup": unprotected, "backupProblems": problems}
+    return {
+        "volumesWithoutBackup": unprotected,
+        "backupProblems": problems,
+        "imageFiles": image_files.describe_fleet(tx),
+    }
 
 
 def _has_own_problem(route: Any) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rmctl.api.http.presentation import as_shown
-from rmctl.api.http.presenters import permits, remedies
+from rmctl.api.http.presenters import image_files, permits, remedies
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.job import JobPresenter
 from rmctl.api.http.presenters.report import Fact, Section
@@ -90,6 +90,11 @@ class BundlePresenter(Presenter[Bundle]):
         if (broken := status.broken) is not None:
             culprit = job_ref(broken.job, self.resource.project)
             yield Fact("Broken", f"since {rfc3339(broken.since)}, caused by {broken.job}", culprit)
+
+    def details(self, tx: Tx, /) -> Iterable[Section]:
+        yield image_files.section(
+            tx, (job for job in resources.children(tx, self.resource.uid) if isinstance(job, Job))
+        )
 
     def explain(self, tx: Tx, _sources: Sources) -> Findings:
         jobs = [job for job in as_shown(tx, resources.children(tx, self.resource.uid)) if isinstance(job, Job)]

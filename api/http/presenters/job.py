@@ -8,6 +8,7 @@ from rmctl.api.http.presenters import (
     batch,
     deadlines,
     history,
+    image_files,
     machines,
     moves,
     node_data,
@@ -142,6 +143,7 @@ class JobPresenter(Presenter[Job]):
         job = self.resource
         yield _pending_change(tx, job)
         yield usage_section(tx, job)
+        yield image_files.section(tx, [job])
         if files := sorted(job.spec.files.items()):
             rows = (_file_row(path, file, job.project) for path, file in files)
             yield Section("files", "Files", (("PATH", "SIZE", "FROM"), *rows))

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from rmctl.api.http.presenters import image_files
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.controllers.fleet.volumes.lookup import list_users
+from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.volume import Copy, Operation, Volume
@@ -76,7 +79,7 @@ class VolumePresenter(Presenter[Volume]):
         took = f"restored in {restored}, and passed {started} later"
         return joined(f"{proof.backup[:8]}, {self._ago(proof.at)}", took, upcoming, separator="; ")
 
-    def details(self, _tx: Tx, /) -> Iterable[Section]:
+    def details(self, tx: Tx, /) -> Iterable[Section]:
         status = self.resource.status
         copies = [
             (
@@ -93,6 +96,7 @@ class VolumePresenter(Presenter[Volume]):
         header = ("ID", "STATE", "NODE", "SIZE", "LAST USED", "KEPT UNTIL", "ENGINE VOLUME")
         yield Section("users", "Users", tuple(Link(job_ref(job, self.resource.project)) for job in status.users))
         yield Section("copies", "Copies", (header, *copies) if copies else (), has_header=True)
+        yield image_files.section(tx, list_users(self.resource.ref, Reader(tx, 0.0)))
         yield self._operations()
         yield self._drill_output()
 

@@ -41,6 +41,8 @@ class Site:
     """Whether its stored reports list all of its copies."""
     is_current: bool = False
     """Whether its agent accepts the requests that are new in 0.4.0, such as a backup's `trigger`."""
+    can_inspect: bool = False
+    """Whether its agent can tell if a copy has files, which is new in 0.5.0."""
 
     @classmethod
     def of(cls, name: str, node: Node | None, facts: NodeFacts | None, epoch: int) -> Site:
@@ -58,6 +60,7 @@ class Site:
             is_stale=is_stale,
             has_reported=facts is not None and facts.reports_copies and not is_stale,
             is_current=not is_older(versions.get(VOLUMES_DRIVER, ""), "0.4.0"),
+            can_inspect=not is_older(versions.get(VOLUMES_DRIVER, ""), "0.5.0"),
         )
 
     @classmethod

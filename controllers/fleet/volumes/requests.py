@@ -35,6 +35,7 @@ from rmctl.store.maintenance import epochs
 from rmctl.store.specs import managed_fields
 
 REPLACING: tuple[Action, ...] = ("restore", "import", "reset", "adopt")
+MAX_DELETED_ORIGINS = 8
 
 
 class VolumeRefused(Exception):
@@ -87,8 +88,8 @@ def begin(
 ) -> Operation:
     """Request an operation. If `node` is None, the reconciler chooses one. Raises VolumeRefused or NotFound."""
     if find_job(ref.name) is not None and (action != "adopt" or engine_volume is not None):
-        problem = f"stands in for an image's VOLUME; to {action} its data, mount a named volume at that path"
-        raise VolumeRefused(ref, problem, f"{command('volume export', Name(ref))} | rmctl volume import NAME")
+        problem = "stands in for an image's VOLUME; import its data into a new named volume, and mount that instead"
+        raise VolumeRefused(ref, problem, _suggest_import(tx, ref))
     if action == "import" or engine_volume is not None:
         ensure(tx, ref, VolumeStatus(persistent=True))
     volume, status = _get_idle(tx, ref)
@@ -118,6 +119,21 @@ def begin(
         status = updated(status, persistent=status.persistent or copy.deleted)
     _store(tx, volume, updated(status, operation=operation))
     return operation
+
+
+def _suggest_import(tx: Tx, ref: Ref) -> str:
+    """A job has to stay stopped until it mounts the new volume, which would otherwise lack its last writes."""
+    volume = resources.by_name(tx, Volume, ref.name, ref.project)
+    target = ("--to", volume.node) if volume is not None and volume.node else ()
+    steps: list[str] = []
+    for job in list_users(ref, Reader(tx, 0.0)):
+        if job.status.node is not None:
+            steps += (
+                command("stop", Name(job.ref), "--now"),
+                command("wait", job.ref, "--for=jsonpath={.status.phase}=dormant"),
+            )
+    pipe = f"{command('volume export', Name(ref))} | {command('volume import NAME', *target, project=ref.project)}"
+    return " && ".join((*steps, pipe))
 
 
 def restore_bundle(
@@ -184,9 +200,10 @@ def _get_idle(tx: Tx, ref: Ref) -> tuple[Volume, VolumeStatus]:
     volume, status = _get(tx, ref)
     if volume.deleting:
         raise VolumeRefused(ref, "is being deleted")
-    status = status.without_optional_backup()
+    status = status.without_optional_backup().without_scheduled_drill(whole_milliseconds(tx.now))
     if status.operation is not None:
-        raise VolumeRefused(ref, f"is busy: its {status.operation.action} has not finished", command("why", ref))
+        hint = command("volume abort", Name(ref)) if status.operation.action == "verify" else command("why", ref)
+        raise VolumeRefused(ref, f"is busy: its {status.operation.action} has not finished", hint)
     return volume, status
 
 
@@ -300,7 +317,8 @@ def delete(tx: Tx, ref: Ref, copy_id: str | None = None) -> None:
     for copy in doomed:
         status = status.with_copy(copy.entering("removing", whole_milliseconds(tx.now)))
         events.add(tx, ref, volume.uid, Event("VolumeUpdated", f"copy {copy.id} on {copy.node} was deleted by name"))
-    stored = _store(tx, volume, status)
+    origins = (*status.deleted_origins, *(copy.lineage or copy.id for copy in doomed))
+    stored = _store(tx, volume, updated(status, deleted_origins=origins[-MAX_DELETED_ORIGINS:]))
     if copy_id is None:
         resources.request_deletion(tx, stored)
 

@@ -13,7 +13,7 @@ from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import ABORTED, BackupFailure, Operation, RepositoryStatus
 from rmctl.resources.model import updated
-from rmctl.resources.records.copies import RESTIC, Snapshot
+from rmctl.resources.records.copies import REPOSITORY_DAMAGED, RESTIC, Snapshot
 from rmctl.resources.records.copy_requests import BackUp, Repository
 
 RETRY_SECONDS = 600.0
@@ -34,14 +34,29 @@ def withdraw(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     return builder.with_status(operation=None, copies=status.copies)
 
 
+def forget_other_repository(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
+    """Drop the last backup and the drills' results if the policy names another repository than the one they are of."""
+    status, last, url = builder.status, builder.status.last_backup, builder.volume.repository
+    known = None if status.repository is None else status.repository.url
+    holder = known if last is None else last.repository or known
+    if not holder or holder == url:
+        return builder
+    if url is None:  # `status.repository` is about to be cleared
+        return builder.with_status(last_backup=last and updated(last, repository=holder))
+    if last is not None and status.backups_since is not None:  # the next backup is overdue no sooner than before
+        builder = builder.with_status(backups_since=max(status.backups_since, last.at))
+    return builder.with_status(last_backup=None, last_proof=None, drill_failure=None)
+
+
 def schedule(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Record the outcome of the last attempt, and begin the next one when it is due."""
     policy, url, status = builder.volume.spec.backup, builder.volume.repository, builder.status
     if policy is None or url is None or not status.has_data:
         repository = status.repository and updated(status.repository, url="")  # the next policy is a new one
         return builder.with_status(next_backup_at=None, backups_since=None, backup_failure=None, repository=repository)
-    builder = _follow_policy(builder, url)
-    if (ended := builder.find_ended("backup")) is not None:
+    builder = _follow_damage(_follow_policy(builder, url), url)
+    ended = builder.find_ended("backup")
+    if ended is not None and not ended.used_other_repository(url):
         builder = _record(builder, ended)
     builder = _check_repository(builder, Repository(url, policy.secret))
     builder = _begin_scheduled(builder, policy.schedule.next_after(builder.now))
@@ -54,7 +69,7 @@ def _follow_policy(builder: VolumeDecisionBuilder, url: str) -> VolumeDecisionBu
     unchecked, in_use = RepositoryStatus(url=url, check_at=now), RepositoryStatus(url=url, state="inUse")
     if status.backups_since is None:
         was_restored = status.last_backup is not None and known is not None and known.url == url
-        repository = in_use if was_restored else unchecked
+        repository = updated(in_use, damaged=known and known.damaged) if was_restored else unchecked
         return builder.with_status(backups_since=now, backup_failure=None, repository=repository)
     if known is None:  # the status is from 0.3.0
         builder = builder.with_status(repository=unchecked if status.last_backup is None else in_use)
@@ -68,6 +83,16 @@ def _follow_policy(builder: VolumeDecisionBuilder, url: str) -> VolumeDecisionBu
         return builder
     builder = builder.with_status(backup_failure=updated(failure, retry_at=failure.retry_at and now))
     return _with_repository(builder, check_at=known.check_at and now)
+
+
+def _follow_damage(builder: VolumeDecisionBuilder, url: str) -> VolumeDecisionBuilder:
+    for record in builder.view.effects.values():
+        if record.code == REPOSITORY_DAMAGED and operations.repository_of(record) == url:
+            return _with_repository(builder, damaged=True)
+    verified, last = builder.find_ended("verify"), builder.status.last_backup
+    if verified is not None and last is not None and verified.backup == last:
+        return _with_repository(builder, damaged=None)
+    return builder
 
 
 def _record(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:

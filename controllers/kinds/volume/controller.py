@@ -136,6 +136,7 @@ STEPS: tuple[Callable[[VolumeDecisionBuilder], VolumeDecisionBuilder], ...] = (
     backups.withdraw,
     drill.advance,
     operations.advance,
+    backups.forget_other_repository,
     operations.restore_after_loss,
     backups.schedule,
     drill.schedule,

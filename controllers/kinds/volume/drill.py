@@ -19,8 +19,10 @@ from rmctl.resources.kinds.volume import ABORTED, SERVER_RESTORED, Copy, Operati
 from rmctl.resources.model import updated
 from rmctl.resources.quoting import inline_output, without_terminal_codes
 from rmctl.resources.reasons import VolumeReason
-from rmctl.resources.records.copies import CheckResult
-from rmctl.resources.records.copy_requests import CheckCopy
+from rmctl.resources.records.copies import CheckResult, Inspection
+from rmctl.resources.records.copy_requests import CheckCopy, InspectCopy
+from rmctl.resources.records.image_volumes import MOVE_TO_NAMED_VOLUME, describe_files
+from rmctl.resources.records.messages import join_clauses
 from rmctl.resources.status.health import health_of
 from rmctl.resources.values import changed
 
@@ -46,6 +48,8 @@ def advance(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
         return builder
     if verify is None:
         return _fail(builder, operation, "spec.backup.verify was removed")
+    if operation.drill.awaits_inspection:
+        return _inspect(builder, operation, operation.drill)
     if copy.node == builder.volume.node and drill_job.find_rival(builder.view.users) is not None:
         return _fail(builder, operation, GAVE_WAY)
     job = next((job for job in builder.view.drill_jobs if _runs_on(job, copy.id)), None)
@@ -57,6 +61,29 @@ def advance(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     ref = drill_job.ref_of(builder.volume, original, copy.id)
     spec = drill_job.spec_of(builder.volume, verify, original, copy)
     return builder.adding(changes=(CreateJob(ref, spec),)).requeue_at(builder.now)
+
+
+def _inspect(builder: VolumeDecisionBuilder, operation: Operation, drill: DrillProgress) -> VolumeDecisionBuilder:
+    """Compare a copy without files with the live data. A job that seeds an empty volume would pass any command."""
+    current, live = builder.status.current, None
+    if current is not None and builder.site(current).connected and builder.site(current).can_inspect:
+        builder, record = builder.send(
+            f"inspect/{operation.id}", current, InspectCopy(copy_ref(builder.volume, current))
+        )
+        if record is None:
+            return builder.requeue_at(builder.now + operations.RECHECK_SECONDS)
+        if record.state == "applied":
+            live = Inspection.parse(record.external_ref or "")
+    if live is None:
+        unknown = "it is not known whether the volume's jobs have any"
+        operation = updated(operation, warning=join_clauses(operation.warning, unknown))
+    elif live.has_files:
+        return _fail(builder, operation, "the backup has no files, but the volume has some; back it up again")
+    elif live.image_paths:
+        places = " and ".join(describe_files(job, path) for job, path in live.image_paths)
+        return _fail(builder, operation, f"the backup has no files, but {places}; {MOVE_TO_NAMED_VOLUME}")
+    operation = updated(operation, drill=updated(drill, awaits_inspection=False))
+    return builder.with_status(operation=operation).requeue_at(builder.now)
 
 
 def _check(
@@ -83,6 +110,8 @@ def _check(
     progress = operation.drill and updated(operation.drill, passed=not result.problem, output=result.output)
     last_line = inline_output(without_terminal_codes(result.output).strip().rpartition("\n")[2])[:200]
     error = result.problem and result.problem + (last_line and f": {last_line}")
+    if result.job_ended and not verify.standalone:
+        error += "; if the job needs another one, which a drill cannot reach, set backup.verify.standalone"
     return builder.with_status(operation=updated(operation, drill=progress, error=error))
 
 
@@ -109,7 +138,7 @@ def schedule(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     upcoming = verify.schedule.next_after(builder.now)
     due = min(upcoming, status.next_drill_at or upcoming)
     ended = builder.find_ended("verify")
-    if ended is not None and ended.drill is not None:
+    if ended is not None and ended.drill is not None and not ended.used_other_repository(builder.volume.repository):
         builder = _record(builder, ended, ended.drill)
         if _is_conclusive(builder, ended) or (ended.automatic and ended.error == ABORTED):
             due = upcoming

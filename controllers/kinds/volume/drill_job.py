@@ -98,7 +98,7 @@ def spec_of(volume: Volume, verify: Verify, original: Job, copy: Copy) -> Docume
     values = {NODE_ADDRESS: LOOPBACK, FLOATING_ADDRESS: LOOPBACK}
     if requirements.host_ports:
         values[OWN_PORT] = str(first_port(requirements.host_ports))
-    return spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=INHERITED_FIELDS) | {
+    document = spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=INHERITED_FIELDS) | {
         "bundle": f"drill-{copy.id}",
         "role": "primary",
         "index": 0,
@@ -116,6 +116,10 @@ def spec_of(volume: Volume, verify: Verify, original: Job, copy: Copy) -> Docume
         "timeLimitSeconds": verify.timeout_seconds + START_TIMEOUT_SECONDS,  # in case the server never returns
         "drill": {"volume": volume.name, "copyId": copy.id, "engineName": copy.name, "values": values},
     }
+    if verify.standalone:
+        document["container"]["entrypoint"] = ["sleep"]
+        document["command"] = [str(int(document["timeLimitSeconds"]))]
+    return document
 
 
 def _container(volume: Volume, spec: JobSpec) -> Document:

@@ -17,7 +17,16 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.volume import Action, Backup, Copy, Operation, OperationPhase, Volume
+from rmctl.resources.kinds.volume import (
+    DISPLACED,
+    MAX_FINISHED,
+    Action,
+    Backup,
+    Copy,
+    Operation,
+    OperationPhase,
+    Volume,
+)
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.copies import DRILL_SUFFIX, Snapshot
@@ -25,15 +34,17 @@ from rmctl.resources.records.copy_requests import BackUp, FillCopy, Repository, 
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_volumes import is_below
+from rmctl.resources.records.messages import join_clauses
+from rmctl.resources.records.restic_errors import describe_damage
 from rmctl.resources.status.endings import ending_of
 from rmctl.resources.values import changed
 
 PHASES: tuple[OperationPhase, ...] = get_args(OperationPhase)
-MAX_FINISHED = 5
 IMPORT_TIMEOUT_SECONDS = 300.0
 """How long an import waits for the first byte of its archive."""
 READY_TIMEOUT_SECONDS = 600.0
 """How long a move waits for its users to become ready, before it keeps its source as a retired copy."""
+DRILL_REMOVAL_SECONDS = 60.0
 RECHECK_SECONDS = 5.0
 RESTORE_RETRY_SECONDS = 60.0
 MAINTENANCE_SECONDS = 7 * 86_400.0
@@ -116,6 +127,8 @@ def _find_group_failure(builder: VolumeDecisionBuilder, operation: Operation) ->
 
 def _prepare(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
     target, current = builder.view.target, builder.status.current
+    if _is_removing_drill(builder) and builder.now < operation.started_at + DRILL_REMOVAL_SECONDS:
+        return _poll(builder, "waiting for a drill to free its disk space")
     if target is None:
         return _poll_group(builder, operation)
     if target.node is None:
@@ -129,6 +142,11 @@ def _prepare(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
         copy = copy if operation.drill is None else updated(copy, name=copy.name + DRILL_SUFFIX)
         builder, operation = builder.with_copy(copy), updated(operation, copy_id=copy.id)
     return _enter(builder, operation, "filling")
+
+
+def _is_removing_drill(builder: VolumeDecisionBuilder) -> bool:
+    displaced = (builder.status.find_copy(past.copy_id) for past in builder.status.finished if past.error == DISPLACED)
+    return any(builder.site(copy).connected for copy in displaced if copy is not None)
 
 
 def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
@@ -159,6 +177,7 @@ def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisio
             directory = dumps.find_directory(builder)
             own = builder.status.own_backups if operation.snapshot == "latest" and builder.site(copy).is_current else ()
             request = FillCopy(ref, operation.snapshot, repository, directory=directory, covered=covered, own=own)
+            request = changed(request, inspect=operation.drill is not None and builder.site(copy).can_inspect)
         case _:
             request = FillCopy(ref, final=operation.action == "reset")
     builder, record = builder.send(f"fill/{operation.id}", copy, request)
@@ -170,8 +189,10 @@ def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisio
         snapshot = Snapshot.parse(record.external_ref or "")
         if operation.snapshot == "latest" and (problem := _find_origin_problem(builder, copy, snapshot)):
             return _fail(builder, operation, problem)
-        restored, last = _backup_of(snapshot), builder.status.last_backup
+        restored, last = _backup_of(snapshot, record), builder.status.last_backup
         operation = updated(operation, backup=last if last is not None and last.id == restored.id else restored)
+        drill = operation.drill and updated(operation.drill, awaits_inspection=snapshot.is_empty)
+        operation = updated(operation, drill=drill, warning=join_clauses(operation.warning, snapshot.warning))
     if operation.drill is not None:
         return _enter(builder, operation, "checking", drill=updated(operation.drill, restored_at=builder.now))
     return _finish(builder, operation) if operation.action == "verify" else _enter(builder, operation, "filled")
@@ -220,7 +241,7 @@ def _await_turn(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeD
     if clearance.wait is not None:  # the switch comes last, so that it is not made in vain
         return _await_clearance(builder, operation, clearance)
     builder = builder.adding(changes=clearance.grants)
-    warning = operation.warning or _describe_overridden_protection(builder, operation)
+    warning = join_clauses(operation.warning, _describe_overridden_protection(builder, operation))
     operation = updated(operation, warning="; ".join(filter(None, (warning, _describe_unreplaced(builder, operation)))))
     if (current := builder.status.current) is not None:
         builder = builder.with_copy(current, sealed=True)
@@ -384,18 +405,27 @@ def _back_up(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
     snapshot = Snapshot.parse(record.external_ref or "")
     if snapshot.incomplete:
         error = f"backup {snapshot.id[:8]} is incomplete: {snapshot.warning}"
-        return _fail(builder, updated(operation, backup=_backup_of(snapshot)), error)
+        return _fail(builder, updated(operation, backup=_backup_of(snapshot, record)), error)
     is_new = snapshot.is_first and builder.status.last_backup is not None
-    warning = f"{repository.url} had to be created, so it lacks the earlier backups" if is_new else snapshot.warning
+    warning = f"{repository.url} had to be created, so it lacks the earlier backups" if is_new else ""
     warning = warning or retention.find_warning(policy, operation, builder.site(copy)) or _describe_sharing(builder)
-    operation = updated(operation, warning=operation.warning or warning)
+    warning = _describe_repository(builder, repository_of(record)) or warning
+    warning = "" if request.prepare_only and not is_new else warning  # the backup itself repeats it
+    operation = updated(operation, warning=join_clauses(operation.warning, snapshot.warning, warning))
     builder = builder.adding(events=retention.list_events(snapshot))
     builder = builder.with_status(maintained_at=builder.now if is_due or maintained_at is None else maintained_at)
     if request.prepare_only:
         return _enter(builder, operation, "filled")
-    backup = _backup_of(snapshot)
+    backup = _backup_of(snapshot, record)
     backup = updated(backup, at=min(backup.at, whole_milliseconds(record.created_at)))  # the node's clock may be ahead
     return _finish(builder.with_status(last_backup=backup), updated(operation, backup=backup))
+
+
+def _describe_repository(builder: VolumeDecisionBuilder, url: str) -> str:
+    known = builder.status.repository
+    if url != builder.volume.repository:
+        return f"backup.to has changed, but this backup went to {url}"
+    return describe_damage(url) if known is not None and known.url == url and known.damaged else ""
 
 
 def _has_opened(builder: VolumeDecisionBuilder, copy: Copy, repository: Repository) -> bool:
@@ -440,13 +470,19 @@ def _repository(builder: VolumeDecisionBuilder) -> Repository | None:
     return None if backup is None or url is None else Repository(url, backup.secret)
 
 
-def _backup_of(snapshot: Snapshot) -> Backup:
+def repository_of(record: EffectRecord) -> str:
+    """Return the repository that a command has used. The policy may have changed since it was sent."""
+    return str(record.request["repository"]["url"])
+
+
+def _backup_of(snapshot: Snapshot, record: EffectRecord) -> Backup:
     return Backup(
         id=snapshot.id,
         at=whole_milliseconds(snapshot.at),
         size_bytes=snapshot.size_bytes,
         kind=snapshot.kind,
         incomplete=snapshot.incomplete or None,
+        repository=repository_of(record),
     )
 
 

@@ -80,7 +80,7 @@ def test_a_database_below_the_mount_point_fails_the_backup_but_survives_a_move_a
     deploy(site, 17, HOME)
     site.back_up_with(stop=True)
     error = back_up_in_vain(site)
-    assert (f"it lacks the data in {DATA}, " in error, "which starts empty" in error) == (True, True)
+    assert (f"it lacks the data in {DATA}, " in error, "into a new named volume" in error) == (True, True)
     assert "BackupFailed" in site.ok("get", "volumes", "--problems")
     assert "has no good backup" in site.rmctl("volume", "restore", "shop/pg", "--yes").err
     site.add_node("b", "database:17")
@@ -259,6 +259,39 @@ def test_every_way_to_copy_a_volume_preserves_the_same_tree(site: DatabaseSite) 
     archive = site.piped("volume", "export", "shop/pg", "--from", "latest").stdout
     assert site.piped("volume", "import", "shop/pg", "--yes", data=archive).returncode == 0
     assert describe_tree(current_directory(site)) == tree
+
+
+@night
+@pytest.mark.needs("root")
+def test_no_way_to_copy_a_volume_carries_an_selinux_label(site: DatabaseSite) -> None:
+    """The files are named like the attributes, so that a filter that takes one for the other drops them."""
+    run_idle_job(site, {"/data": "pg"})
+    site.add_node("b")
+    names, label = ("security.selinux", "system.conf"), b"system_u:object_r:etc_t:s0\0"
+
+    def add_labels() -> None:
+        for path in (current_directory(site) / name for name in names):
+            path.touch()
+            os.setxattr(path, "security.selinux", label)
+
+    def list_labelled() -> list[str]:
+        tree = describe_tree(current_directory(site))
+        return [name for name in names if tree[name][-1].get("security.selinux") == label]
+
+    add_labels()
+    site.ok("migrate", "volume/shop/pg", "--to", "b")
+    assert list_labelled() == []
+    add_labels()
+    archive = subprocess.check_output(["tar", "-c", "--selinux", "--xattrs", "-C", current_directory(site), "."])
+    assert label[:-1] not in site.piped("volume", "export", "shop/pg", "--live").stdout
+    assert site.piped("volume", "import", "shop/pg", "--yes", data=archive).returncode == 0
+    assert list_labelled() == []
+    add_labels()
+    site.back_up_with()
+    until(lambda: site.status("volume/shop/pg").get("lastBackup"))
+    site.ok("volume", "restore", "shop/pg", "--yes")
+    if b"--exclude-xattr" in subprocess.check_output(["restic", "restore", "--help"]):
+        assert list_labelled() == []
 
 
 def opens(repository: Path, password: str) -> bool:

@@ -20,6 +20,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid, parse
 from rmctl.store import events, pauses
 from rmctl.store.db import meta
+from rmctl.store.errors import Refused
 from rmctl.store.maintenance import backups, epochs, scheduled_backups
 from tests.support.restic import PASSWORD, add_lock, add_snapshot, an_s3_server, create_repository, snapshots_in
 from tests.support.stores import open_store
@@ -181,3 +182,20 @@ def test_an_s3_repository_that_has_lost_its_config_is_not_initialized_again(
         good_at, error = site.at(0)
         keys = [each["Key"] for each in s3.list_objects_v2(Bucket=bucket)["Contents"]]
     assert (good_at, keys, "config is missing" in error) == (None, [f"server/{remains}"], True)
+
+
+@pytest.mark.night
+@pytest.mark.needs("restic")
+@pytest.mark.parametrize(
+    ("key", "cause"), [("key", "The specified bucket does not exist"), ("wrong", "The access key is unknown")]
+)
+def test_a_missing_bucket_or_a_wrong_key_gets_one_plain_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key: str, cause: str
+) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", key)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+    with an_s3_server() as url, closing((site := Site(tmp_path, to := f"s3:{url}/new-{key}/server")).store):
+        with pytest.raises(Refused) as refused:
+            Repository(to, site.password).snapshots()
+        assert str(refused.value) == f"cannot open {to}: {cause}"
+        assert site.at(0) == ((0, "") if key == "key" else (None, str(refused.value)))

@@ -26,12 +26,13 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339, whole_milliseconds
-from rmctl.resources.kinds.job import Job, JobStatus
+from rmctl.resources.kinds.job import AddedImageVolumes, Job, JobStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.image_volumes import describe_addition
 from rmctl.resources.status.fallback_directories import fallback_clause
 
 MISPLACED_SECONDS = 1.0
@@ -190,6 +191,8 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
         image_volumes=_image_volumes(builder, row),
         ever_ran=builder.status.ever_ran or is_running,
     )
+    if row.image_volumes and before.ever_ran:
+        builder = _report_added_image_volumes(builder, row)
     if builder.job.spec.keeps_data and row.state == "ready" and not builder.outdated:
         builder = builder.with_status(data_node=allocation.node)
     if (
@@ -259,6 +262,15 @@ def _became_ready(row: Instance) -> str:
     if row.ready_at is None or row.started_at is None:
         return "is running and ready"
     return f"became ready after {format_duration(row.ready_at - row.started_at)}"
+
+
+def _report_added_image_volumes(builder: DecisionBuilder, row: Instance) -> DecisionBuilder:
+    """A new image may keep its data at another path, where the volume's backups no longer cover it."""
+    paths = tuple(path for path in row.image_volumes if path not in builder.job.status.image_volumes)
+    if not paths:
+        return builder
+    builder = builder.with_status(added_image_volumes=AddedImageVolumes(generation=builder.job.generation, paths=paths))
+    return builder.adding(events=[Event("JobUpdated", describe_addition(path), "Warning") for path in paths])
 
 
 def _image_volumes(builder: DecisionBuilder, row: Instance) -> tuple[str, ...]:

@@ -22,7 +22,7 @@ from tests.fixtures.volume_cli import volume_cli  # noqa: F401
 from tests.support.copies import FakeCopy
 from tests.support.elastic_fleet import ElasticFleet, ref_of
 from tests.support.shop_bundle import DB, declare_lost, deploy, running, service
-from tests.support.shop_volume import BACKUP, DATA, PG, WEEK, Rmctl, copies, run, shop
+from tests.support.shop_volume import BACKUP, DATA, PG, WEEK, Rmctl, copies, doctor, run, shop
 
 pytestmark = pytest.mark.slow
 PATH, NESTED = "/var/db", "/mnt/0/data"
@@ -204,3 +204,35 @@ def test_an_incomplete_backup_is_a_problem_and_is_not_retried(fleet: ElasticFlee
 def test_an_invalid_dump_path_is_rejected(fields: dict[str, Any], error: str) -> None:
     with pytest.raises(Invalid, match=f"path: {error}"):
         parse(Dump, {"job": "db", "command": ["dump"], **fields})
+
+
+def test_a_drain_that_moves_a_named_volume_names_the_path_that_stays(fleet: ElasticFleet) -> None:
+    fleet.image_volumes["app:1"] = (NESTED, PATH)
+    shop(fleet)
+    fleet.join("b")
+    assert fleet.preview_drain("a")["jobs"][0]["warning"] == ""
+    (job,) = fleet.preview_drain("a", move_volumes=True)["jobs"]
+    assert job["warning"] == f"leaves behind the data in its image's VOLUME {PATH} (retired as {volume()})"
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_doctor_and_describe_name_the_paths_that_have_files(fleet: ElasticFleet, rmctl: Rmctl, is_kept: bool) -> None:
+    fleet.image_volumes["app:1"] = ("/empty", PATH)
+    shop(fleet, persistent=is_kept)
+    fleet.apply(PG, {"backup": BACKUP})
+    assert ["may have files" in finding for finding in doctor(fleet)] == ([True, True] if is_kept else [])
+    fleet.facts.image_files("a", {f"default/{stored('/empty')}": False, f"default/{stored(PATH)}": True})
+    named = f"shop/primary/db has files in its image's VOLUME {PATH}"
+    assert [finding.partition(",")[0] for finding in doctor(fleet)] == [named]
+    for resource in (DB, PG, "bundle/shop"):
+        assert named in rmctl("describe", resource).out
+
+
+def test_only_a_path_that_an_update_adds_is_recorded(fleet: ElasticFleet) -> None:
+    fleet.image_volumes |= {"app:1": (PATH,), "app:2": ("/new", PATH)}
+    shop(fleet)
+    assert fleet.get(DB).status.added_image_volumes is None
+    shop(fleet, image="app:2")
+    fleet.advance(10)
+    added = fleet.get(DB).status.added_image_volumes
+    assert (added.generation, added.paths) == (fleet.get(DB).generation, ("/new",))

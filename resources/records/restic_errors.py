@@ -1,0 +1,40 @@
+"""Reads restic's error output, because before 0.17, its exit code does not tell failures apart."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+
+RETRY = re.compile(r"\w+\(<.*>.*\) returned error, retrying after \S+ ")
+"""Since 0.18, restic retries a missing bucket or a wrong key for 15 minutes."""
+PREFIXES = re.compile(rf"^({RETRY.pattern}|Fatal: |repository does not exist: |unable to open config file: |Stat: )+")
+MISSING = re.compile(r"(specified key|bucket\b.*) does not exist", re.IGNORECASE)
+DAMAGE = re.compile(
+    r"ciphertext verification failed|not found in repository|Pack ID does not match|contains damaged pack files"
+    r"|invalid data returned|Load\(<data/.*(no such file|does not exist|too short|ReadFull: unexpected EOF)"
+)
+
+
+def list_lines(errors: str) -> list[str]:
+    """Return the distinct lines. With `--json`, newer versions wrap the last error in a document."""
+    lines: list[str] = []
+    for line in errors.splitlines():
+        text = line
+        with suppress(ValueError, KeyError, TypeError):
+            text = str(json.loads(line)["message"])
+        lines += (each.strip().removeprefix("Fatal: ") for each in text.splitlines() if each.strip())
+    return list(dict.fromkeys(lines))
+
+
+def find_cause(errors: str) -> str:
+    """Return why restic could not open a repository, in the same words for every version."""
+    causes = [line for line in errors.splitlines() if PREFIXES.match(line)]
+    cause = PREFIXES.sub("", causes[-1]) if causes else "; ".join(list_lines(errors))
+    return cause.rstrip(". ")
+
+
+def describe_damage(url: str) -> str:
+    """restic does not read the data that a new backup shares with earlier ones."""
+    remedy = "if the volume is intact, set backup.to to a new location and back it up, or else try older backups"
+    return f"the repository {url} is damaged, and later backups can share the damage; {remedy}"

@@ -1,0 +1,201 @@
+"""Each way in which a backup or a drill falls short is named, and its remedy works on real Podman and restic."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.resources.records.image_volumes import mount_name, stored_name
+from tests.support.database_site import IMAGE, VOLUME_PROGRAMS, DatabaseSite, a_bundle, a_database_site, image_archive
+from tests.support.fleet import COMMAND
+from tests.support.restic import create_repository, damage_packs
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.needs(*VOLUME_PROGRAMS), pytest.mark.timeout(600)]
+night = pytest.mark.night
+HOME, DATA = "/var/lib/postgresql", "/var/lib/postgresql/data"
+BACK_UP, RESTORE = ("volume", "backup", "shop/pg"), ("volume", "restore", "shop/pg", "--yes")
+DRILL = ("volume", "restore", "shop/pg", "--verify-only")
+PASSES = {"command": ["/bin/busybox", "true"]}
+
+
+@pytest.fixture
+def site() -> Iterator[DatabaseSite]:
+    with a_database_site() as site:
+        site.server()
+        site.add_node("a")
+        yield site
+
+
+def deploy(site: DatabaseSite, mounts: dict[str, str], image: str = IMAGE, first: str = ":", **spec: Any) -> str:
+    if image != IMAGE:
+        site.hosts["a"].podman("load", stdin=image_archive(image))
+    command = ["/bin/sh", "-c", f"{first} && exec busybox sleep 999"]
+    container = {"volumes": mounts, "user": "0", "init": True}
+    job = {"jobName": "db", "image": image, "command": command, "container": container}
+    return site.apply(a_bundle(jobs=[job], **{"persistentVolumes": True} | spec), "--wait")
+
+
+def shell(site: DatabaseSite, script: str) -> str:
+    return until(lambda: site.rmctl("exec", "shop/db", "--", "/bin/sh", "-c", script), lambda ran: ran.code == 0).out
+
+
+def protect(site: DatabaseSite, **policy: Any) -> Path:
+    repository = site.back_up_with(**policy)
+    until(lambda: site.status("volume/shop/pg").get("lastBackup"))
+    return repository
+
+
+def fail(site: DatabaseSite, *arguments: str, code: int = 8) -> str:
+    result = site.rmctl(*arguments)
+    assert result.code == code, result
+    return result.err
+
+
+def stop(site: DatabaseSite) -> None:
+    site.ok("stop", "shop", "--now")
+    site.ok("wait", "job/shop/db", "--for=jsonpath={.status.phase}=dormant")
+
+
+@pytest.mark.parametrize("is_kept", [True, pytest.param(False, marks=night)])
+def test_a_backup_of_a_mistyped_mount_warns_and_fails_its_drill(site: DatabaseSite, is_kept: bool) -> None:
+    deploy(site, {"/cahce": "pg"}, persistentVolumes=is_kept)
+    shell(site, "echo 1 >/cache/rows")
+    protect(site, verify=PASSES)
+    named = "shop/primary/db has files in its image's VOLUME /cache"
+    assert f"has no files; {named}" in site.status("volume/shop/pg")["finished"][0]["warning"]
+    assert f"has no files, but {named}" in fail(site, *DRILL)
+    assert named in site.ok("describe", "bundle/shop")
+
+
+@night
+def test_a_drill_of_an_empty_volume_warns_until_the_volume_has_files(site: DatabaseSite) -> None:
+    deploy(site, {"/data": "pg"})
+    protect(site, verify=PASSES)
+    assert "has no files" in site.ok(*DRILL)
+    shell(site, ": >/data/1")
+    assert "has no files, but the volume has some" in fail(site, *DRILL)
+    assert "warning" not in site.ok(*BACK_UP) + site.ok(*DRILL)
+
+
+@night
+def test_a_new_images_volume_is_named_by_apply_doctor_backup_and_drain(site: DatabaseSite) -> None:
+    assert "VOLUME" not in deploy(site, {DATA: "pg"}, "database:17", f": >{DATA}/old")
+    assert f"now has the VOLUME {HOME} " in deploy(site, {DATA: "pg"}, "database:18", f": >{HOME}/new")
+    named = f"has files in its image's VOLUME {HOME},"
+    until(lambda: site.rmctl("doctor").out, lambda printed: named in printed, timeout=120)
+    protect(site)
+    assert named in site.ok(*BACK_UP)
+    deploy(site, {DATA: "pg"})
+    site.add_node("b")
+    for flags in (["--dry-run"], []):
+        assert "leaves behind the data in its image's VOLUME /cache" in site.ok("drain", "a", "--move-volumes", *flags)
+
+
+@night
+def test_the_data_of_an_images_volume_is_taken_over_by_a_new_named_volume(site: DatabaseSite) -> None:
+    deploy(site, {HOME: "high"}, "database:17", volumes=["high"])
+    shell(site, f"echo 42 >{DATA}/rows")
+    kept = stored_name("shop.primary.db", mount_name(DATA)).replace(".", "/")
+    hint = fail(site, "volume", "backup", kept, code=3).partition("hint: ")[2].replace("NAME", "shop/pg")
+    script = f'set -o pipefail; rmctl() {{ {" ".join(map(str, COMMAND))} "$@"; }}; {hint}'
+    subprocess.run(["bash", "-c", script], env=site.environment, check=True)
+    deploy(site, {DATA: "pg"}, "database:17")
+    site.ok("start", "shop")
+    assert shell(site, f"busybox cat {DATA}/rows") == "42\n"
+
+
+@night
+def test_files_outside_dump_path_are_named_everywhere(site: DatabaseSite) -> None:
+    deploy(site, {"/data": "pg"})
+    shell(site, "cd /data; busybox mkdir -p 18/db/base uploads none; busybox touch 18/db/base/1 uploads/1 '18/a, b'")
+    dump = {"job": "db", "tar": True, "command": ["/bin/busybox", "tar", "-C/data/18/db", "-c", "."]}
+    site.back_up_with(dump=dump)
+    outside = "/data/18/a, b, /data/uploads/"
+    assert f"set dump.path to /data/18/db, which leaves {outside} without a backup" in fail(site, *BACK_UP)
+    site.back_up_with(dump=dump | {"path": "/data/18/db"}, verify=PASSES)
+    named = f"lacks the files outside dump.path: {outside}"
+    for arguments in (BACK_UP, DRILL):
+        assert named in site.ok(*arguments)
+    assert named in fail(site, *RESTORE[:-1], code=2)
+    assert site.ok(*RESTORE).count(named) == 1
+
+
+@night
+def test_a_damaged_repository_is_replaced(site: DatabaseSite) -> None:
+    deploy(site, {"/data": "pg"}, first="busybox head -c99999 /dev/urandom >/data/rows")
+    repository = protect(site, verify=PASSES)
+    damage_packs(repository, min_bytes=99999)
+    advice = f"{repository} is damaged, and later backups can share the damage"
+    assert advice in fail(site, *DRILL)
+    assert advice in site.ok(*BACK_UP)
+    create_repository(site.backups / "new/default/shop.primary.pg")
+    site.back_up_with(to=str(site.backups / "new"), verify=PASSES)
+    assert "warning" not in site.ok(*BACK_UP) + site.ok(*DRILL)
+
+
+@night
+def test_a_dump_is_checked_without_touching_the_volume(site: DatabaseSite) -> None:
+    deploy(site, {"/data": "pg"})
+    protect(site, dump={"job": "db", "command": ["/bin/busybox", "echo", "rows"]})
+    error = fail(site, *DRILL, code=2)
+    assert "reset" not in error
+    assert site.rmctl(*re.search(r"`rmctl (.*) >FILE`", error)[1].split()).out == "rows\n"
+
+
+@night
+def test_a_job_that_cannot_run_alone_gets_a_standalone_drill(site: DatabaseSite) -> None:
+    deploy(site, {"/data": "pg"}, first="test -e /sys/class/net/eth0")
+    shell(site, "echo 1 >/data/1")
+    verify = {"command": ["/bin/sh", "-c", "sleep 3; test -s /data/1"]}
+    protect(site, verify=verify)
+    assert "set backup.verify.standalone" in fail(site, *DRILL)
+    protect(site, verify=verify | {"standalone": True})
+    site.ok(*DRILL)
+
+
+@night
+@pytest.mark.needs("root")
+def test_a_volume_that_fills_most_of_its_disk_is_restored_in_place(site: DatabaseSite) -> None:
+    host = site.hosts["a"]
+    disk = Path(host.podman("info", "--format={{.Store.VolumePath}}").strip())
+    disk.mkdir(exist_ok=True)
+    host.mount_small_disk(disk, "10m")
+    deploy(site, {"/data": "pg"})
+    shell(site, "busybox head -c6000000 /dev/urandom >/data/big; echo old >/data/rows")
+    protect(site)
+    status = site.status("volume/shop/pg")
+    shell(site, "echo new >/data/rows")
+    assert '"Restore on a full disk"' in fail(site, *RESTORE)
+    stop(site)
+    saved = site.piped("volume", "export", "shop/pg").stdout
+    site.ok("volume", "reset", "shop/pg", "--yes")
+    site.ok("delete", "volume/shop/pg", "--copy", status["copies"][0]["id"], "--yes")
+    assert "other data" not in site.ok(*RESTORE, "--from", status["lastBackup"]["id"])
+    site.ok("start", "shop")
+    assert shell(site, "busybox cat /data/rows") == "old\n"
+    assert b"new\n\0" in saved
+
+
+@night
+@pytest.mark.needs("root")
+def test_an_s3_store_gets_its_region_only_if_it_needs_it_and_a_wrong_key_is_named(site: DatabaseSite) -> None:
+    deploy(site, {"/data": "pg"}, first=": >/data/1")
+    location = site.serve_storage("s3")
+    site.ok("secret", "set", "backups", "region", stdin="meant-for-another-program")
+    site.back_up_with(to=location)
+    site.ok(*BACK_UP)
+    site.back_up_with(to=f"{location}-abroad")
+    assert "The region must be specified" in fail(site, "volume", "history", "shop/pg")
+    site.ok("secret", "set", "backups", "region", stdin="eu-west-1")
+    site.ok(*BACK_UP)
+    site.ok(*DRILL)
+    site.ok("secret", "set", "backups", "accessKey", stdin="wrong")
+    error = fail(site, *BACK_UP).partition("error: ")[2]
+    assert error.count("The access key is unknown") == 1, error
+    assert "retrying" not in error
